@@ -249,6 +249,7 @@ class ServiceActor(Actor):
         thread = self._call_thread
         self._service = self._process.load_service(self._spec)
         self._operations = operations = self._process.load_operations(self._service)
+        await self._stand_by(self._spec.data_dir, self._spec.run)
         self._store = await self._open_with_retries(self._open_store)
         await self._migrate_state()
         faults = self._settings.faults.get(self._spec.name)

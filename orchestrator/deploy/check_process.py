@@ -1,5 +1,8 @@
 """Runs `deploy_check` in child processes, unless the deployment itself runs in this process.
 
+One child imports the previous code and another the new code. They stay alive between checks, so
+that a reload can check the latest transactions within milliseconds.
+
 A request builder or a validator may hang or crash. The transaction that was being checked is then
 skipped, so that it cannot keep a deployment from starting. The running deployment deals with such a
 transaction by quarantining it.
@@ -7,40 +10,80 @@ transaction by quarantining it.
 
 import os
 import signal
+import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from enum import IntEnum
 from functools import partial
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, BinaryIO, Final, NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.deploy.child_process import Child, Reporter, read_result, start_importer
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.orchestrator.deploy.deploy_check import (
     NextRequests,
-    check_app,
     definitions_of,
     is_unchanged,
     next_requests,
+    obstacles_of,
     open_steps,
+    progress_of,
     stored_definitions,
     unfinished_in,
 )
-from raytx.orchestrator.deploy.migration_check import applied_migrations, check_migrations
+from raytx.orchestrator.deploy.migration_check import applied_migrations, migration_obstacles
+from raytx.orchestrator.deploy.obstacles import Obstacle, ending_soon, refuse
+from raytx.orchestrator.deploy.record import POLL_S, START_S_MAX
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.import_path import code_path, import_path
 from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.input_shape import Shape, shape_of
+from raytx.orchestrator.runtime.participant import NOT_ON_A_DIRECTORY, refuse_own_tables
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import PINS, decode_pins
 from raytx.orchestrator.storage.place import Definitions, Place, directory_errors
 from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.transaction_log.names import check_faults
+from raytx.orchestrator.version import VERSION
 
 # How long the app's code may run while one transaction is checked.
 TRANSACTION_S_MAX: Final = 5.0
 # After this many transactions have hung or crashed, all remaining transactions are skipped too.
 SKIPPED_MAX: Final = 3
+
+
+class Release(NamedTuple):
+    """The code to check: an app, and the digest and import path entries of its copy."""
+
+    app: str
+    digest: str
+    entries: Sequence[str]
+
+
+class Outline(msgspec.Struct, frozen=True):
+    """What a supervisor must know of an app that it cannot import, having imported an older one.
+
+    `raytx` is the version of raytx that the app runs with.
+    """
+
+    raytx: str
+    services: list[str]
+    input_shapes: dict[str, Shape]
+    definitions: Definitions
+
+
+def release_of(data_dir: Path, app_path: str, code: DeployedCode | None) -> Release:
+    """Describe a copy of the code, or without one, the files that this process would import."""
+    if code is None:
+        return Release(app_path, "", code_path())
+    return Release(app_path, code.digest, entries_of(data_dir, code))
 
 
 def check_deploy(
@@ -59,33 +102,40 @@ def check_deploy(
     the caller passes the new `definitions` and the code is unchanged, no child process is started.
 
     Raises:
-        DefiniteError: E_CONFIG, naming the saga, the step or field, and the remedy;
-            E_STORE_REFUSED; E_DATA_DIR.
+        DefiniteError: E_CONFIG, listing every obstacle with its remedy; E_STORE_REFUSED;
+            E_DATA_DIR.
         IndefiniteError: E_UNREACHABLE if the database does not answer.
     """
-    digest = code.digest if code else ""
-    with _previous_requests(place, definitions, digest, entries, progress) as requests:
-        if requests is not None:
-            deployed = entries_of(place.path, code) if code else code_path()
-            _run(_Task(str(place.path), requests, app_path, digest), entries, deployed, progress)
-    if _may_migrate(place, definitions):
-        deployed = entries_of(place.path, code) if code else code_path()
-        task = _Task(str(place.path), "", app_path, digest)
-        if status := _run_child(task, entries, deployed, progress):
-            raise config_error(
-                f"app: the process that tries the state migrations exited with code {status}: see "
-                "above"
-            )
+    release = release_of(place.path, app_path, code)
+    with closing(Checker(place, release, entries, progress)) as checker:
+        found = checker.obstacles() if _must_check(place, definitions) else []
+        refuse(
+            [*found, *(checker.migration_obstacles() if _may_migrate(place, definitions) else ())]
+        )
 
 
 def check_loaded_app(place: Place, app: App, definitions: Definitions) -> None:
     """Like `check_deploy`, but run the new code in this process, which has already loaded it."""
-    with _previous_requests(place, definitions, definitions.code, import_path()) as requests:
-        if requests is not None:
-            with Path(requests).open("rb") as file:
-                check_app(place, app, definitions, _read_requests(file))
+    found: list[Obstacle] = []
+    if _must_check(place, definitions):
+        with (
+            closing(Checker(place, Release("", definitions.code, ()), import_path())) as checker,
+            checker.previous_requests(None) as requests,
+            Path(requests).open("rb") as file,
+        ):
+            found += obstacles_of(place, app, definitions, _read_requests(file))
     if _may_migrate(place, definitions):
-        check_migrations(place, app, lambda text: log_event("migrating", message=text))
+        found += migration_obstacles(place, app, lambda text: log_event("migrating", message=text))
+    refuse(found)
+
+
+def _must_check(place: Place, definitions: Definitions | None) -> bool:
+    if place.manifest() is None or is_unchanged(stored_definitions(place), definitions):
+        return False
+    with closing(place.read_log_of_any_release()) as log:
+        if unfinished_in(log) or decode_pins(log.meta.get(PINS)):
+            return True
+    return any(open_steps(place))
 
 
 def _may_migrate(place: Place, definitions: Definitions | None) -> bool:
@@ -94,37 +144,202 @@ def _may_migrate(place: Place, definitions: Definitions | None) -> bool:
     return definitions is None or definitions.state_migrations != applied_migrations(place)
 
 
-@contextmanager
-def _previous_requests(
-    place: Place,
-    definitions: Definitions | None,
-    digest: str,
-    entries: Sequence[str],
-    progress: Callable[[str], None] = lambda _: None,
-) -> Iterator[str | None]:
-    """Yield a file with the previous code's next requests, or None if no check is needed."""
-    before, count = stored_definitions(place), 0
-    if is_needed := place.manifest() is not None and not is_unchanged(before, definitions):
-        with closing(place.read_log_of_any_release()) as log:
-            count = len(unfinished_in(log))
-    if not is_needed or not (count or list(open_steps(place))):
-        yield None
-        return
-    progress(f"checking the code against open transactions ({count:,})")
-    with (
-        directory_errors(place.path),
-        tempfile.NamedTemporaryFile(prefix=".requests-", dir=place.path) as requests,
-    ):
-        old = fetch_code(place, before.code) if before and before.code != digest else None
-        if before and old:
-            task = _Task(str(place.path), requests.name, before.app, None)
-            try:
-                _run(task, entries, entries_of(place.path, old), lambda _: None)
-            except DefiniteError as error:
-                progress(
-                    f"requests that have not been sent yet cannot be compared: {error.message}"
-                )
-        yield requests.name
+class Checker:
+    """Checks a release against a data location, as often as needed, until it is closed.
+
+    The children import from the release's entries first, and then from `entries`. The methods raise
+    the same errors as `check_deploy`, but return the obstacles.
+    """
+
+    def __init__(
+        self,
+        place: Place,
+        release: Release,
+        entries: Sequence[str],
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        self._place, self._progress = place, progress
+        self._new, self._old = _Child(place, release, entries), None
+        before = stored_definitions(place)
+        if before and before.code != release.digest and (code := fetch_code(place, before.code)):
+            self._old = _Child(place, release_of(place.path, before.app, code), entries)
+        # The transactions that have passed the check, with their progress at that time.
+        self._passed: dict[str, tuple[int, int]] = {}
+
+    def start(self) -> None:
+        """Have both children begin their imports, instead of waiting until they are needed."""
+        for child in filter(None, (self._new, self._old)):
+            child.start()
+
+    def outline(self, *, checks_settings: bool) -> Outline:
+        """Describe the new app, or raise E_CONFIG if it does not fit the deployment.
+
+        The services' own settings come from the environment, so only a supervisor checks them.
+        """
+        job = _Job.OUTLINE_AND_SETTINGS if checks_settings else _Job.OUTLINE
+        return msgspec.json.decode(self._ask(job, "imports the app"), type=Outline)
+
+    def obstacles(self, only: Collection[str] | None = None) -> list[Obstacle]:
+        """Check the unfinished transactions, or `only` those with these ids."""
+        if only is None:
+            with closing(self._place.read_log_of_any_release()) as log:
+                count = len(unfinished_in(log))
+            self._progress(f"checking the code against open transactions ({count:,})")
+        with self.previous_requests(only) as requests:
+            task = _Task(_Job.CHECK, requests, None if only is None else sorted(only))
+            return _run(self._new, task, self._progress)
+
+    def latest_obstacles(self) -> list[Obstacle]:
+        """Check only the transactions that have begun or advanced since they passed this check."""
+        with closing(self._place.read_log()) as log:
+            now = progress_of(log, [one.id for one in unfinished_in(log)])
+        found = self.obstacles([txn for txn in now if now[txn] != self._passed.get(txn)])
+        failed = {txn for one in found for txn in one.transactions}
+        self._passed = {txn: now[txn] for txn in now.keys() - failed}
+        return found
+
+    def wait_out(
+        self, found: list[Obstacle], until_s: float, waiting: Callable[[], None] = lambda: None
+    ) -> list[Obstacle]:
+        """Wait for the obstacles' transactions to end, and return the obstacles that stay.
+
+        `waiting` is called at every poll. Transactions that begin meanwhile do not count.
+        """
+        ids = {txn for one in found for txn in one.transactions}
+        if not (soon := ids and ending_soon(self._place, ids, until_s)):
+            return found
+        self._progress(f"waiting for transactions that the new code would change ({len(soon):,})")
+        while soon and time.monotonic() < until_s:
+            waiting()
+            time.sleep(POLL_S)
+            with closing(self._place.read_log()) as log:
+                soon &= {one.id for one in unfinished_in(log)}
+        left = self.obstacles(ids)
+        return [one for one in left if not one.transactions or ids.intersection(one.transactions)]
+
+    def migration_obstacles(self, *, tries: bool = True) -> list[Obstacle]:
+        """Compare the state migrations with the applied ones, and try the new ones if asked to."""
+        job = _Job.TRY_MIGRATIONS if tries else _Job.COMPARE_MIGRATIONS
+        answer = self._ask(job, "tries the state migrations")
+        return msgspec.json.decode(answer, type=list[Obstacle])
+
+    @contextmanager
+    def previous_requests(self, only: Collection[str] | None) -> Iterator[str]:
+        """Yield the name of a file with the requests that the previous code has yet to send."""
+        with ExitStack() as stack:
+            with directory_errors(self._place.path):
+                file = tempfile.NamedTemporaryFile(prefix=".requests-", dir=self._place.path)  # noqa: SIM115 - entered below
+            stack.enter_context(file)
+            if self._old is not None:
+                task = _Task(_Job.NEXT_REQUESTS, file.name, None if only is None else sorted(only))
+                try:
+                    _run(self._old, task, lambda _: None)
+                except DefiniteError as error:
+                    self._progress(
+                        f"requests that have not been sent yet cannot be compared: {error.message}"
+                    )
+                    self._old.close()
+                    self._old = None
+            yield file.name
+
+    def close(self) -> None:
+        for child in filter(None, (self._new, self._old)):
+            child.close()
+
+    def _ask(self, job: "_Job", doing: str) -> str:
+        answer = self._new.ask(_Task(job), self._progress)
+        if answer is None:
+            raise self._new.has_exited(doing)
+        return answer
+
+
+class _Job(IntEnum):
+    OUTLINE = 0
+    OUTLINE_AND_SETTINGS = 1
+    NEXT_REQUESTS = 2
+    CHECK = 3
+    COMPARE_MIGRATIONS = 4
+    TRY_MIGRATIONS = 5
+
+
+class _Task(msgspec.Struct):
+    """A job for a child process.
+
+    NEXT_REQUESTS writes one `NextRequests` per line to the file `requests`, and CHECK compares the
+    new code with that file. `after` is the id of the last transaction that was skipped, and the
+    child resumes after that transaction.
+    """
+
+    job: _Job
+    requests: str = ""
+    only: list[str] | None = None
+    after: str = ""
+
+
+class _Child:
+    """A process that has imported a release. It is started on demand, and again after a crash."""
+
+    def __init__(self, place: Place, release: Release, entries: Sequence[str]) -> None:
+        arguments = [str(place.path), release.app, release.digest]
+        self._start = partial(
+            start_importer,
+            __spec__.name,
+            arguments,
+            entries,
+            release.entries,
+            stdin=subprocess.PIPE,
+        )
+        self._running: tuple[Child, BinaryIO] | None = None
+        self._status = 0
+
+    def start(self) -> tuple[Child, BinaryIO]:
+        self._running = self._running or self._start()
+        return self._running
+
+    def ask(self, task: _Task, progress: Callable[[str], None]) -> str | None:
+        """Return the child's answer, or None if the child has exited without one."""
+        process, pipe = self.start()
+        assert process.stdin is not None
+        with ExitStack() as on_failure:
+            on_failure.callback(self.close)
+            with suppress(BrokenPipeError):
+                process.stdin.write(msgspec.json.encode(task) + b"\n")
+                process.stdin.flush()
+            if (answer := read_result(pipe, progress)) is None:
+                self._status = process.wait()
+            else:
+                on_failure.pop_all()
+            return answer
+
+    def has_exited(self, doing: str) -> DefiniteError:
+        return config_error(
+            f"app: the process that {doing} exited with code {self._status}: see above"
+        )
+
+    def close(self) -> None:
+        if self._running is not None:
+            (process, pipe), self._running = self._running, None
+            with suppress(BrokenPipeError), process, pipe:
+                process.kill()
+
+
+def _run(child: _Child, task: _Task, progress: Callable[[str], None]) -> list[Obstacle]:
+    """Run a task, skipping the transactions on which the child hangs or crashes."""
+    found: list[Obstacle] = []
+    for _ in range(SKIPPED_MAX):
+        # The child reports each transaction that it starts on, and each obstacle.
+        lines: list[str] = []
+        answer = child.ask(task, lines.append)
+        notes = [msgspec.json.decode(line, type=str | Obstacle) for line in lines]
+        found += [one for one in notes if isinstance(one, Obstacle)]
+        if answer is not None:
+            return found
+        task.after = next((one for one in reversed(notes) if isinstance(one, str)), "")
+        if not task.after:
+            raise child.has_exited("checks the app against open transactions")
+        progress(f"transaction {task.after} is not checked: the app's code hangs or crashes on it")
+    progress(f"transactions after {task.after} are not checked either, apart from their steps")
+    return found
 
 
 def _read_requests(file: IO[bytes]) -> Iterator[NextRequests]:
@@ -132,102 +347,91 @@ def _read_requests(file: IO[bytes]) -> Iterator[NextRequests]:
     return (decode(line) for line in file if line.endswith(b"\n"))
 
 
-class _Task(msgspec.Struct):
-    """The work of a child process.
+class _Worker:
+    """The child's side."""
 
-    If `code` is None, the child runs the previous code and writes one `NextRequests` per line to
-    the file `requests`. Otherwise the child checks the new code against that file. `after` is the
-    id of the last transaction that was skipped, and the child resumes after that transaction.
+    def __init__(self, reporter: Reporter, data: str, app_path: str, digest: str) -> None:
+        self._reporter, self._place = reporter, place_at(data)
+        _limit_time(START_S_MAX)
+        self._app = load_app(app_path)
+        _limit_time(0)
+        self._definitions = definitions_of(self._app, app_path, digest)
 
-    If `requests` is "", the child tries the state migrations instead.
-    """
+    def answer(self, task: _Task) -> object:
+        place, app = self._place, self._app
+        match task.job:
+            case _Job.NEXT_REQUESTS:
+                return self._write_requests(task)
+            case _Job.CHECK:
+                return self._check(task)
+            case _Job.COMPARE_MIGRATIONS | _Job.TRY_MIGRATIONS:
+                tries = task.job is _Job.TRY_MIGRATIONS
+                return list(migration_obstacles(place, app, self._reporter.progress, tries=tries))
+        return self._outline(checks_settings=task.job is _Job.OUTLINE_AND_SETTINGS)
 
-    data: str
-    requests: str
-    app: str
-    code: str | None
-    after: str = ""
+    def _outline(self, *, checks_settings: bool) -> Outline:
+        app, running = self._app, self._place.running()
+        if not self._place.is_shared:
+            refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
+        if running is not None:
+            check_faults(Settings.model_validate(running.all_settings).faults, app)
+        for service in app.services if checks_settings else ():
+            service.check_settings()
+        shapes = {name: shape_of(saga) for name, saga in newest(app.sagas).items()}
+        return Outline(VERSION, list(app.by_service), shapes, self._definitions)
+
+    def _write_requests(self, task: _Task) -> None:
+        built = next_requests(self._place, self._app, task.after, self._starting, only=task.only)
+        with Path(task.requests).open("ab") as file:
+            for requests in built:
+                file.write(msgspec.json.encode(requests) + b"\n")
+                # Flush now, because the next transaction may crash this process.
+                file.flush()
+
+    def _check(self, task: _Task) -> None:
+        with Path(task.requests).open("rb") as file:
+            for obstacle in obstacles_of(
+                self._place,
+                self._app,
+                self._definitions,
+                _read_requests(file),
+                only=task.only,
+                after=task.after,
+                starting=self._starting,
+            ):
+                self._note(obstacle)
+
+    def _starting(self, transaction: str) -> None:
+        self._note(transaction)
+        _limit_time(TRANSACTION_S_MAX if transaction else 0)
+
+    def _note(self, note: str | Obstacle) -> None:
+        self._reporter.progress(msgspec.json.encode(note).decode())
 
 
-def _run(
-    task: _Task, entries: Sequence[str], deployed: Sequence[str], progress: Callable[[str], None]
-) -> None:
-    for _ in range(SKIPPED_MAX):
-        task.after = _run_once(task, entries, deployed)
-        if not task.after:
-            return
-        progress(f"transaction {task.after} is not checked: the app's code hangs or crashes on it")
-    progress(f"transactions after {task.after} are not checked either, apart from their steps")
+def _limit_time(seconds: float) -> None:
+    # Rely on the default action of SIGALRM, which kills the process even while the app's code holds
+    # the GIL in a loop.
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.setitimer(signal.ITIMER_REAL, seconds)
 
 
-def _run_once(task: _Task, entries: Sequence[str], deployed: Sequence[str]) -> str:
-    """Run a task in one child process.
-
-    Returns the id of the transaction on which the process hung or crashed, or "" if the process
-    finished.
-    """
-    started = [""]
-    if not (status := _run_child(task, entries, deployed, started.append)):
-        return ""
-    if not started[-1]:
-        raise config_error(
-            "app: the process that checks the app against open transactions exited with code "
-            f"{status}: see above"
-        )
-    return started[-1]
-
-
-def _run_child(
-    task: _Task, entries: Sequence[str], deployed: Sequence[str], progress: Callable[[str], None]
-) -> str:
-    """Return "" if the child finished its task, and otherwise the child's exit code."""
-    arguments = [msgspec.json.encode(task).decode()]
-    process, pipe = start_importer(__spec__.name, arguments, entries, deployed)
-    with process, pipe:
+def _main(data: str, app_path: str, digest: str, pipe: str) -> None:
+    os.set_inheritable(int(pipe), False)
+    reporter = Reporter(int(pipe))
+    # Keep the tasks away from an app that reads its standard input.
+    with os.fdopen(os.dup(0), "rb") as tasks:
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
         try:
-            if read_result(pipe, progress) is not None:
-                return ""
-        except BaseException:
-            process.kill()
-            raise
-    return str(process.returncode)
-
-
-def _main(task: _Task, pipe: int) -> None:
-    os.set_inheritable(pipe, False)
-    reporter = Reporter(pipe)
-    try:
-        if task.requests:
-            _work(task, partial(_starting, reporter))
-        else:
-            check_migrations(place_at(task.data), load_app(task.app), reporter.progress)
-        reporter.result()
-    except RaytxError as error:
-        reporter.error(error)
+            worker = _Worker(reporter, data, app_path, digest)
+            for line in tasks:
+                answer = worker.answer(msgspec.json.decode(line, type=_Task))
+                reporter.answer(msgspec.json.encode(answer).decode())
+        except RaytxError as error:
+            reporter.error(error)
     # Threads that the app has started must not keep the process alive.
     os._exit(0)
 
 
-def _work(task: _Task, starting: Callable[[str], None]) -> None:
-    app, place = load_app(task.app), place_at(task.data)
-    signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    with Path(task.requests).open("ab" if task.code is None else "rb") as file:
-        if task.code is None:
-            for requests in next_requests(place, app, task.after, starting):
-                file.write(msgspec.json.encode(requests) + b"\n")
-                # Flush now, because the next transaction may crash this process.
-                file.flush()
-        else:
-            definitions, previous = definitions_of(app, task.app, task.code), _read_requests(file)
-            check_app(place, app, definitions, previous, after=task.after, starting=starting)
-
-
-def _starting(reporter: Reporter, transaction: str) -> None:
-    reporter.progress(transaction)
-    # Rely on the default action of SIGALRM, which kills the process even while the app's code holds
-    # the GIL in a loop.
-    signal.setitimer(signal.ITIMER_REAL, TRANSACTION_S_MAX if transaction else 0)
-
-
 if __name__ == "__main__":
-    _main(msgspec.json.decode(sys.argv[1], type=_Task), int(sys.argv[2]))
+    _main(*sys.argv[1:])

@@ -36,6 +36,10 @@ class Reporter:
     def progress(self, text: str) -> None:
         self._send(_Report(progress=text))
 
+    def answer(self, text: str) -> None:
+        """Send the result of one task, and stay ready for the next."""
+        self._send(_Report(result=text))
+
     def result(self, text: str = "") -> None:
         """Send the last report."""
         self._send(_Report(result=text))
@@ -83,8 +87,7 @@ def start_child(
             [*command, str(writing)],
             env=environment,
             pass_fds=(writing,),
-            stdin=subprocess.DEVNULL,
-            **options,
+            **{"stdin": subprocess.DEVNULL} | options,
         )
     except BaseException:
         os.close(reading)
@@ -101,11 +104,12 @@ def start_importer(
     deployed: Sequence[str] = (),
     *,
     output: int = 2,
+    stdin: int = subprocess.DEVNULL,
 ) -> tuple[Child, BinaryIO]:
     """Run a module in a process that imports from `deployed` first, then from `entries`."""
     paths = {CODE_PATH: os.pathsep.join(deployed), "PYTHONPATH": python_path(entries, code_path())}
     command = [sys.executable, "-P", "-m", module, *arguments]
-    return start_child(command, os.environ | paths, stdout=output, stderr=output)
+    return start_child(command, os.environ | paths, stdin=stdin, stdout=output, stderr=output)
 
 
 def python_path(entries: Sequence[str], without: Sequence[str] = ()) -> str:

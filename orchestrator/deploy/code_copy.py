@@ -28,7 +28,7 @@ import msgspec
 from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
 from raytx.orchestrator.deploy.unwatched import DRAFT, remove_folder, workshop_for
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
-from raytx.orchestrator.import_path import CODE_MANIFEST, is_installed
+from raytx.orchestrator.import_path import CODE_FOLDER, CODE_MANIFEST, is_installed
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.place import Place, directory_errors
 
@@ -36,8 +36,7 @@ from raytx.orchestrator.storage.place import Place, directory_errors
 BYTES_MAX = 64 << 20
 # A folder is symlinked instead of copied if it contains no code and has more than this many files.
 DATA_FILES_MAX = 1_000
-# The subfolder of the data directory that holds the copies.
-FOLDER = "code"
+FOLDER = CODE_FOLDER
 _CODE = (".py", ".so")
 # Any of these entries marks the root folder of a project.
 _PROJECT = ("pyproject.toml", "setup.py", "setup.cfg", ".git")
@@ -140,10 +139,10 @@ def add_deployed_code(directory: Place, app_path: str) -> str:
     return code.digest
 
 
-def remove_other_code(data_dir: Path, digest: str) -> None:
-    """Remove the copies that are no longer used; the caller holds the directory's lock."""
+def remove_other_code(data_dir: Path, *kept: str) -> None:
+    """Remove all copies but those with these digests; the caller holds the directory's lock."""
     for path in (data_dir / FOLDER).iterdir():
-        if path.name != digest and path.is_dir():
+        if path.name not in kept and path.is_dir():
             remove_folder(path)
 
 

@@ -1,4 +1,4 @@
-"""Checks at every start that new code does not change a transaction that has begun.
+"""Checks at every start and reload that new code does not change a transaction that has begun.
 
 For each open transaction, and for the oldest sleepers of each version, the new code must
 
@@ -24,7 +24,7 @@ import hashlib
 import inspect
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
@@ -45,13 +45,26 @@ from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
+from raytx.orchestrator.deploy.obstacles import CHUNK_SIZE, Obstacle, refuse
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.log_rows import count_sleepers, load_stored, sleepers_of
+from raytx.orchestrator.storage.log_rows import (
+    PINS,
+    count_sleepers,
+    decode_pins,
+    load_stored,
+    sleepers_of,
+)
 from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
 from raytx.orchestrator.storage.sql_tables import UNSETTLED, load_lock_rows
-from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, OPEN_STATES, StoreError, StoreSnapshot
+from raytx.orchestrator.storage.tables import (
+    LEDGER_COLUMNS,
+    OPEN_STATES,
+    Columns,
+    StoreError,
+    StoreSnapshot,
+)
 from raytx.orchestrator.user_code import describe_failure, is_app_error
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
 from raytx.orchestrator.values.plain import encode_unchecked
@@ -69,8 +82,6 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 
-# How many transactions are read at once. Each input can take up to 4 MiB.
-CHUNK_SIZE: Final = 200
 # How many sleeping flows are replayed for each version. If a flow that was not checked fails later,
 # it is parked rather than aborted.
 SLEEPERS_MAX: Final = 1_000
@@ -142,12 +153,23 @@ def check_app(
     definitions: Definitions,
     previous: Iterable[NextRequests] = (),
     *,
-    after: str = "",
     starting: Callable[[str], None] = lambda _: None,
 ) -> None:
-    """Refuse an app that would change an unfinished transaction.
+    """Raise E_CONFIG if `obstacles_of` finds any obstacle."""
+    refuse(obstacles_of(place, app, definitions, previous, starting=starting))
 
-    Raises the same errors as `check_deploy`.
+
+def obstacles_of(
+    place: Place,
+    app: App,
+    definitions: Definitions,
+    previous: Iterable[NextRequests] = (),
+    *,
+    only: Collection[str] | None = None,
+    after: str = "",
+    starting: Callable[[str], None] = lambda _: None,
+) -> Iterator[Obstacle]:
+    """Yield the ways in which an app would change unfinished transactions, or break a pin.
 
     Args:
         place: the data location.
@@ -155,6 +177,7 @@ def check_app(
         definitions: the saga definitions of the new app.
         previous: the result of `next_requests` for the code that ran last, if that code can still
             be imported.
+        only: the ids of the transactions to check; by default, all are checked.
         after: the app's code runs only for transactions with a higher id than this.
         starting: called with a transaction's id before the app's code runs for that transaction,
             and with "" before more transactions are read.
@@ -162,29 +185,47 @@ def check_app(
     before = stored_definitions(place)
     if is_unchanged(before, definitions):
         return
-    _check_service_kinds(place, app)
+    yield from _changed_service_kinds(place, app)
     with closing(place.read_log_of_any_release()) as log:
-        oldest = {(one.saga, one.version): one for one in reversed(unfinished_in(log))}
-        for one in oldest.values():
-            _check_version(load_stored(log, [one.id])[0], app, before, definitions)
+        yield from _broken_pins(log, before, definitions)
+        of_versions = list(_changed_versions(log, only, app, before, definitions))
+    yield from of_versions
+    # Replaying the transactions of a changed version would only repeat its obstacle.
+    refused = {txn for one in of_versions for txn in one.transactions}
     remaining, last = iter(previous), NextRequests("", {})
-    for replay in _replays(place, app, after, starting):
+    for replay in _replays(place, app, only, after, starting):
         # Both sequences are sorted by id.
         while last.transaction < replay.id:
             last = next(remaining, NextRequests(replay.id, {}))
-        replay.check(last if last.transaction == replay.id else NextRequests(replay.id, {}))
+        try:
+            if replay.id not in refused:
+                replay.check(last if last.transaction == replay.id else NextRequests(replay.id, {}))
+        except DefiniteError as error:
+            yield Obstacle(error.message, [replay.id], replay.saga)
 
 
 def next_requests(
-    place: Place, app: App, after: str = "", starting: Callable[[str], None] = lambda _: None
+    place: Place,
+    app: App,
+    after: str = "",
+    starting: Callable[[str], None] = lambda _: None,
+    *,
+    only: Collection[str] | None = None,
 ) -> Iterator[NextRequests]:
     """Build the requests that an app has yet to send, in order of transaction id.
 
-    See `check_app` for the arguments.
+    See `obstacles_of` for the arguments.
     """
-    for replay in _replays(place, app, after, starting):
+    for replay in _replays(place, app, only, after, starting):
         requests = NextRequests(replay.id, replay.next_requests())
         yield requests._replace(has_drifted=replay.has_drifted(requests))
+
+
+def progress_of(log: StoreSnapshot, ids: Sequence[str]) -> dict[str, tuple[int, int]]:
+    """Return the numbers of each transaction's decision and of its last flow record, or 0."""
+    flows = dict(sorted(log.rows_in("SELECT txn, sequence FROM flow_records WHERE txn IN", ids)))
+    decided = log.rows_in("SELECT txn, decided_sequence FROM transactions WHERE txn IN", ids)
+    return {txn: (sequence, flows.get(txn, 0)) for txn, sequence in decided}
 
 
 def unfinished_in(log: StoreSnapshot) -> list[Unfinished]:
@@ -204,10 +245,10 @@ def unfinished_in(log: StoreSnapshot) -> list[Unfinished]:
     return sorted(Unfinished(*row) for row in rows)
 
 
-def open_steps(place: Place) -> Iterator[tuple[str, bool, str, str]]:
-    """Yield one open step of each kind (locking, PREPARED or ASKED) for every service.
+def open_steps(place: Place) -> Iterator[tuple[str, bool, list[Columns]]]:
+    """Yield the oldest open steps of each kind (locking, PREPARED or ASKED) for every service.
 
-    Each item is (service, whether the step is a locking step, transaction, step).
+    Each item is (service, whether the steps are locking steps, [(transaction, step)]).
 
     The row of such a step may outlive its transaction, until an inquiry removes the row.
     """
@@ -216,21 +257,38 @@ def open_steps(place: Place) -> Iterator[tuple[str, bool, str, str]]:
     for service in manifest.services if manifest else ():
         with closing(place.read_service(service)) as store:
             for source, is_locking in sources.items():
-                query = f"SELECT txn, step FROM {store.prefix}{source} ORDER BY txn LIMIT 1"  # noqa: S608 - constants
-                for transaction, step in store.rows(query):
-                    yield service, is_locking, transaction, step
+                query = f"SELECT txn, step FROM {store.prefix}{source} ORDER BY txn LIMIT ?"  # noqa: S608 - constants
+                if steps := store.rows(query, [CHUNK_SIZE]):
+                    yield service, is_locking, steps
 
 
-def _check_service_kinds(place: Place, app: App) -> None:
-    for name, is_locking, transaction, step in list(open_steps(place)):
-        if name in app.by_service and is_locking != (name in app.serializable):
-            raise config_error(
+def _changed_service_kinds(place: Place, app: App) -> Iterator[Obstacle]:
+    reported = set[str]()
+    for name, is_locking, steps in list(open_steps(place)):
+        if name in app.by_service.keys() - reported and is_locking != (name in app.serializable):
+            reported.add(name)
+            transaction, step = steps[0]
+            yield Obstacle(
                 f"service {name!r} is {'no longer' if is_locking else 'now'} a "
                 f"SerializableService, but step {step!r} of transaction {transaction} is still "
                 "open there. To change the service's kind, run the previous code, pause the "
                 f"service (`raytx pause --service {name} --reason upgrade`), and wait until its "
                 "open steps have ended, including those of sleeping flows (`raytx list --state "
-                f"open`). Then deploy again, and resume it (`raytx resume --service {name}`)"
+                f"open`). Then deploy again, and resume it (`raytx resume --service {name}`)",
+                [txn for txn, _ in steps],
+            )
+
+
+def _broken_pins(
+    log: StoreSnapshot, before: Definitions | None, new: Definitions
+) -> Iterator[Obstacle]:
+    for pin in decode_pins(log.meta.get(PINS)):
+        key = version_key(pin.saga, pin.version)
+        if before is not None and key in before.sagas and key not in new.sagas:
+            yield Obstacle(
+                f"{pin.saga} is pinned to version {pin.version}, which the new code lacks: keep "
+                f"that version in the app's `sagas`, or run `raytx unpin {pin.saga}` while the "
+                "previous code is running"
             )
 
 
@@ -248,28 +306,47 @@ def _saga_or_flow(*, is_flow: bool) -> str:
     return "flow" if is_flow else "saga"
 
 
-def _check_version(
+def _selected(log: StoreSnapshot, only: Collection[str] | None) -> list[Unfinished]:
+    wanted = None if only is None else set(only)
+    return [one for one in unfinished_in(log) if wanted is None or one.id in wanted]
+
+
+def _changed_versions(
+    log: StoreSnapshot,
+    only: Collection[str] | None,
+    app: App,
+    before: Definitions | None,
+    new: Definitions,
+) -> Iterator[Obstacle]:
+    by_version: dict[tuple[str, int], list[str]] = defaultdict(list)
+    for one in _selected(log, only):
+        by_version[one.saga, one.version].append(one.id)
+    for (saga, _), ids in by_version.items():
+        for error in _version_errors(load_stored(log, ids[:1])[0], app, before, new):
+            yield Obstacle(error.message, ids, saga)
+
+
+def _version_errors(
     oldest: StoredTransaction, app: App, before: Definitions | None, new: Definitions
-) -> None:
+) -> Iterator[DefiniteError]:
     begun = oldest.begun
     key = version_key(begun.saga, begun.version)
     old = before.sagas.get(key) if before else None
     if key in new.sagas:
         is_flow = isinstance(app.saga(begun.saga, begun.version), Flow)
         if is_flow != begun.is_flow:
-            raise _refusal(begun, f"this version is now a {_saga_or_flow(is_flow=is_flow)}")
-        if old is not None and (problem := next(_changed_steps(old, new.sagas[key]), "")):
-            raise _refusal(begun, problem)
+            yield _refusal(begun, f"this version is now a {_saga_or_flow(is_flow=is_flow)}")
+        elif old is not None and (problems := list(_changed_steps(old, new.sagas[key]))):
+            yield _refusal(begun, "; ".join(problems))
         return
     is_parked_for_it = any(one.code == ErrorCode.UNKNOWN_SAGA for one in oldest.parked)
     # If the last deployment also lacked this version, the missing version is no reason to refuse
     # the new deployment.
     if old is not None or (before is None and not is_parked_for_it):
-        raise _refusal(
-            begun,
-            "the app no longer has this version",
-            "keep version {version} in the app's `sagas`",
-        )
+        remedy = "keep version {version} in the app's `sagas`"
+        if begun.saga in app.by_saga and (kept := app.by_saga[begun.saga].version) < begun.version:
+            remedy += f" (`raytx pin {begun.saga} --version {kept}` keeps new transactions off it)"
+        yield _refusal(begun, "the app no longer has this version", remedy)
 
 
 def _changed_steps(old: SagaDefinition, new: SagaDefinition) -> Iterator[str]:
@@ -277,7 +354,7 @@ def _changed_steps(old: SagaDefinition, new: SagaDefinition) -> Iterator[str]:
     yield from (f"step {n!r} was removed or renamed" for n in old.steps if n not in new.steps)
     yield from (f"step {n!r} was added" for n in new.steps if n not in old.steps)
     for name, step in old.steps.items():
-        for part, was in msgspec.structs.asdict(step).items():
+        for part, was in msgspec.structs.asdict(step).items() if name in new.steps else ():
             if was is not None and was != (now := getattr(new.steps[name], part)):
                 yield f"`{part}` of step {name!r} was {was!r} and is now {now!r}"
     if old.rollback_order not in (None, new.rollback_order):
@@ -285,9 +362,15 @@ def _changed_steps(old: SagaDefinition, new: SagaDefinition) -> Iterator[str]:
 
 
 def _replays(
-    place: Place, app: App, after: str, starting: Callable[[str], None]
+    place: Place,
+    app: App,
+    only: Collection[str] | None,
+    after: str,
+    starting: Callable[[str], None],
 ) -> Iterator[_Replay]:
     """Yield the unfinished transactions whose version the app has, by id."""
+    if only is not None and not only:
+        return
     before, manifest = stored_definitions(place), place.manifest()
     sagas = {(saga.name, saga.version): saga for saga in app.sagas}
     with ExitStack() as stack:
@@ -298,7 +381,7 @@ def _replays(
             name: stack.enter_context(closing(place.read_service(name)))
             for name in (manifest.services if manifest else ())
         }
-        ids = [one.id for one in unfinished_in(log) if one.id > after]
+        ids = [one.id for one in _selected(log, only) if one.id > after]
         for start in range(0, len(ids), CHUNK_SIZE):
             chunk = ids[start : start + CHUNK_SIZE]
             rows = _stored_rows(ledgers, chunk)
@@ -343,7 +426,7 @@ class _Replay:
         rows: list[tuple[str, Row]],
         definition: SagaDefinition | None,
     ) -> None:
-        self.id = stored.begun.transaction
+        self.id, self.saga = stored.begun.transaction, saga.name
         self._app, self._saga, self._stored = app, saga, stored
         self._definition, self._is_defined = definition, definition is not None
         self._service_rows, self._rows = rows, {row.step: row for _, row in rows}

@@ -1,14 +1,15 @@
 """Tries the new state migrations before a deploy, on a scratch copy of each service's state."""
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from typing import Any, Final
 
 from raytx.actors.runtime.migration_identity import decode_identities
-from raytx.actors.runtime.state_migrations import migrated_copy, pending_migrations
+from raytx.actors.runtime.state_migrations import StateMigration, migrated_copy, pending_migrations
 from raytx.actors.runtime.store_reader import SnapshotState, StoreReader, checked_items
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.deploy.obstacles import Obstacle
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.tables import STATE_MIGRATIONS, StoreSnapshot
@@ -27,43 +28,39 @@ def applied_migrations(place: Place) -> dict[str, list[str]]:
     return found
 
 
-def check_migrations(place: Place, app: App, progress: Callable[[str], None]) -> None:
-    """Refuse an app whose migrations fail, or whose audit fails on their result.
+def migration_obstacles(
+    place: Place, app: App, progress: Callable[[str], None], *, tries: bool = True
+) -> Iterator[Obstacle]:
+    """Yield an obstacle for each service whose migrations do not continue the applied ones.
 
-    The check changes nothing. It does not see the buffered writes of open locking steps, so a
-    migration can still fail on those when the service starts.
+    With `tries`, a new migration that fails is an obstacle too, and so is an audit that fails on
+    the result. The check changes nothing. It does not see the buffered writes of open locking
+    steps, so a migration can still fail on those when the service starts.
 
     Raises:
-        DefiniteError: E_CONFIG, naming the service, the migration and the key; E_STORE_REFUSED;
-            E_DATA_DIR.
+        DefiniteError: E_STORE_REFUSED, E_DATA_DIR.
     """
     manifest = place.manifest()
-    for service in app.services:
-        if manifest is not None and service.name in manifest.services:
+    for service in (one for one in app.services if manifest and one.name in manifest.services):
+        try:
             with closing(place.read_service(service.name)) as store:
-                _check_service(service, store, place.key_length_max, progress)
+                stored = store.meta.get(STATE_MIGRATIONS)
+                if (pending := pending_migrations(service, stored, is_deploy=True)) and tries:
+                    _try(service, pending, store, place.key_length_max, progress)
+        except DefiniteError as error:
+            if error.code != ErrorCode.CONFIG:
+                raise
+            yield Obstacle(error.message)
 
 
-def explain_failed_reload(place: Place, before: Mapping[str, list[str]], why: str) -> None:
-    """Raise E_CONFIG if a failed reload has migrated state, so that the old code cannot run."""
-    try:
-        now = applied_migrations(place)
-    except DefiniteError:
-        return
-    if migrated := [name for name in now if len(now[name]) > len(before.get(name, ()))]:
-        raise config_error(
-            f"the new code failed to start after it had migrated the state of "
-            f"{', '.join(migrated)}. The old code cannot use that state, so the deployment is not "
-            f"serving. Nothing is lost: fix the new code, keep its migrations, and run `raytx "
-            f"down` and `raytx up`. The failure: {why}"
-        )
-
-
-def _check_service(
-    service: Any, store: StoreSnapshot, key_length_max: int, progress: Callable[[str], None]
+def _try(
+    service: Any,
+    pending: Sequence[StateMigration],
+    store: StoreSnapshot,
+    key_length_max: int,
+    progress: Callable[[str], None],
 ) -> None:
-    pending = pending_migrations(service, store.meta.get(STATE_MIGRATIONS), is_deploy=True)
-    if not pending or not SnapshotState(store):
+    if not SnapshotState(store):
         return
     due_s = 0.0
 

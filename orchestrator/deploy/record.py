@@ -6,9 +6,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import log_event
 
 START_S_MAX = 120.0
@@ -85,9 +87,24 @@ def still_starting(place: Place) -> IndefiniteError:
     )
 
 
+def still_reloading(place: Place) -> IndefiniteError:
+    return unreachable_error(
+        f"the deployment on {place.data} is still reloading, and continues to: `raytx status` "
+        "shows what it waits for, such as a long state migration"
+    )
+
+
 def actor_names(record: DeploymentRecord) -> list[str]:
     services = [service_actor(name) for name in record.services]
     return [LOG_ACTOR, *services, *(shard_actor(index) for index in range(record.shards))]
+
+
+def with_definitions(record: DeploymentRecord, new: Definitions) -> DeploymentRecord:
+    """Return the record of a run that begins to serve, remembering the code that it replaces."""
+    before, previous = record.definitions, record.previous_code
+    if before is not None and (before.app, before.code) != (new.app, new.code):
+        previous = before.code if before.app == new.app else ""
+    return replace(record, definitions=new, previous_code=previous)
 
 
 def unreachable(name: str, why: str) -> dict[str, Any]:

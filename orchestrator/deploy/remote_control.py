@@ -1,22 +1,18 @@
 """Implements `raytx down` and `raytx reload` through the database, to reach any machine."""
 
 from collections.abc import Callable
-from contextlib import closing
-from pathlib import Path
 
 import psutil
 
-from raytx.orchestrator.deploy.check_process import check_deploy
-from raytx.orchestrator.deploy.code_copy import CodeCopier, fetch_code, pack_code
+from raytx.orchestrator.deploy.code_copy import DeployedCode, pack_code
 from raytx.orchestrator.deploy.record import (
     KILL_S_MAX,
     RELOAD_S_MAX,
     STOP_S_MAX,
     poll,
-    still_starting,
+    still_reloading,
 )
-from raytx.orchestrator.errors import RaytxError, config_error, unreachable_error
-from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.postgres.lease import (
     LEASE_S,
@@ -44,47 +40,26 @@ def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
     _wait(place, lambda _: not place.is_taken(), KILL_S_MAX)
 
 
-def reload_cluster(
-    place: Place, record: DeploymentRecord, working_dir: str, progress: Callable[[str], None]
-) -> DeploymentRecord | None:
-    """Reload a deployment on a cluster; see `reload_code`.
-
-    The deployment always restarts, because code installed on the nodes cannot be compared from
-    here.
-    """
+def reload_cluster(place: Place, code: DeployedCode) -> DeploymentRecord:
+    """Have a cluster's supervisor deploy a copy of the code, and return the record afterwards."""
     assert isinstance(place, PostgresPlace)
-    before = fetch_code(place, record.code)
-    assert before is not None
-    working_dir = working_dir or before.working_dir
-    if working_dir and not Path(working_dir).is_dir():
-        raise config_error(
-            f"--working-dir: the code came from {working_dir}, which does not exist on this "
-            "machine: name the folder with the new code"
-        )
-    progress("checking the app's code")
-    with closing(CodeCopier(place.path, record.app, import_path(), working_dir)) as copying:
-        wanted = copying.wait()
-    if working_dir and wanted.digest == record.code:
-        return None
-    check_deploy(place, record.app, wanted, import_path(), progress)
     if not read_lease(place.url).is_held(LEASE_S):
         raise unreachable_error(
             f"the deployment on {place.data} has no supervisor: start one (`raytx up --address`)"
         )
-    progress("restarting with the new code")
-    place.store_code(wanted.digest, pack_code(place.path, wanted))
-    send_request(place.url, wanted.digest)
+    place.store_code(code.digest, pack_code(place.path, code))
+    send_request(place.url, code.digest)
     state = _wait(place, _is_settled, RELOAD_S_MAX)
-    if state.record is not None and state.record.state == "starting":
-        raise still_starting(place)
+    if not _is_settled(state):
+        raise still_reloading(place)
     if state.request or state.record is None or state.record.state != "serving":
-        raise unreachable_error(
-            f"the deployment on {place.data} did not start again: see its supervisor's log"
-        )
+        raise unreachable_error(f"the deployment on {place.data} was stopped during the reload")
     return state.record
 
 
 def _is_settled(state: LeaseState) -> bool:
+    if state.record is not None and state.record.state == "stopped":
+        return True
     has_started = state.record is not None and state.record.state != "starting"
     return has_started and state.request in ("", STOP)
 

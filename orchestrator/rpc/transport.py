@@ -111,6 +111,7 @@ class RemoteLog:
         self._pauses = make_port(LOG_ACTOR, "pauses")
         self._move_schedule = make_port(LOG_ACTOR, "move_schedule")
         self._waiting_for = make_port(LOG_ACTOR, "waiting_for")
+        self._follow_reload = make_port(LOG_ACTOR, "follow_reload")
 
     async def append(self, request: AppendRequest) -> AppendReply:
         """Append a batch. A failed append may still be durable, so retry with the same batch."""
@@ -155,6 +156,10 @@ class RemoteLog:
     async def move_schedule(self, move: ScheduleMove) -> ScheduleState | None:
         state: ScheduleState | None = _SCHEDULE.decode(await self._move_schedule.call(encode(move)))
         return state
+
+    async def follow_reload(self) -> None:
+        """Make sure that the log knows the run that the deployment's record names."""
+        await self._follow_reload.call(b"")
 
     async def waiting_for(self) -> str:
         """Return why the log is waiting for its database, or "" if it is not waiting."""

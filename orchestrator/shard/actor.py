@@ -41,6 +41,7 @@ from raytx.orchestrator.rpc.transport import (
     shard_actor,
 )
 from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor, Process
+from raytx.orchestrator.shard.held_requests import HeldRequests, Hold
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.shard.log_load import Found, Loader
 from raytx.orchestrator.shard.metrics import ShardMeter
@@ -72,6 +73,7 @@ from raytx.orchestrator.wire.records import (
     TakeRequest,
     encode,
 )
+from raytx.orchestrator.wire.runs import is_reload
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 if TYPE_CHECKING:
@@ -83,6 +85,9 @@ DATABASE_POLL_S = 0.2
 # If a wounded transaction is not in memory, the shard looks it up in the log only when the wound is
 # repeated after this delay.
 WOUND_REPEAT_MS = 100
+# How a shard waits for its open transactions before a reload replaces it. Those that end in time
+# need no check, and none of their calls is interrupted.
+REST_POLLS, REST_POLL_S = 10, 0.01
 # The maximum number of lock waits that the status lists.
 LOCK_WAITS_MAX = 1_024
 # The maximum number of failing steps that the status lists.
@@ -136,6 +141,7 @@ class Shard(Actor):
             self._handle,
             self._receive,
         )
+        self._held = HeldRequests(self._handle)
         self._schedulers: list[Scheduler] = []
         self._exempt: list[str] = []
         # The highest log sequence that this shard has seen, and the database history of that
@@ -168,7 +174,7 @@ class Shard(Actor):
                 OutcomeBatch(SCHEMA_VERSION, _retry_all_later(batch, self._log_waits_for))
             )
         try:
-            self._handle(batch)
+            self._held.add(batch)
         except Exception as error:  # noqa: BLE001 - part of the batch may be handled: recover from the log
             self._failed(error)
         outcomes = await self._clients.collect(batch.client, empty=batch.empty)
@@ -235,6 +241,16 @@ class Shard(Actor):
         # A parent cannot start its children during the drain, and will do so after the restart.
         return msgspec.msgpack.encode(self._core.open_count - self._core.waiting_parents)
 
+    async def hold(self, payload: bytes) -> bytes:
+        """Apply a `Hold`. A hold of all sagas gives the open transactions a moment to end."""
+        hold = msgspec.msgpack.decode(payload, type=Hold)
+        self._held.hold(hold)
+        for _ in range(REST_POLLS if hold.sagas is None and self._state == "serving" else 0):
+            if not self._core.open_count:
+                break
+            await asyncio.sleep(REST_POLL_S)
+        return b""
+
     async def status(self) -> bytes:
         """Return role, state, open transactions, metrics, breakers and refusals as msgpack.
 
@@ -271,6 +287,9 @@ class Shard(Actor):
         app = self._process.load_app(self._spec.app)
         self._spans = self._open_spans()
         self._core = self._make_core(app)
+        await self._stand_by(self._spec.data_dir, self._spec.run)
+        if is_reload(self._spec.run):
+            await call_until_answered(self._log.follow_reload)
         for service in app.services:
             port = self._make_port(service_actor(service.name), "exchange")
             self._services[service.name] = BatchingClient(port, ServiceChannel(self, service.name))

@@ -160,7 +160,6 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     on_cluster: bool = False
     # The copy of the code that ran before `definitions.code`, for `raytx reload --previous`.
     previous_code: str = ""
-    code_before: str = ""
     # On a cluster: the number of nodes that were usable at the start.
     nodes: int = 0
     # The saga definitions of the last run that reached the serving state. Open transactions may

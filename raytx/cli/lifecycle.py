@@ -25,8 +25,8 @@ from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.drain import DrainReport
 from raytx.orchestrator.deploy.drain import drain as drain_deployment
-from raytx.orchestrator.deploy.reload import reload_code
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.deploy.reload import check_reload, reload_code
+from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -149,27 +149,43 @@ def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) 
 
 
 def reload(
-    *, data: Data = DATA_DEFAULT, working_dir: WorkingDir = None, as_json: Json = False
+    *,
+    data: Data = DATA_DEFAULT,
+    working_dir: WorkingDir = None,
+    previous: Annotated[
+        bool, typer.Option("--previous", help="Deploy the code that ran before the current code.")
+    ] = False,
+    check: Annotated[
+        bool, typer.Option("--check", help="Only check the code, and change nothing.")
+    ] = False,
+    as_json: Json = False,
 ) -> None:
-    """Restart the deployment with the app's current code.
+    """Deploy the app's current code, while the deployment keeps serving.
 
-    Open transactions continue, and clients wait. The new code is refused if it cannot be imported
-    or would change an open transaction. In that case the old code keeps running.
+    The new code starts beside the old, and clients wait only for the handover. The new code is
+    refused if it cannot be imported or would change an open transaction. In that case the old code
+    keeps running, and the command lists every obstacle and exits 2.
 
     Example: raytx reload --data orders
     """
     place = place_at(data)
+    if previous and working_dir:
+        raise invalid_input("--working-dir: --previous deploys a stored copy; omit one of the two")
     running = place.running()
-    folder = cluster_folder(working_dir, on_cluster=running is None or running.on_cluster)
+    folder = cluster_folder(working_dir, on_cluster=check or running is None or running.on_cluster)
+    code = "previous" if previous else "new"
     with output.progress_messages() as progress:
-        record = reload_code(place, progress, folder)
-    result = {"data": place.data, "reloaded": record is not None}
-    text = (
-        f"the deployment on {place.data} runs the new code"
-        if record
-        else f"the code has not changed; the deployment on {place.data} was not restarted"
-    )
-    print_result(result, text, as_json=as_json)
+        if check:
+            is_changed = check_reload(place, progress, folder, previous=previous)
+            result = {"reloaded": False, "changed": is_changed}
+            text = f"the {code} code can be deployed on {place.data}"
+        else:
+            is_changed = reload_code(place, progress, folder, previous=previous) is not None
+            result = {"reloaded": is_changed}
+            text = f"the deployment on {place.data} runs the {code} code"
+    if not is_changed:
+        text = f"the code has not changed; the deployment on {place.data} was not restarted"
+    print_result({"data": place.data, **result}, text, as_json=as_json)
 
 
 def down(

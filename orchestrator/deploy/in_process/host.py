@@ -32,6 +32,7 @@ from raytx.orchestrator.deploy.launch import (
     prepare_place,
 )
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.record import with_definitions
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.runtime.app import App
@@ -172,7 +173,7 @@ class Host:
         self._held.callback(self._note_stop)
         self._serve(settings, definitions)
         if code is not None:
-            remove_other_code(place.path, code.digest)
+            remove_other_code(place.path, code.digest, self.record.previous_code)
 
     def _stop_after(self, group: ActorGroup) -> None:
         group.join()
@@ -205,9 +206,8 @@ class Host:
         self._serving.callback(gateway.close)
         if not gateway.address.path:
             raise unreachable_error("this process cannot listen on a Unix socket: see the warning")
-        self.record = replace(
-            self.record, state="serving", gateway=gateway.address, definitions=definitions
-        )
+        record = with_definitions(self.record, definitions)
+        self.record = replace(record, state="serving", gateway=gateway.address)
         self.place.write_record(self.record)
         context = Context()
         context.run(send_events_to, events, "keeper")

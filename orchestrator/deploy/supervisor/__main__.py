@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -35,7 +35,7 @@ from raytx.orchestrator.deploy.code_copy import (
 )
 from raytx.orchestrator.deploy.launch import Supervision
 from raytx.orchestrator.deploy.record import log_serving
-from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, wanted_code
+from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.import_path import CODE_PATH, import_path
@@ -58,8 +58,10 @@ AWAY_FAILURES = 2
 FINISH_S_MAX = 5.0
 # A head that ran this long does not count as a failed start.
 STABLE_S = 60.0
-# The events that the supervisor waits for, in addition to the exit of a Ray server.
-UNUSED, RELOAD = "unused", "reload"
+# How long a stop waits for a reload to be cancelled.
+CANCEL_S_MAX = 10.0
+# The event that the supervisor waits for, in addition to the exit of a Ray server.
+UNUSED = "unused"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -129,22 +131,56 @@ def _supervise(
         log_serving(deployment.record)
         if options.reload_error:
             log_event("reload_failed", level="WARNING", message=options.reload_error)
-        remove_other_code(place.path, code.digest)
+        remove_other_code(place.path, code.digest, deployment.record.previous_code)
+        stack.callback(_Reloads(deployment, place, reload).close)
         reporter.result()
         deployment.start_dashboard()
         began_s = time.monotonic()
-        event = _wait(deployment.record.servers, {UNUSED: unused, RELOAD: reload})
+        event = _wait(deployment.record.servers, {UNUSED: unused})
         if event == UNUSED:
             wait_until_finished(place, FINISH_S_MAX)
             return
         stack.pop_all()
         lock_fd = lock.pass_on()
-        if event == RELOAD:
-            _reload(options, deployment, place, code, lock_fd)
         log_event("head_lost", level="ERROR", message=f"{event} exited: restarting the deployment")
         failures = 1 if time.monotonic() - began_s > STABLE_S else options.failures + 1
         deployment.abandon()
-    _restart(options, lock_fd, code.digest, failures=failures)
+    _restart(options, lock_fd, deployment.record.code, failures=failures)
+
+
+class _Reloads:
+    """Carries out a reload whenever the eventfd `asked` is written to.
+
+    Reloads have their own thread, because Ray's calls block if the head is lost, and the main
+    thread must then restart the deployment.
+    """
+
+    def __init__(self, deployment: HostedDeployment, place: Place, asked: int) -> None:
+        self._deployment, self._folder, self._asked = deployment, place.path, asked
+        self._is_closed = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="raytx-reload", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Cancel a reload in progress."""
+        self._is_closed.set()
+        os.eventfd_write(self._asked, 1)
+        self._thread.join(CANCEL_S_MAX)
+
+    def _run(self) -> None:
+        from raytx.orchestrator.deploy.supervisor.handover import reload_deployment  # noqa: PLC0415 - Ray takes a second to import
+
+        # The head's workers have the first copy on their import path for as long as the head runs.
+        first = self._deployment.record.code
+        while os.eventfd_read(self._asked) and not self._is_closed.is_set():
+            if digest := wanted_code(self._folder):
+                # The outcome cannot be written on a full disk, but the next reload must still run.
+                with suppress(RaytxError, OSError):
+                    reload_deployment(self._deployment, digest, self._is_closed.is_set)
+                    now, following = self._deployment.record, wanted_code(self._folder)
+                    kept = (first, now.code, now.previous_code, following.replace(digest, ""))
+                    remove_other_code(self._folder, *kept)
+                note_answered(self._folder, digest)
 
 
 class Stopped(BaseException):
@@ -159,33 +195,13 @@ def _retry_start(
     error: RaytxError,
 ) -> None:
     """Retry a failed start if the deployment has served before and may be able to recover."""
+    # A supervisor of an earlier release reloads by restarting.
     if options.code_before:
         _restart(options, lock.pass_on(), options.code_before, reload_error=error.message)
     # The start failed because the database is unavailable.
     if place.is_shared and options.lock_fd and isinstance(error, IndefiniteError):
         why = options.reload_error
         _restart(options, lock.pass_on(), code.digest, failures=AWAY_FAILURES, reload_error=why)
-
-
-def _reload(
-    options: argparse.Namespace,
-    deployment: HostedDeployment,
-    place: Place,
-    code: DeployedCode,
-    lock: int,
-) -> NoReturn:
-    """Restart everything with the requested code, falling back to the old code."""
-    asked_to_end = threading.Event()
-    _on_stop_signals(lambda *_: asked_to_end.set())
-    log_event("reloading", message=f"replacing the deployed code {code.digest}")
-    deployment.stop(again=True)
-    if asked_to_end.is_set():
-        raise Stopped
-    try:
-        wanted = wanted_code(place.path)
-    except RaytxError as error:
-        _restart(options, lock, code.digest, reload_error=error.message)
-    _restart(options, lock, wanted.digest, code_before=code.digest)
 
 
 def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:

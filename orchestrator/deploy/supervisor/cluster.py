@@ -39,14 +39,15 @@ from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import (
     Launcher,
+    ServingDeployment,
     check_own_address,
     node_of,
     node_problems,
     nodes_with,
     on_head,
-    open_gateway,
     statuses_of,
 )
+from raytx.orchestrator.deploy.supervisor.handover import reload_deployment
 from raytx.orchestrator.deploy.supervisor.ray_head import (
     Head,
     cluster_id,
@@ -54,14 +55,10 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     is_own_node_alive,
     join,
     kill_actors,
+    kill_other_runs,
+    kill_run,
 )
-from raytx.orchestrator.errors import (
-    DefiniteError,
-    IndefiniteError,
-    RaytxError,
-    config_error,
-    unreachable_error,
-)
+from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.import_path import CODE_PATH, import_path
 from raytx.orchestrator.runtime.app import same_app
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place, stopped
@@ -134,7 +131,7 @@ def _wait_for_child(child: int) -> int:
 class _Supervisor:
     """The supervisor's work in one child process.
 
-    Each child has one connection to Ray, one version of the code, and at most one lease.
+    Each child has one connection to Ray and at most one lease, and imports one version of the code.
     """
 
     def __init__(
@@ -184,7 +181,7 @@ class _Supervisor:
             self._place.create_stores((), self._progress)
         wanted = self._stand_by()
         if wanted is not None:
-            self._obey(wanted)
+            self._stop_if_asked(wanted)
         self._serve(self._start() if wanted is None else self._resume(wanted))
 
     def _read_patiently(self) -> DeploymentRecord | None:
@@ -260,8 +257,6 @@ class _Supervisor:
 
     def _resume(self, wanted: DeploymentRecord) -> Launcher:
         """Adopt the run whose actors exist in Ray, or begin a new run."""
-        if wanted.code_before:
-            return self._try_new_code(wanted)
         launcher = self._plan(wanted.app, Settings.model_validate(wanted.all_settings))
         launcher.record = replace(
             launcher.record, reload_error=wanted.reload_error, nodes=wanted.nodes
@@ -278,29 +273,13 @@ class _Supervisor:
         if is_same and is_kept:
             launcher.record = replace(launcher.record, run=wanted.run, namespace=wanted.namespace)
             self._place.begin_run(wanted.run)
+            kill_other_runs(wanted.namespace)
         else:
             until_s = time.monotonic() + NODES_S_MAX
             while _count_nodes(launcher.settings) < wanted.nodes and time.monotonic() < until_s:
                 self._pause(POLL_S)
             # Do not wait for the actors, because their nodes may join later.
             self._begin(launcher, wanted)
-        return launcher
-
-    def _try_new_code(self, wanted: DeploymentRecord) -> Launcher:
-        """Start a run after `raytx reload`, falling back to the old code if it fails."""
-        try:
-            self._end_run(wanted)
-            launcher = self._plan(wanted.app, Settings.model_validate(wanted.all_settings))
-            launcher.check_nodes(self._progress)
-            launcher.record = replace(launcher.record, code_before=wanted.code_before)
-            self._begin(launcher, wanted)
-            wanted = launcher.record
-            launcher.await_serving(self._progress)
-        except RaytxError as error:
-            log_event("reload_failed", level="WARNING", message=error.message)
-            old = replace(wanted, code=wanted.code_before, code_before="")
-            self._place.write_record(replace(old, reload_error=error.message))
-            self._exit(_AGAIN)
         return launcher
 
     def _plan(self, app_path: str, settings: Settings) -> Launcher:
@@ -324,57 +303,48 @@ class _Supervisor:
 
     def _end_run(self, record: DeploymentRecord) -> None:
         """End a run, so that no actor can begin transactions, even one that is cut off from Ray."""
-        kill_actors(record.namespace, actor_names(record))
+        kill_run(record)
         self._place.end_run(record.services)
 
     def _begin(self, launcher: Launcher, last: DeploymentRecord | None) -> None:
         self._place.write_record(launcher.record)
         self._place.begin_run(launcher.record.run)
         if last is not None:
-            kill_actors(last.namespace, actor_names(last))
+            kill_run(last)
         launcher.create_all(self._progress)
 
     def _serve(self, launcher: Launcher) -> NoReturn:
-        gateway = open_gateway(self._place, launcher.record)
-        record = replace(
-            launcher.record,
-            state="serving",
-            gateway=gateway.address,
-            code_before="",
-            definitions=launcher.definitions,
-        )
-        self._place.write_record(record)
-        log_serving(record)
+        deployment = ServingDeployment(launcher)
+        deployment.serve()
+        log_serving(deployment.record)
         self._note_start(
             "the actors keep running after this supervisor exits: `raytx down` stops them"
         )
         actors = ActorRepair(launcher, lambda: self._lease.is_current)
         while True:
             self._pause(LOOK_S)
-            self._obey(record)
+            self._stop_if_asked(deployment.record)
             self._check_node()
             actors.repair()
+            if (request := self._lease.request) not in ("", STOP):
+                self._reload(deployment, request)
+                actors = ActorRepair(deployment.launcher, lambda: self._lease.is_current)
 
-    def _obey(self, record: DeploymentRecord) -> None:
-        request = self._lease.request
-        if request == STOP:
+    def _reload(self, deployment: ServingDeployment, digest: str) -> None:
+        """Answer the request only afterwards, so that a successor repeats an interrupted reload."""
+        reload_deployment(deployment, digest, self._is_ending)
+        if not self._is_ending():
+            self._lease.write(BEGIN_S_MAX, answered=digest)
+            # Stop answering this request, because the same code may be requested again.
+            self._lease.write(BEGIN_S_MAX)
+
+    def _is_ending(self) -> bool:
+        return self._lease.request == STOP or os.getppid() != self._parent
+
+    def _stop_if_asked(self, record: DeploymentRecord) -> None:
+        if self._lease.request == STOP:
             self._stop(record)
             self._exit(_DONE)
-        if not request:
-            return
-        log_event("reloading", message=f"replacing the deployed code {record.code}")
-        record = replace(record, state="starting", gateway=None, reload_error="")
-        if self._lease.write(BEGIN_S_MAX, record=record):
-            kill_actors(record.namespace, actor_names(record))
-            try:
-                self._copy_of(request)
-                record = replace(
-                    record, code=request, code_before=record.code_before or record.code
-                )
-            except DefiniteError as error:
-                record = replace(record, reload_error=error.message)
-            self._lease.write(BEGIN_S_MAX, record=record, answered=request)
-        self._exit(_AGAIN)
 
     def _copy_of(self, digest: str) -> DeployedCode:
         code = fetch_code(self._place, digest)

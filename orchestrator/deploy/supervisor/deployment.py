@@ -9,9 +9,10 @@ import atexit
 import contextlib
 import os
 import socket
+import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -34,7 +35,13 @@ from raytx.orchestrator.deploy.launch import (
 )
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.migration_check import PROGRESS_S
-from raytx.orchestrator.deploy.record import START_S_MAX, STATUS_S, actor_names, unreachable
+from raytx.orchestrator.deploy.record import (
+    START_S_MAX,
+    STATUS_S,
+    actor_names,
+    unreachable,
+    with_definitions,
+)
 from raytx.orchestrator.deploy.supervisor.ray_head import (
     Head,
     abandon,
@@ -43,6 +50,7 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     first_line,
     join,
     kill_actors,
+    kill_run,
     leave,
     open_head,
     own_address,
@@ -50,6 +58,7 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     scrape_nodes,
     server_pids,
     start_dashboard,
+    upload_folder,
 )
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -60,7 +69,8 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path
 from raytx.orchestrator.rpc.gateway import Gateway
-from raytx.orchestrator.rpc.ray_calls import RayTransport
+from raytx.orchestrator.rpc.ray_calls import RayTransport, namespace_of
+from raytx.orchestrator.rpc.transport import LOG_ACTOR
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.engines import place_at
@@ -75,6 +85,7 @@ from raytx.orchestrator.storage.place import (
 from raytx.orchestrator.storage.sqlite.file_system import check_nodes
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.user_code import describe_failure
+from raytx.orchestrator.wire.runs import is_reload
 
 # The interval between status calls to a starting actor. Polling is needed because Ray provides no
 # event when the actor is ready.
@@ -87,7 +98,11 @@ _RESOURCE_SHARE = 0.001
 # Request some memory, because Ray ignores the strategy and picks a random node for an actor that
 # requests no resources.
 _SPREAD = {"scheduling_strategy": "SPREAD", "memory": 1 << 20}
+# The environment variable with the id of an actor's run.
+RUN = "RAYTX_RUN"
 _T = TypeVar("_T")
+# Receives the names of the actors that are still awaited, after each poll.
+Polled = Callable[[Collection[str]], None]
 # An entry of `ray.nodes()`.
 Node = dict[str, Any]
 
@@ -95,43 +110,91 @@ Node = dict[str, Any]
 _IN_THIS_PROGRAM = Supervision()
 
 
-class HostedDeployment:
-    """The deployment that this process runs, on the Ray cluster to which it is connected."""
+class ServingDeployment:
+    """The record and the gateway of the run that a supervisor serves; thread-safe.
 
-    def __init__(self, place: Place, record: DeploymentRecord, lock: DirectoryLock) -> None:
-        self._place, self.record = place, record
-        self._lock: DirectoryLock | None = lock
+    `unused` is described in `Gateway`.
+    """
+
+    def __init__(self, launcher: Launcher, unused: Callable[[], None] | None = None) -> None:
+        self.launcher, self.place, self.record = launcher, launcher.place, launcher.record
+        self._unused = unused
         self._gateway: Gateway | None = None
+        self._writing, self._is_over = threading.RLock(), False
 
-    def serve(self, definitions: Definitions, unused: Callable[[], None] | None = None) -> None:
-        self._gateway = open_gateway(self._place, self.record, unused)
-        self._write(
+    def serve(self) -> None:
+        self._gateway = open_gateway(self.place, self.record, self._unused)
+        self.record = with_definitions(self.record, self.launcher.definitions)
+        self.write(
             state="serving",
             processes=own_processes(),
             servers=server_pids(),
             gateway=self._gateway.address,
-            definitions=definitions,
         )
 
-    def stop(self, *, again: bool = False) -> None:
-        """Stop the deployment. This method is idempotent.
+    def switch_to(self, launcher: Launcher) -> None:
+        """Make a reload's run the current one, durably, and send the clients to its gateway."""
+        new = launcher.record
+        with self._writing:
+            if self._is_over:
+                raise unreachable_error("the deployment is stopping")
+            gateway = open_gateway(self.place, new, self._unused)
+            # The dashboard may have started since the new record was drafted.
+            new = replace(new, gateway=gateway.address, dashboard=self.record.dashboard)
+            new = with_definitions(new, launcher.definitions)
+            try:
+                self.place.hand_over(new)
+            except RaytxError:
+                # A write that fails may still have replaced the record.
+                if self.place.is_shared or self.place.record() != new:
+                    gateway.close()
+                    raise
+            old, self._gateway = self._gateway, gateway
+            self.launcher, self.record = launcher, new
+        if old is not None:
+            old.close()
 
-        `again` means that this process is about to restart the deployment.
-        """
+    def note_reload(self, error: str) -> None:
+        self.write(reload_error=error, processes=own_processes())
+
+    def write(self, **changes: Any) -> None:
+        """Change the record, unless the deployment is ending."""
+        with self._writing:
+            if not self._is_over:
+                self.record = replace(self.record, **changes)
+                self.place.write_record(self.record)
+
+    def _end_writes(self) -> None:
+        with self._writing:
+            self._is_over = True
+
+
+class HostedDeployment(ServingDeployment):
+    """The deployment that this process runs, on the Ray cluster to which it is connected."""
+
+    def __init__(
+        self, launcher: Launcher, lock: DirectoryLock, unused: Callable[[], None] | None
+    ) -> None:
+        super().__init__(launcher, unused)
+        self._lock: DirectoryLock | None = lock
+
+    def stop(self) -> None:
+        """Stop the deployment. This method is idempotent."""
         if self._lock is None:
             return
         atexit.unregister(self.stop)
         lock, self._lock = self._lock, None
         try:
-            self._write(state="stopping", gateway=None)
+            with self._writing:
+                self.write(state="stopping", gateway=None)
+                self._end_writes()
             if self._gateway is not None:
                 self._gateway.close()
-            kill_actors(self.record.namespace, actor_names(self.record))
+            kill_run(self.record)
             leave()
-            self._place.write_record(starting_again(self.record) if again else stopped(self.record))
+            self.place.write_record(stopped(self.record))
         finally:
-            if not again:
-                self._place.release()
+            self.place.release()
             lock.release()
 
     def start_dashboard(self) -> None:
@@ -147,21 +210,18 @@ class HostedDeployment:
                 start_dashboard()
                 dashboard = self.record.dashboard
             finally:
-                self._write(dashboard=dashboard, processes=own_processes())
+                self.write(dashboard=dashboard, processes=own_processes())
         except RaytxError as error:
             log_event("dashboard_failed", level="WARNING", code=error.code, message=error.message)
 
     def abandon(self) -> None:
         """Kill a private head that has lost a server. This process must then re-execute itself."""
         atexit.unregister(self.stop)
+        self._end_writes()
         abandon()
-        self._place.write_record(starting_again(self.record))
+        self.place.write_record(starting_again(self.record))
         if self._lock is not None:
             self._lock.release()
-
-    def _write(self, **changes: Any) -> None:
-        self.record = replace(self.record, **changes)
-        self._place.write_record(self.record)
 
 
 def start_deployment(
@@ -212,15 +272,17 @@ def start_deployment(
         progress("starting Ray" if address is None else f"joining Ray at {address}")
         head = _connect(place, record, app, address, dashboard=dashboard)
         undo.callback(leave)
-        launcher = Launcher(place, record, app, head, definitions)
+        launcher = Launcher(
+            place, record := on_head(record, head, warnings), app, head, definitions
+        )
         launcher.check_nodes(progress)
-        place.write_record(record := on_head(record, head, warnings))
+        place.write_record(record)
         _remove_last_run(last, check)
         undo.callback(kill_actors, record.namespace, actor_names(record))
-        deployment = HostedDeployment(place, record, lock)
+        deployment = HostedDeployment(launcher, lock, supervision.unused)
         launcher.create_all(progress)
         launcher.await_serving(progress)
-        deployment.serve(definitions, supervision.unused)
+        deployment.serve()
         undo.pop_all()
     atexit.register(deployment.stop)
     return deployment
@@ -228,7 +290,7 @@ def start_deployment(
 
 def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -> None:
     if last is not None and not last.own_head:
-        kill_actors(last.namespace, actor_names(last))
+        kill_run(last)
     if last is not None and last.address:
         # Check the code again, because the actors of a killed supervisor may have begun more
         # transactions since the first check.
@@ -336,11 +398,20 @@ def on_head(record: DeploymentRecord, head: Head, warnings: list[str]) -> Deploy
 
 
 class Launcher:
+    """Creates the actors of one run. They import from `code`, by default this process's copy."""
+
     def __init__(
-        self, place: Place, record: DeploymentRecord, app: App, head: Head, definitions: Definitions
+        self,
+        place: Place,
+        record: DeploymentRecord,
+        app: App,
+        head: Head,
+        definitions: Definitions,
+        *,
+        code: Sequence[str] | None = None,
     ) -> None:
-        self.place, self.record, self._app, self._head = place, record, app, head
-        self.definitions = definitions
+        self.place, self.record, self._app, self.head = place, record, app, head
+        self.definitions, self._code = definitions, code_path() if code is None else code
         self.settings = Settings.model_validate(record.all_settings)
         self._handles: dict[str, Any] = {}
         self._report_due_s = 0.0
@@ -348,7 +419,7 @@ class Launcher:
     def check_nodes(self, progress: Callable[[str], None]) -> None:
         """Raise E_CONFIG or E_DATA_DIR if an actor could be placed on a node that cannot run it."""
         stores, shards = self.settings.store_resource, self.settings.shard_resource
-        if self._head.own:
+        if self.head.own:
             return
         if not self.place.is_shared:
             if stores:
@@ -374,13 +445,23 @@ class Launcher:
             self.create(name)
         progress(f"starting {len(self._handles)} actors")
 
+    def create_standbys(self) -> None:
+        """Create the actors of a reload, which keeps the log."""
+        for name in actor_names(self.record):
+            if name != LOG_ACTOR:
+                self.create(name)
+
+    def wake_standbys(self) -> None:
+        for handle in self._handles.values():
+            handle.read_record.remote()
+
     def create(self, name: str, node: str = "") -> None:
         """Create an actor, preferably on the given node. Raises ValueError if the actor exists."""
         launches = launches_of(self.place, self.record, self._app)
         _, actor_class, spec = next(one for one in launches if one.name == name)
         options: dict[str, Any] = {
             "name": name,
-            "namespace": self.record.namespace,
+            "namespace": namespace_of(name, self.record.namespace),
             "lifetime": "detached",
             "max_restarts": -1,
             "max_task_retries": 0,
@@ -392,12 +473,22 @@ class Launcher:
             options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node, soft=True)
         self._handles[name] = ray.remote(actor_class).options(**options).remote(spec)
 
-    def await_serving(self, progress: Callable[[str], None]) -> None:
+    def await_serving(
+        self, progress: Callable[[str], None], polled: Polled = lambda _: None
+    ) -> None:
         """Wait for the created actors; raises E_CONFIG, E_STORE_REFUSED or E_UNREACHABLE."""
+        self._await("serving", progress, polled)
+
+    def await_standby(self, progress: Callable[[str], None], polled: Polled) -> None:
+        """Like `await_serving`, but wait only until the actors have imported the app."""
+        self._await("standby", progress, polled)
+
+    def _await(self, state: str, progress: Callable[[str], None], polled: Polled) -> None:
         end_s, waiting, answer = time.monotonic() + START_S_MAX, dict(self._handles), None
         with contextlib.ExitStack() as stack:
             while True:
-                last = dict(self._ask_waiting(waiting, progress))
+                last = dict(self._ask_waiting(waiting, state, progress))
+                polled(waiting.keys())
                 if not waiting:
                     return
                 if self._report_migrations(last, progress):
@@ -431,18 +522,18 @@ class Launcher:
         return bool(lines)
 
     def _ask_waiting(
-        self, waiting: dict[str, Any], progress: Callable[[str], None]
+        self, waiting: dict[str, Any], state: str, progress: Callable[[str], None]
     ) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield the statuses of the actors that are not serving yet.
+        """Yield the statuses of the actors that have not reached a state yet.
 
-        Actors that are serving are removed from `waiting`.
+        The other actors are removed from `waiting`.
         """
         for name, status in _ask(waiting, STATUS_S):
             if status["state"] == "refused":
                 raise _refusal(name, status)
             if status["state"] == "failed":
                 raise unreachable_error(f"{name} failed to start: {_describe(status)}")
-            if status["state"] == "serving":
+            if status["state"] == state:
                 del waiting[name]
                 count = len(self._handles)
                 progress(f"{name} is serving ({count - len(waiting)} of {count})")
@@ -456,7 +547,7 @@ class Launcher:
         actor may run on any node. With SQLite, it runs on this node.
         """
         options = {"num_cpus": 0, **self._environment()}
-        if self._head.own:
+        if self.head.own:
             return options
         settings = self.settings
         resource = settings.shard_resource if actor_class is Shard else settings.store_resource
@@ -472,13 +563,23 @@ class Launcher:
 
         The environment contains no passwords, because all users of the Ray cluster can see it.
         """
-        if self._head.own or self.record.on_cluster:
+        if (self.head.own or self.record.on_cluster) and not is_reload(self.record.run):
             return {}
-        variables = {
-            "PYTHONPATH": os.pathsep.join([*code_path(), *import_path()]),
-            CODE_PATH: os.pathsep.join(code_path()),
-        }
+        # Ray gives each environment its own workers, so none of them has imported older code.
+        variables = {RUN: self.record.run}
+        if self.record.on_cluster and self._code:
+            # Put the folder first, because Ray may put the supervisor's own folder ahead of it.
+            variables[CODE_PATH] = os.curdir
+            return {"runtime_env": {"env_vars": variables, "working_dir": self._uploaded_code}}
+        if not self.record.on_cluster:
+            variables[CODE_PATH] = os.pathsep.join(self._code)
+            if not self.head.own:
+                variables["PYTHONPATH"] = os.pathsep.join([*self._code, *import_path()])
         return {"runtime_env": {"env_vars": variables}}
+
+    @cached_property
+    def _uploaded_code(self) -> str:
+        return upload_folder(self._code[0])
 
 
 def _refusal(name: str, status: dict[str, Any]) -> DefiniteError:

@@ -29,6 +29,7 @@ from ray._private.authentication.http_token_authentication import get_auth_heade
 from ray._private.grpc_utils import init_grpc_channel
 from ray._private.node import Node
 from ray._private.parameter import RayParams
+from ray._private.runtime_env.working_dir import upload_working_dir_if_needed
 from ray._raylet import (  # type: ignore[attr-defined]
     AuthenticationMode,
     AuthenticationTokenLoader,
@@ -47,9 +48,11 @@ from raytx.orchestrator.deploy.supervisor import ray_worker
 from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
 from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
+from raytx.orchestrator.rpc.ray_calls import namespace_of
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
+from raytx.orchestrator.wire.runs import of_start
 
 # How many consecutive ports to try, starting at the preferred port.
 _TRIES = 100
@@ -479,7 +482,7 @@ def find_actor(namespace: str, name: str) -> Any:
     if not ray.is_initialized():
         raise unreachable_error(f"actor {name}: this process is not connected to Ray any more")
     try:
-        return ray.get_actor(name, namespace=namespace)
+        return ray.get_actor(name, namespace=namespace_of(name, namespace))
     except (ValueError, RayError, ConnectionError) as error:
         raise unreachable_error(f"actor {name}: {first_line(error)}") from None
 
@@ -487,13 +490,36 @@ def find_actor(namespace: str, name: str) -> Any:
 def kill_actors(namespace: str, names: list[str]) -> None:
     for name in names if ray.is_initialized() else []:
         with suppress(ValueError, RayError, ConnectionError):
-            ray.kill(ray.get_actor(name, namespace=namespace), no_restart=True)
+            ray.kill(ray.get_actor(name, namespace=namespace_of(name, namespace)), no_restart=True)
+
+
+def kill_run(record: DeploymentRecord) -> None:
+    """Kill a run's actors, and any that an interrupted reload has left."""
+    kill_actors(record.namespace, actor_names(record))
+    kill_other_runs(record.namespace)
+
+
+def kill_other_runs(namespace: str) -> None:
+    """Kill the shards and services that this run has replaced, or that were to replace it."""
+    with suppress(RayError, ConnectionError):
+        for one in ray.util.list_named_actors(all_namespaces=True) if ray.is_initialized() else []:
+            name, found = one["name"], one["namespace"]
+            if of_start(found) == of_start(namespace) and found != namespace_of(name, namespace):
+                kill_actors(found, [name])
+
+
+def upload_folder(folder: str) -> str:
+    """Send a folder to the cluster, and return the URI that actors can use as `working_dir`."""
+    # Ray accepts a local folder only for a whole job. A supervisor's job outlives its code.
+    with tempfile.TemporaryDirectory() as scratch:
+        found = upload_working_dir_if_needed({"working_dir": folder}, True, scratch)
+    return str(found["working_dir"])
 
 
 def remove_actors(record: DeploymentRecord) -> None:
     """Remove the actors that a killed supervisor left on a cluster, or raise E_UNREACHABLE."""
     join(record.address, None)
-    kill_actors(record.namespace, actor_names(record))
+    kill_run(record)
     leave()
 
 

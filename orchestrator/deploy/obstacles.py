@@ -1,0 +1,68 @@
+"""The reasons for refusing a deploy, and the wait for those that pass by themselves."""
+
+import time
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import closing
+from typing import Final, NamedTuple
+
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.storage.log_rows import load_stored
+from raytx.orchestrator.storage.place import Place
+
+# How long a reload waits for transactions that the new code would change.
+WAIT_S_MAX: Final = 10.0
+# How many transactions are read at once. Each input can take up to 4 MiB.
+CHUNK_SIZE: Final = 200
+
+
+class Obstacle(NamedTuple):
+    """A reason for refusing a deploy.
+
+    `message` includes the remedy, and names the first of the `transactions`. The obstacle passes
+    when all of those have ended; without any, it stays. `saga` is "" unless it concerns one saga.
+    """
+
+    message: str
+    transactions: Sequence[str] = ()
+    saga: str = ""
+
+
+def refuse(obstacles: Iterable[Obstacle]) -> None:
+    """Raise E_CONFIG if there are obstacles, listing each kind once."""
+    if obstacles := list(obstacles):
+        raise _refusal(obstacles)
+
+
+def ending_soon(place: Place, transactions: Collection[str], until_s: float) -> set[str]:
+    """Return the transactions that are neither parked nor asleep beyond a monotonic time."""
+    until_ms = (time.time() + until_s - time.monotonic()) * 1_000
+    ids = sorted(transactions)
+    with closing(place.read_log()) as log:
+        return {
+            one.begun.transaction
+            for start in range(0, len(ids), CHUNK_SIZE)
+            for one in load_stored(log, ids[start : start + CHUNK_SIZE])
+            if not one.parked and ((one.flow and one.flow.wake_ms) or 0) < until_ms
+        }
+
+
+def _refusal(obstacles: Sequence[Obstacle]) -> DefiniteError:
+    kinds: dict[str, list[Obstacle]] = {}
+    for one in obstacles:
+        kind = one.message.replace(one.transactions[0], "") if one.transactions else one.message
+        kinds.setdefault(kind, []).append(one)
+    lines = [_describe(same) for same in kinds.values()]
+    if len(lines) == 1:
+        return config_error(lines[0])
+    listed = "".join(f"\n{number}. {line}" for number, line in enumerate(lines, 1))
+    return config_error(f"{len(lines)} obstacles keep the new code from being deployed:{listed}")
+
+
+def _describe(same: Sequence[Obstacle]) -> str:
+    first = same[0]
+    more = len({txn for one in same for txn in one.transactions}) - 1
+    if more < 1:
+        return first.message
+    return first.message.replace(
+        first.transactions[0], f"{first.transactions[0]} (and {more:,} more)", 1
+    )
