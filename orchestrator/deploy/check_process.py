@@ -361,13 +361,15 @@ class _Worker:
         place, app = self._place, self._app
         match task.job:
             case _Job.NEXT_REQUESTS:
-                return self._write_requests(task)
+                self._write_requests(task)
             case _Job.CHECK:
-                return self._check(task)
+                self._check(task)
             case _Job.COMPARE_MIGRATIONS | _Job.TRY_MIGRATIONS:
                 tries = task.job is _Job.TRY_MIGRATIONS
                 return list(migration_obstacles(place, app, self._reporter.progress, tries=tries))
-        return self._outline(checks_settings=task.job is _Job.OUTLINE_AND_SETTINGS)
+            case _Job.OUTLINE | _Job.OUTLINE_AND_SETTINGS:
+                return self._outline(checks_settings=task.job is _Job.OUTLINE_AND_SETTINGS)
+        return None
 
     def _outline(self, *, checks_settings: bool) -> Outline:
         app, running = self._app, self._place.running()

@@ -75,7 +75,11 @@ def read_result(pipe: BinaryIO, progress: Callable[[str], None] = lambda _: None
 
 
 def start_child(
-    command: Sequence[str], environment: Mapping[str, str], **options: Any
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    *,
+    stdin: int = subprocess.DEVNULL,
+    **options: Any,
 ) -> tuple[Child, BinaryIO]:
     """Start a command, passing it the write end of a pipe as its last argument.
 
@@ -87,7 +91,8 @@ def start_child(
             [*command, str(writing)],
             env=environment,
             pass_fds=(writing,),
-            **{"stdin": subprocess.DEVNULL} | options,
+            stdin=stdin,
+            **options,
         )
     except BaseException:
         os.close(reading)

@@ -223,7 +223,8 @@ def next_requests(
 
 def progress_of(log: StoreSnapshot, ids: Sequence[str]) -> dict[str, tuple[int, int]]:
     """Return the numbers of each transaction's decision and of its last flow record, or 0."""
-    flows = dict(sorted(log.rows_in("SELECT txn, sequence FROM flow_records WHERE txn IN", ids)))
+    records = log.rows_in("SELECT txn, sequence FROM flow_records WHERE txn IN", ids)
+    flows: dict[str, int] = dict(sorted(records))
     decided = log.rows_in("SELECT txn, decided_sequence FROM transactions WHERE txn IN", ids)
     return {txn: (sequence, flows.get(txn, 0)) for txn, sequence in decided}
 

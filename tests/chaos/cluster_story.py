@@ -36,7 +36,7 @@ def test_a_client_survives_a_cut_off_node_a_reload_and_a_lost_head(site: Site) -
         site.write_app(head, "green")
         site.raytx(head, "reload --working-dir source")
         site.write_app(head, "blue", f"assert os.uname().nodename == {head!r}")
-        assert "the old code is running again" in site.raytx(head, "reload", 2).stderr
+        assert "the old code keeps running" in site.raytx(head, "reload", 2).stderr
         assert draw(client, 3)["colour"] == "green"
 
         # After this, the green version of the code exists only in the database.

@@ -124,12 +124,10 @@ def test_deployed_code_keeps_running_until_it_is_reloaded(
         assert stamp() == "first blue"
 
         # Simulate a transaction that begins after the command's own check.
-        monkeypatch.setattr(reload, "check_deploy", lambda *_: None)
+        monkeypatch.setattr(reload, "_check", lambda *_: None)
         renamed = APP.replace('name="stamp"', 'name="frank", operation="stamp"')
         data.with_name("office.py").write_text(renamed)
-        with pytest.raises(
-            DefiniteError, match=r"old code is running again: .* 'stamp' was removed"
-        ):
+        with pytest.raises(DefiniteError, match=r"old code keeps running: .* 'stamp' was removed"):
             reload.reload_code(DataDirectory(data))
         assert stamp() == "first blue"
 

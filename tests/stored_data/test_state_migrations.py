@@ -14,7 +14,7 @@ from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store_reader import SnapshotState
 from raytx.orchestrator.admin.backup import copy_deployment
 from raytx.orchestrator.deploy.in_process import actor_group, host
-from raytx.orchestrator.deploy.migration_check import applied_migrations, explain_failed_reload
+from raytx.orchestrator.deploy.migration_check import applied_migrations
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.wire.messages import Kind
@@ -221,14 +221,6 @@ def test_a_copy_to_another_engine_remembers_the_migrations(used, tmp_path) -> No
     copy = place_at(tmp_path / "copy")
     copy_deployment(place_at(used), copy, clinic.app, lambda _: None)
     assert applied_migrations(copy) == applied_migrations(place_at(used)) != {}
-
-
-@pytest.mark.parametrize("data", ["sqlite"], indirect=True)
-def test_a_failed_reload_says_when_the_old_code_cannot_run_again(used) -> None:
-    explain_failed_reload(place_at(used), {}, "why")
-    start(used, CentsTill()).close()
-    with pytest.raises(DefiniteError, match=r"migrated the state of till.*`raytx up`.*: why"):
-        explain_failed_reload(place_at(used), {}, "why")
 
 
 def split_name(key, value):

@@ -26,7 +26,7 @@ def node(name: str, address: str = "10.0.0.7", *, alive: bool = True) -> dict[st
 
 
 def options_of_shard(settings: Settings, head: Head, *, is_shared: bool) -> dict[str, Any]:
-    record = Mock(all_settings=settings.model_dump())
+    record = Mock(all_settings=settings.model_dump(), run="1")
     return deployment.Launcher(Mock(is_shared=is_shared), record, shop, head, None)._options(Shard)
 
 

@@ -93,11 +93,11 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
 
     third = reload_code(directory)
     assert third is not None
-    assert (third.namespace, third.owner, third.keeper) == ("newer", first.owner, True)
+    assert (third.run, third.owner, third.keeper) == (second.run, first.owner, True)
     # A new file that is not code changes nothing
     shop.with_name("letter.txt").touch()
     assert reload_code(directory) is None
     assert list((directory.path / "code" / third.code).rglob("letter.txt"))
-    assert [path.name for path in (directory.path / "code").iterdir() if path.is_dir()] == [
-        third.code
-    ]
+    # After a restart of its head, the supervisor runs the reloaded code.
+    os.kill(third.servers["head"], signal.SIGKILL)
+    assert next_run(directory, third).namespace == "newer"

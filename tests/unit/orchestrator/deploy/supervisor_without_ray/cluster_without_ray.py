@@ -1,4 +1,4 @@
-"""Replaces `supervisor.deployment` with a version that writes the record but starts no Ray.
+"""Replaces `supervisor.deployment` and `handover` with versions that only write the record.
 
 The namespace is set to TEXT from the app's module, so that a test can see which code is running.
 """
@@ -8,6 +8,8 @@ from __future__ import annotations
 import subprocess
 import sys
 from typing import Any
+
+from msgspec.structs import replace
 
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.deploy.launch import Supervision
@@ -34,7 +36,6 @@ class Deployment:
         """Do nothing, since this fake has no dashboard."""
 
     def stop(self, *, again: bool = False) -> None:
-
         self.head.kill()
         self.head.wait()
         self.directory.write_record(starting_again(self.record) if again else stopped(self.record))
@@ -42,6 +43,12 @@ class Deployment:
 
     def abandon(self) -> None:
         self.stop(again=True)
+
+
+def reload_deployment(deployment: Deployment, digest: str, _is_cancelled: Any) -> None:
+    before = deployment.record
+    deployment.record = replace(before, code=digest, previous_code=before.code)
+    deployment.directory.write_record(deployment.record)
 
 
 def start_deployment(

@@ -5,4 +5,5 @@ import sys
 if "raytx.orchestrator.deploy.supervisor" in sys.orig_argv:
     import cluster_without_ray
 
-    sys.modules["raytx.orchestrator.deploy.supervisor.deployment"] = cluster_without_ray
+    for name in ("deployment", "handover"):
+        sys.modules[f"raytx.orchestrator.deploy.supervisor.{name}"] = cluster_without_ray
