@@ -88,11 +88,7 @@ def start_child(
     reading, writing = os.pipe()
     try:
         child = subprocess.Popen(  # noqa: S603 - this interpreter, this package
-            [*command, str(writing)],
-            env=environment,
-            pass_fds=(writing,),
-            stdin=stdin,
-            **options,
+            [*command, str(writing)], env=environment, pass_fds=(writing,), stdin=stdin, **options
         )
     except BaseException:
         os.close(reading)
