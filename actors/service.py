@@ -18,6 +18,7 @@ from raytx.actors.runtime.operation import (
     definition_error,
     operation_names,
 )
+from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.state import State
 from raytx.actors.runtime.state_migrations import StateMigration, check_migrations
@@ -35,7 +36,16 @@ from raytx.orchestrator.runtime.participant import (
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
-__all__ = ["Call", "NotYet", "Operation", "Refused", "SerializableService", "Service", "State"]
+__all__ = [
+    "Call",
+    "NotYet",
+    "Operation",
+    "Refused",
+    "SerializableService",
+    "Service",
+    "State",
+    "TooLittle",
+]
 
 _KEEP_DATA_ELSEWHERE = ("raytx.actors.sql_service", "raytx.actors.http_service")
 

@@ -9,7 +9,7 @@ from raytx.orchestrator.definitions.event import Event, ReceivedEvent
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, Context, RollbackOrder, Saga, Step
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.definitions.tx import Abort, StepFailed, Tx, WaitTimeout
+from raytx.orchestrator.definitions.tx import Abort, StepError, StepFailed, Tx, WaitTimeout
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -72,6 +72,7 @@ __all__ = [
     "Settings",
     "Snapshot",
     "Step",
+    "StepError",
     "StepFailed",
     "Tx",
     "WaitTimeout",

@@ -2,9 +2,9 @@
 
 import asyncio
 import sys
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import Context
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
@@ -40,13 +40,38 @@ def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
     return [one for one in coroutines if one.cr_frame is not None]
 
 
+def mentions(coroutines: Iterable[Any], kind: type) -> bool:
+    """Whether suspended coroutines, or those that they await, run app code that names a class.
+
+    Code names the class if its module has imported the class, or if it spells out the name.
+    """
+    for frame in _frames(coroutines):
+        code, names = frame.f_code, frame.f_globals
+        if str(names.get("__name__")).startswith("raytx.orchestrator."):
+            continue
+        if kind.__name__ in (*code.co_names, *code.co_freevars):
+            return True
+        for value in list(names.values()):
+            if value is kind or (type(value) is tuple and any(one is kind for one in value)):
+                return True
+    return False
+
+
+def _frames(awaitables: Iterable[Any]) -> Iterator[FrameType]:
+    for outer in awaitables:
+        one = outer
+        while frame := getattr(one, "cr_frame", None) or getattr(one, "gi_frame", None):
+            yield frame
+            one = getattr(one, "cr_await", None) or getattr(one, "gi_yieldfrom", None)
+
+
 def describe_interruption(error: BaseException) -> str:
     """Explain why a flow was interrupted; "" for any other error."""
     if not isinstance(error, TookTooLongError):
         return ""
     return (
         "the flow was interrupted because it did not reach its next step or wait"
-        f"{error.where}: end the loop, catch StepFailed or WaitTimeout instead of using "
+        f"{error.where}: end the loop, catch StepError or WaitTimeout instead of using "
         f"a bare `except:`, and move work that takes over {CALL_S_MAX:g} s of CPU into a service"
     )
 

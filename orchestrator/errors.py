@@ -105,6 +105,8 @@ class ErrorCode(StrEnum):
     INVALID_INPUT = "E_INVALID_INPUT"
     INVALID_KEY = "E_INVALID_KEY"
     TOO_LARGE = "E_TOO_LARGE"
+    TOO_LITTLE = "E_TOO_LITTLE"
+    HELD = "E_HELD"
     UNKNOWN_SAGA = "E_UNKNOWN_SAGA"
     KEY_CONFLICT = "E_KEY_CONFLICT"
     OVERLOADED = "E_OVERLOADED"
@@ -202,6 +204,15 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.TOO_LARGE: CatalogueEntry(
         "an input, result, event or query answer exceeds its size limit",
         "split the transaction, or return less data",
+    ),
+    ErrorCode.TOO_LITTLE: CatalogueEntry(
+        "`state.take` found less than it needs, not counting what other flows hold",
+        "add to the quantity, or catch `TooLittle` in the handler to refuse with your own code",
+    ),
+    ErrorCode.HELD: CatalogueEntry(
+        "a step needs a key that a waiting flow has changed and still holds",
+        "try again when that flow has ended; if the key is a count, use `state.take` and "
+        "`state.add`",
     ),
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
         "the deployed app has no saga with this name or version",

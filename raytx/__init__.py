@@ -6,7 +6,15 @@ from raytx import old_names
 
 if TYPE_CHECKING:
     from raytx.actors.http_service import HttpService
-    from raytx.actors.service import Call, NotYet, Refused, SerializableService, Service, State
+    from raytx.actors.service import (
+        Call,
+        NotYet,
+        Refused,
+        SerializableService,
+        Service,
+        State,
+        TooLittle,
+    )
     from raytx.actors.sql_service import SqlService
     from raytx.orchestrator import (
         Abort,
@@ -42,6 +50,7 @@ if TYPE_CHECKING:
         Settings,
         Snapshot,
         Step,
+        StepError,
         StepFailed,
         Tx,
         Waiting,
@@ -94,7 +103,9 @@ __all__ = [
     "SqlService",
     "State",
     "Step",
+    "StepError",
     "StepFailed",
+    "TooLittle",
     "TransactionQuery",
     "TransactionSummary",
     "Tx",
@@ -109,7 +120,7 @@ old_names.install()
 # project. The public names that are not listed here come from `raytx.orchestrator`.
 _LATER = {
     **dict.fromkeys(
-        ("Call", "NotYet", "Refused", "SerializableService", "Service", "State"),
+        ("Call", "NotYet", "Refused", "SerializableService", "Service", "State", "TooLittle"),
         "raytx.actors.service",
     ),
     "HttpService": "raytx.actors.http_service",

@@ -185,7 +185,12 @@ class ServiceActor(Actor):
         if self._query_server is None:
             found = queries_of(self._service, self._store.tables)
             self._query_server = QueryServer(
-                self._spec.name, found, self._store, self._writer, self._runner.quarantine
+                self._spec.name,
+                found,
+                self._store,
+                self._writer,
+                self._runner.quarantine,
+                held=self._runner.held,
             )
         name, server, position = self._spec.name, self._query_server, batch.position
         if position is None:

@@ -19,6 +19,7 @@ from raytx.actors.runtime.ledger import Action, Fence, Key, Row, RowState, decid
 from raytx.actors.runtime.locking.locks import LockRow, LockTable
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store
@@ -201,6 +202,10 @@ class BatchRunner:
         if tables.is_synced:
             return outcomes
         return [Handled(one.work, not_yet_durable(one.reply)) for one in outcomes]
+
+    def held(self, key: str) -> int:
+        """Return the value of `State.held` for a query."""
+        return 0 if self.locks is None else self.locks.holds.amount(key)
 
     def open_keys(self, limit: int) -> list[Key]:
         """Return the oldest steps that await a decision. Newer ones can be read from the store."""
@@ -736,7 +741,13 @@ def run_handler(
     Raises:
         RefusedRequest: the result cannot be stored.
     """
-    result = operation.start(command, state, request, answer)
+    try:
+        result = operation.start(command, state, request, answer)
+    except TooLittle as error:
+        # An external call's effect is undone only after a result, or a refusal by the handler.
+        if operation.calls_outside:
+            raise
+        result = Refused(ErrorCode.TOO_LITTLE, str(error))
     if isinstance(result, Refused if operation.locks else _NO_RESULTS):
         return result, None, None
     try:

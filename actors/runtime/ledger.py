@@ -208,6 +208,7 @@ def vote(
         ticket,
         after,
         is_read_only,
+        ticket > 0,
     )
 
 

@@ -79,8 +79,10 @@ class QueryServer:
         store: Store,
         writer: Writer,
         quarantine: Quarantine | None = None,
+        *,
+        held: Callable[[str], int] | None = None,
     ) -> None:
-        self._service, self._queries = service, queries
+        self._service, self._queries, self._held = service, queries, held
         self._store, self._writer, self._quarantine = store, writer, quarantine
         self._calls: deque[_Call] = deque()
         # The views of snapshots whose remaining parts have not been requested yet, each with its
@@ -189,7 +191,9 @@ class QueryServer:
 
     def _committed(self) -> QueryState:
         store = self._store
-        return QueryState(store.value_for_query, store.sorted_keys, store.scan_for_query)
+        return QueryState(
+            store.value_for_query, store.sorted_keys, store.scan_for_query, self._held
+        )
 
     def _finish_job(self, served: int) -> None:
         self._running = False

@@ -8,10 +8,11 @@ from typing import Any
 import msgspec
 
 from raytx.actors.runtime.ledger import Row, RowState
+from raytx.actors.runtime.locking.changes import decided_writes
 from raytx.actors.runtime.state import BatchState, paged
 from raytx.actors.runtime.store import lock_of, row_of
 from raytx.actors.runtime.store_reader import checked_items
-from raytx.actors.runtime.views import decided_writes, finish_hold, is_committed
+from raytx.actors.runtime.views import finish_hold, is_committed
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
 from raytx.orchestrator.storage.tables import ANY_LENGTH, LEDGER_COLUMNS, Columns, StoreSnapshot
@@ -41,7 +42,7 @@ def settle_copy(
     if None in locks:
         raise store.damaged("a lock row is damaged")
     store.close()
-    _apply(copy, decided_writes(filter(None, locks), committing))
+    _apply(copy, decided_writes(filter(None, locks), committing, _layer(copy).value))
     new_context, operations = context_maker(), service.bound
     for kind, order in _ORDERS.items():
         for (data,) in copy.stream(

@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn, Protocol
 import msgspec
 from ormsgpack import packb
 
+from raytx.actors.runtime.quantities import TooLittle, check_amount, checked_quantity
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.tables import ALL_ROWS, ANY_LENGTH, key_range
 from raytx.orchestrator.values.value_types import NATIVE_ONLY, read_extension, with_extensions
@@ -88,6 +89,43 @@ class State(MutableMapping[str, Any]):
         most = ALL_ROWS if limit is None else min(limit, ALL_ROWS)
         return islice(self._scan(prefix, after, most, reverse=reverse), most)
 
+    def take(self, key: str, amount: int) -> None:
+        """Subtract from a quantity, which is an `int` under an ordinary key.
+
+        In a `SerializableService`, takes and adds of one key do not wait for each other, and a flow
+        that waits holds only the amount that it has taken. An absent key counts as 0.
+
+        Raises:
+            TooLittle: the quantity, without the amounts that other flows hold, is less than
+                `amount`. Unless the handler catches it, the step is refused with E_TOO_LITTLE.
+            TypeError, ValueError: the amount or the key's value is not an `int`, or the amount is
+                negative.
+        """
+        check_amount("take", key := checked_key(key), amount)
+        value = checked_quantity("take", key, self.get(key, 0))
+        if value < amount:
+            raise TooLittle(key, amount, value)
+        self[key] = value - amount
+
+    def add(self, key: str, amount: int) -> None:
+        """Add to a quantity; see `take`. Others can take the amount once it is committed.
+
+        Raises:
+            TypeError, ValueError: the amount or the key's value is not an `int`, or the amount is
+                negative.
+        """
+        check_amount("add", key := checked_key(key), amount)
+        self[key] = checked_quantity("add", key, self.get(key, 0)) + amount
+
+    def held(self, key: str) -> int:
+        """Return how much of a quantity waiting flows have taken, or 1 if one has written the key.
+
+        The key's value still includes that amount, and the running flow's own hold does not count.
+        This call takes no lock. It returns 0 in a snapshot, and outside a `SerializableService`.
+        """
+        checked_key(key)
+        return 0
+
     def __len__(self) -> int:
         return sum(1 for _ in self)
 
@@ -147,6 +185,26 @@ def encode_value(key: str, value: Any) -> bytes:
         return _encode(with_extensions(value))
     except (TypeError, ValueError) as error:
         raise TypeError(f"state[{key!r}]: {error}") from None
+
+
+def encode_quantity(value: int) -> bytes:
+    try:
+        return _encode(value)
+    except OverflowError:
+        return _encode(with_extensions(value))
+
+
+def check_new_key(key: str, length_max: int) -> None:
+    """Raise `ValueError` if the database cannot store a key."""
+    if not (key.isascii() or is_encodable(key)):
+        raise ValueError(
+            f"state[{key!r}]: the key contains an unpaired surrogate character: remove it"
+        )
+    if len(key) > length_max:
+        raise ValueError(
+            f"state[{key[:40]!r}...]: the key has {len(key)} characters, but this database "
+            f"allows at most {length_max}: use a hash of the key"
+        )
 
 
 class Layer(Protocol):
@@ -278,17 +336,25 @@ def decoded(items: Items) -> Pairs:
 
 
 class QueryState(State):
-    """The state of a query or an audit; the arguments are those of `BatchState`."""
+    """The state of a query or an audit; see `BatchState` and `State.held` for the arguments."""
 
-    __slots__ = ("_stored",)
+    __slots__ = ("_held", "_stored")
 
     def __init__(
         self,
         read: Callable[[str], bytes | None],
         keys: Callable[[], Iterable[str]],
         scan: Scan | None = None,
+        held: Callable[[str], int] | None = None,
     ) -> None:
-        self._stored = BatchState(read, keys, ANY_LENGTH, scan)
+        self._stored, self._held = BatchState(read, keys, ANY_LENGTH, scan), held
+
+    def take(self, key: str, amount: int) -> None:  # noqa: ARG002 - see `State`
+        _refuse_write(key)
+
+    def held(self, key: str) -> int:
+        key = checked_key(key)
+        return 0 if self._held is None else self._held(key)
 
     def end(self) -> None:
         """Reject any further use of this state, because the query's view of the data has ended."""
@@ -366,15 +432,8 @@ class OperationState(State):
     def __setitem__(self, key: str, value: Any) -> None:
         if type(key) is not str:
             key = checked_key(key)
-        if not (key.isascii() or is_encodable(key)):
-            raise ValueError(
-                f"state[{key!r}]: the key contains an unpaired surrogate character: remove it"
-            )
-        if len(key) > self._batch.key_length_max:
-            raise ValueError(
-                f"state[{key[:40]!r}...]: the key has {len(key)} characters, but this database "
-                f"allows at most {self._batch.key_length_max}: use a hash of the key"
-            )
+        if not key.isascii() or len(key) > self._batch.key_length_max:
+            check_new_key(key, self._batch.key_length_max)
         try:
             # Try the fast path first, since most values contain only msgpack's native types.
             packed = packb(value, None, NATIVE_ONLY)
@@ -453,7 +512,7 @@ class _Ended:
 
     __slots__ = ()
     __getitem__ = __setitem__ = __delitem__ = __contains__ = __iter__ = refuse_late_use
-    get = _scan = refuse_late_use
+    get = held = _scan = refuse_late_use
 
 
 class _EndedQueryState(_Ended, QueryState):

@@ -8,7 +8,7 @@ committed data, because the process exits if a commit fails.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
@@ -140,9 +140,9 @@ class Store:
             self.open_rows.add_page(self.open_keys(after, limit), limit)
         return self.open_rows.counted_to is None
 
-    def lock_rows(self) -> list[LockRow]:
+    def lock_rows(self, transactions: Sequence[str] | None = None) -> list[LockRow]:
         found = []
-        for columns in self.tables.lock_rows():
+        for columns in self.tables.lock_rows(transactions):
             lock = lock_of(columns)
             if lock is None:
                 raise self.tables.damaged(f"the lock row of {columns[0]} {columns[1]} is damaged")

@@ -7,11 +7,12 @@ back all other holds.
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final, NamedTuple, Self
 from weakref import WeakSet
 
 from raytx.actors.runtime.ledger import Key, Row, RowState
+from raytx.actors.runtime.locking.changes import decided_writes
 from raytx.actors.runtime.locking.locks import LockRow, LockTable, Writes
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.quarantine import Lane, Mark, Quarantine, mark_of
@@ -20,7 +21,6 @@ from raytx.actors.runtime.state import BatchState, OperationState, QueryState
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.user_code import context_maker, is_app_error
-from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, Kind, Position
 
 # How far back the undo log reaches.
@@ -226,7 +226,8 @@ class View:
             for step, lock in locks.rows_of(transaction).items()
         }
         rows.update(before.locks)
-        self._scratch.writes.update(decided_writes(filter(None, rows.values()), self._committing))
+        found, scratch = filter(None, rows.values()), self._scratch
+        scratch.writes.update(decided_writes(found, self._committing, scratch.value))
 
     def _finish_holds(self, quarantine: Quarantine | None) -> None:
         """Roll back the undecided or aborted holds, and then commit the other holds.
@@ -261,19 +262,6 @@ class View:
 def is_committed(row: Row, committing: Mapping[str, Committing]) -> bool:
     decided = committing.get(row.transaction)
     return decided is not None and (decided.commits is None or row.step in decided.commits)
-
-
-def decided_writes(locks: Iterable[LockRow], committing: Mapping[str, Committing]) -> Writes:
-    """Return the writes of decided executions; other lock rows have had no effect.
-
-    The writes are applied in the order of their chains.
-    """
-    writes: Writes = {}
-    for lock in sorted(locks, key=lambda lock: (begin_order(lock.row.transaction), lock.position)):
-        decided = committing.get(lock.row.transaction)
-        if decided is not None and decided.execution == lock.execution:
-            writes.update(lock.writes)
-    return writes
 
 
 def finish_hold(

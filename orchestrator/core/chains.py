@@ -216,13 +216,13 @@ def is_conclusive(execution: Execution) -> bool:
     """Whether the votes so far are valid together, so that the transaction may end on them.
 
     A service voids an entry if its latest step must wait. The earlier votes of an entry therefore
-    count only once the latest step has been answered. No step runs after a refused one.
+    count only once the latest step has been answered. No step runs after one that cannot run.
     """
     if execution.unsettled or execution.has_changed:
         return False
     for steps in execution.entries.values() if execution.unvoted else ():
         for progress in steps if steps[0].has_voted else ():
-            if progress.phase is not Phase.SENT:
+            if progress.phase is not Phase.SENT or progress.vote.has_locks:
                 continue
             if progress.vote.refusal is None and not progress.error_code:
                 return False

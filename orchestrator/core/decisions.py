@@ -53,12 +53,19 @@ class Decisions:
         chains.pass_tickets(execution, decided)
 
     def decide_abort(
-        self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
+        self,
+        txn: Transaction,
+        code: str,
+        message: str,
+        progress: StepProgress | None = None,
+        *,
+        where: tuple[str, str] = ("", ""),
     ) -> None:
         """Propose ABORT, unless a decision is already stored or on its way to the log.
 
         `progress` is the step that caused the abort, if one did. If that step got no vote, the
-        transaction may be parked instead.
+        transaction may be parked instead. `where` has the service and the name of such a step if
+        the transaction no longer has it.
         """
         if txn.deciding is not None or txn.decided is not None:
             return
@@ -69,7 +76,7 @@ class Decisions:
             # Nobody has refused the work: its data changed while it had to give up its locks.
             self._parking.park(txn, code, message, progress)
             return
-        step = progress.step if progress else None
+        service, step = (progress.step.service, progress.step.name) if progress else where
         attempts = progress.tries if progress else 0
         self.decide(
             txn,
@@ -79,8 +86,8 @@ class Decisions:
                 self._call.wall_ms,
                 str(code),
                 message,
-                step.service if step else "",
-                step.name if step else "",
+                service,
+                step,
                 attempts,
                 flow=txn.driver.end_of_abort(txn),
             ),

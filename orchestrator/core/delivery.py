@@ -78,7 +78,8 @@ class Delivery:
                 progress.vote.position,
                 is_speculative,
                 restarts,
-                may_skip_sync=may_skip_sync,
+                may_skip_sync,
+                txn.held_execution,
             )
         )
 

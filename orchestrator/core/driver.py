@@ -57,12 +57,16 @@ class Driver(ABC, Generic[Txn]):
         """Send the steps that were waiting for the conditions of all votes to be met."""
 
     @abstractmethod
-    def on_yes(self, txn: Txn, progress: StepProgress) -> None:
-        """Continue after a step's first vote, which was yes."""
+    def on_vote(self, txn: Txn, progress: StepProgress) -> None:
+        """Continue after a step's first vote: a yes, or a refusal that the driver takes."""
+
+    def takes_refusal(self, _txn: Txn, _progress: StepProgress) -> bool:
+        """Whether a locking step's refusal is an answer like any other, and not a failure."""
+        return False
 
     @abstractmethod
     def on_failure(self, txn: Txn, progress: StepProgress, code: str, message: str) -> None:
-        """Handle a compensating step that was refused or has timed out."""
+        """Handle a step that was refused or has timed out."""
 
     def on_rollback_reply(self, txn: Txn, progress: StepProgress) -> None:
         """Handle a reply to the rollback of an abandoned step before the decision."""

@@ -13,7 +13,7 @@ A new execution begins if a step's request has changed with an earlier result, o
   until the stalled step is retried or, for a compensating step, until that step has voted.
 
 A transaction never gives way once it is *frozen*, which means that it has sent a compensating step
-whose request may rest on its locks.
+whose request may rest on its locks, or that it is ending a part.
 """
 
 from __future__ import annotations
@@ -46,6 +46,8 @@ from raytx.orchestrator.wire.records import Decided
 
 # After this many restarts, a transaction becomes STRICT, so that its results no longer change.
 RESTARTS_BEFORE_STRICT = 8
+# A step leaves its chain if the first transaction of the chain is still busy after this time.
+CHAIN_WAIT_MS = 1_000
 # A sleeping flow loses its execution counter, so each wake raises the first execution number by
 # this amount.
 EXECUTIONS_PER_WAKE = 1 << 15
@@ -143,7 +145,9 @@ class Executions:
             since_ms = waiters[step.name].since_ms if step.name in waiters else self._call.wall_ms
             waiters[step.name] = AwaitedLock(lock, since_ms)
             progress.note_error("", progress.error_message)
-        elif all(one.phase is Phase.YES for one in _before(execution, progress)):
+        elif all(
+            one.phase is Phase.YES or one.vote.has_locks for one in _before(execution, progress)
+        ):
             # The prepare has overtaken an earlier one, or the service has lost the entry.
             self._delivery.retry_at(txn, progress, 0)
 
@@ -151,11 +155,13 @@ class Executions:
         """Resend a prepare whose vote or new vote may have been lost, without counting an attempt.
 
         The void steps before it are resent too, because a service does not store its waiters. A
-        step behind a frozen transaction leaves the chain instead, because the wait may be long.
+        step behind a frozen or slow transaction leaves the chain instead. Its other keys would
+        otherwise stay locked for as long, and so would the keys of all steps behind it.
         """
         execution = execution_of(txn)
         ahead = (other.execution for other in self.chains.ahead_of(progress))
-        if any(theirs is not None and theirs.is_frozen for theirs in ahead):
+        is_late = self._call.now_ms - progress.first_sent_ms >= CHAIN_WAIT_MS
+        if any(one and (one.is_frozen or (is_late and _is_first(one))) for one in ahead):
             self.restart(txn, Caution.ALONE)
             return
         for earlier in _before(execution, progress):
@@ -227,6 +233,15 @@ class Executions:
         execution_of(txn).restarts += 1
         txn.driver.proceed(txn)
 
+    def hold(self, txn: Transaction, execution: int) -> None:
+        """End the execution of a part that the log has stored, so that its entries become holds."""
+        txn.held_execution, ended = execution, execution_of(txn)
+        assert ended.number == execution, "a part keeps its locks until it is logged"
+        self._release(txn, ended)
+        txn.execution = Execution(txn.id, execution + 1)
+        for progress in ended.sent:
+            txn.remove_step(progress.step.name)
+
     def release_idle(self, txn: Transaction) -> None:
         """Release a parked transaction's locks."""
         if txn.execution is not None:
@@ -276,8 +291,18 @@ class Executions:
             step = progress.step
             effects.urgent.add(step.service)
             effects.commands[step.service].append(
-                Command(txn.id, step.name, Kind.ROLLBACK, 0, txn.epoch, "", execution=ended.number)
+                release_command(txn.id, step.name, txn.epoch, ended.number, txn.held_execution)
             )
+
+
+def release_command(transaction: str, step: str, epoch: int, execution: int, held: int) -> Command:
+    """Return the rollback that drops an execution's entry or, if it is `held`, makes it a hold."""
+    return Command(transaction, step, Kind.ROLLBACK, 0, epoch, "", execution=execution, held=held)
+
+
+def _is_first(execution: Execution) -> bool:
+    """Whether an execution delays its chain, and is neither delayed by it nor being decided."""
+    return not (execution.unsettled or execution.passed)
 
 
 def _before(execution: Execution, progress: StepProgress) -> list[StepProgress]:

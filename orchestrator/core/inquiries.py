@@ -6,7 +6,7 @@ again later.
 
 from __future__ import annotations
 
-from raytx.orchestrator.core.executions import execution_of, finishing_execution
+from raytx.orchestrator.core.executions import execution_of, finishing_execution, release_command
 from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction, fate_of
 from raytx.orchestrator.wire.ids import began_ms_of
@@ -27,7 +27,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
         resolved = progress.resolved if progress else inquiry.step in txn.resolved_steps
         return settle(inquiry, txn.decided, txn.epoch, resolved=resolved)
     if _is_orphan(txn, inquiry):
-        return _release(inquiry, txn.epoch)
+        return _release(inquiry, txn.epoch, txn.held_execution)
     progress = txn.steps.get(inquiry.step)
     if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
         # The flow has abandoned this step.
@@ -40,10 +40,10 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
 def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Command | None:
     """Answer an inquiry about a transaction that exists only in the log."""
     if (records := stored.sleeper) is not None:
-        # A sleeper needs no locks. The holds of a cancelled sleeper are rolled back when the
-        # sleeper wakes.
+        # A sleeper needs no locks, so its entry is an orphan or a hold. The holds of a cancelled
+        # sleeper are rolled back when the sleeper wakes.
         is_over = inquiry.execution or _may_roll_back(records, inquiry.step)
-        return _release(inquiry, epoch) if is_over else None
+        return _release(inquiry, epoch, records.held_execution) if is_over else None
     return None if stored.decided is None else settle(inquiry, stored.decided, epoch)
 
 
@@ -88,7 +88,7 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
 
 
 def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
-    """Whether to drop a lock row of an earlier execution.
+    """Whether to drop a lock row of an earlier execution, or to turn it into a hold.
 
     A row from before a crash is normally kept, so that the new execution reads the same values. The
     row must be dropped if its transaction is idle. It must also be dropped if the transaction is
@@ -96,6 +96,8 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
+    if inquiry.execution <= txn.held_execution:
+        return True
     if txn.run_state is RunState.QUEUED:
         # A suspect may have a stored decision that has not been applied yet.
         return txn.trust is Trust.SUSPECT and not txn.is_finish_planned
@@ -117,7 +119,5 @@ def _may_roll_back(records: FlowRecords, step: str) -> bool:
     return False
 
 
-def _release(inquiry: Inquiry, epoch: int) -> Command:
-    return Command(
-        inquiry.transaction, inquiry.step, Kind.ROLLBACK, 0, epoch, "", execution=inquiry.execution
-    )
+def _release(inquiry: Inquiry, epoch: int, held: int = 0) -> Command:
+    return release_command(inquiry.transaction, inquiry.step, epoch, inquiry.execution, held)

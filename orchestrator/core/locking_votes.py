@@ -94,7 +94,7 @@ class LockingVotes:
             execution.has_changed |= refusal != progress.vote.refusal or result != (
                 progress.result or b""
             )
-        progress.note_locking_vote(refusal)
+        progress.note_locking_vote(refusal, has_locks=reply.has_locks)
         if refusal is None and progress.phase is not _VOTED:
             txn.move_step(progress, _VOTE_YES)
             progress.set_timeout(NEVER_MS)
@@ -108,21 +108,25 @@ class LockingVotes:
         self._executions.on_vote(txn, execution, progress)
         if not is_first or execution.has_changed:
             advance(txn)
-        elif refusal is not None:
+        elif refusal is not None and not txn.driver.takes_refusal(txn, progress):
             self._prepares.conclude_refusal(txn, progress)
         elif execution.conclusion is None:
-            txn.driver.on_yes(txn, progress)
+            txn.driver.on_vote(txn, progress)
         else:
             advance(txn)
 
     def _must_restart(self, txn: Transaction, execution: Execution, progress: StepProgress) -> bool:
         """Whether a vote leaves steps behind that a replay could not correct.
 
-        A service runs no step after a refused one, so it never replaces the void votes of those
-        steps. A step that a circuit breaker holds back was chosen on the previous results.
+        A service runs no step after one that it cannot run, so it never replaces the void votes of
+        those steps. A step that a circuit breaker holds back was chosen on the previous results.
         """
         later = execution.entries[progress.step.service][progress.vote.position + 1 :]
-        if progress.vote.refusal is not None and any(one.has_voted for one in later):
+        if (
+            not progress.vote.has_locks
+            and progress.vote.refusal
+            and any(one.has_voted for one in later)
+        ):
             return True
         return execution.has_changed and any(
             one.is_held_back

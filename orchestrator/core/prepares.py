@@ -80,19 +80,13 @@ class Prepares:
         conclude(txn, partial(self.fail, txn, progress, *progress.vote.refusal))
 
     def fail(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
-        """Give up on a step's vote.
-
-        No transaction can continue without a locking step, because a service runs no further step
-        of an entry after a refusal.
-        """
+        """Give up on a step's vote."""
         txn.move_step(progress, StepEvent.FAIL)
         if code in _MISFITS and txn.parks_on_fault:
             self._parking.park_for_service(txn, progress, f"{code}: {message}")
         elif code in OUTAGES and txn.outlasts_trouble and not progress.has_own_limit:
             # A flow would mistake the outage for a refusal.
             self._parking.park_for_outage(txn, progress, message)
-        elif progress.step.service in self._serializable:
-            self._decisions.decide_abort(txn, code, message, progress)
         else:
             txn.driver.on_failure(txn, progress, code, message)
 

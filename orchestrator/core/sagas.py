@@ -113,7 +113,7 @@ class SagaDriver(Driver[Transaction]):
             return
         self._executions.restart(txn)
 
-    def on_yes(self, txn: Transaction, progress: StepProgress) -> None:
+    def on_vote(self, txn: Transaction, progress: StepProgress) -> None:
         saga, execution = txn.saga, txn.execution
         assert saga is not None
         if execution is None and not txn.votes_missing:

@@ -37,6 +37,8 @@ class LockingVote(msgspec.Struct, eq=False):
     after: dict[str, int] = {}
     # The code and message of a refusal that does not count yet.
     refusal: tuple[str, str] | None = None
+    # Whether the service has run the step, and keeps its locks.
+    has_locks: bool = False
 
 
 # All steps that are in no entry share this vote, which never changes.
@@ -169,7 +171,8 @@ class StepProgress(msgspec.Struct, eq=False):
         """Record that the current attempt is answered, so that its timer is no timeout."""
         self.answered_attempt = self.attempt
 
-    def note_locking_vote(self, refusal: tuple[str, str] | None) -> None:
+    def note_locking_vote(self, refusal: tuple[str, str] | None, *, has_locks: bool) -> None:
+        self.vote.has_locks = has_locks
         self.vote.refusal, self.answered_attempt, self.error_code = refusal, self.attempt, ""
 
     def note_working(self, outside_calls: int) -> None:

@@ -62,6 +62,8 @@ class Transaction(msgspec.Struct, eq=False):
     flow: FlowProgress | None = None
     # None until the transaction is involved with locks.
     execution: Execution | None = None
+    # The execution of the latest part that the log has stored; 0 if the flow holds nothing.
+    held_execution: int = 0
     id: str = ""
     # The partition of the id, which is also the partition of the key.
     partition: int = 0
@@ -403,7 +405,9 @@ class Transaction(msgspec.Struct, eq=False):
     def is_waiting(self) -> bool:
         """Whether a step waits on `NotYet`, and no other step has a message under way."""
         return bool(self.waits) and all(
-            p.waits or p.parked or p.phase not in (Phase.SENT, Phase.FINISHING)
+            p.waits
+            or p.parked
+            or (p.phase is not _FINISHING and (p.phase is not Phase.SENT or p.has_voted))
             for p in self.steps.values()
         )
 

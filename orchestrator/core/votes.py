@@ -57,7 +57,7 @@ class Votes:
             txn.move_step(progress, _VOTE_YES)
             txn.set_result(progress, reply.result)
             progress.stop_timer()
-            txn.driver.on_yes(txn, progress)
+            txn.driver.on_vote(txn, progress)
         elif status in REFUSALS:
             self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             self._prepares.fail(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)

@@ -117,8 +117,8 @@ class Asked:
         "_misuses",
         "abandoned",
         "awaitables",
+        "branches",
         "events",
-        "failed_gather",
         "fatal",
         "gathers",
         "has_branch_contexts",
@@ -133,6 +133,7 @@ class Asked:
         "sagas",
         "steps",
         "targets",
+        "undone",
     )
 
     def __init__(
@@ -158,9 +159,9 @@ class Asked:
         self.abandoned: list[str] = []
         # The first rule that the function has broken, which ends the flow.
         self.fatal: FlowError | None = None
-        # The call site of a `gather` that raised after its locking steps had run. Such a failure
-        # forces the flow to abort.
-        self.failed_gather: CallSite | None = None
+        # The locking steps that have succeeded in a `gather` that raised.
+        self.undone: list[FlowStep] = []
+        self.branches: list[Coroutine[Any, Any, Any]] = []
         # Whether the function is running now, and is not being closed.
         self.is_running = False
         # Whether a `gather` that has raised is closing its other branches.
@@ -220,14 +221,14 @@ class Asked:
         self._count_misuse()
         raise error
 
-    def abandon(self, steps: list[FlowStep], site: CallSite) -> None:
+    def abandon(self, steps: list[FlowStep]) -> None:
         """Give up the steps that the branches of a failed `gather` have begun."""
         for step in steps:
             if step.answer is not None and not step.abandoned:
-                if step.locking:
-                    self.failed_gather = self.failed_gather or site
-                else:
+                if not step.locking:
                     self.abandoned.append(step.name)
+                elif not step.answer.code:
+                    self.undone.append(step)
             step.abandoned = True
 
     def target_of(self, handler: Any) -> Target:

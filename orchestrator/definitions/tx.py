@@ -78,8 +78,11 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
         self.message = clipped(escape_control_characters(message))
 
 
-class StepFailed(Abort):
+class StepError(BaseException):
     """A step was refused or timed out. If uncaught, this error aborts the flow with its code.
+
+    Catch it by name: like `asyncio.CancelledError`, it is not an `Exception`. A flow whose code
+    never mentions `StepError` aborts at a failed `transact_` step, even inside a bare `except:`.
 
     Attributes:
         code: the code of the service's refusal, or an `ErrorCode`.
@@ -89,8 +92,13 @@ class StepFailed(Abort):
     """
 
     def __init__(self, code: str, message: str, service: str, step: str) -> None:
-        super().__init__(code, message)
-        self.service, self.step = service, step
+        checked = Abort(code, message)
+        BaseException.__init__(self, *checked.args)
+        self.code, self.message, self.service, self.step = code, checked.message, service, step
+
+
+class StepFailed(StepError, Abort):  # noqa: N818 - a released name
+    """The `StepError` of a `prepare_` step, which `except Exception` catches too."""
 
 
 class WaitTimeout(Abort):
@@ -105,6 +113,10 @@ class WaitTimeout(Abort):
         which = f"{event!r} for {item!r}" if item else " or ".join(map(repr, (event, *others)))
         super().__init__(ErrorCode.WAIT_TIMEOUT, f"the event {which} did not arrive in time")
         self.event, self.item = event, item
+
+
+# The errors that abort a flow with their code. Any other error is a bug.
+ENDINGS = (Abort, StepError)
 
 
 class Tx:
@@ -181,8 +193,7 @@ class Tx:
             An awaitable of the handler's result.
 
         Raises:
-            StepFailed: the step was refused or timed out, and is rolled back. The failure of a step
-                at a `SerializableService` cannot be caught: it aborts the flow.
+            StepError: the step was refused or timed out, and has no effect.
         """
         asked = self._asked.checked()
         target = asked.target_of(handler)
@@ -224,7 +235,7 @@ class Tx:
         branches have been answered. Each branch has its own context variables and decimal context.
 
         If a branch raises, `gather` raises the same exception, and the steps of all branches are
-        rolled back at once. If any of those steps was a locking step, the flow must abort.
+        undone. The flow can catch the exception and continue.
 
         Args:
             branches: steps or coroutines.
@@ -441,7 +452,8 @@ class Tx:
         while (answer := step.answer) is None or answer.code == UNANSWERED:
             await Ask([step])
         if answer.code:
-            raise StepFailed(answer.code, answer.message, step.service, step.name)
+            error = StepError if step.locking else StepFailed
+            raise error(answer.code, answer.message, step.service, step.name)
         return target.read_result(answer.result)
 
     async def _sleep(self, wait: WaitFor) -> None:
@@ -474,11 +486,12 @@ class Tx:
             for index, branch in enumerate(branches)
         }
         results: list[Any] = [None] * len(branches)
+        self._asked.branches += branches
         try:
             while steps := self._resume_all(running, results, begun, limit):
                 await Ask(steps)
-        except Exception:
-            self._asked.abandon(begun, site)
+        except (Exception, StepError):
+            self._asked.abandon(begun)
             raise
         finally:
             if running:
@@ -498,7 +511,7 @@ class Tx:
         """
         suspended = 0
         steps: list[FlowStep] = []
-        failure: Exception | None = None
+        failure: BaseException | None = None
         gathers = self._asked.checked().gathers
         gathers.append(begun)
         try:
@@ -514,11 +527,11 @@ class Tx:
                 except StopIteration as stop:
                     results[index] = stop.value
                     del running[index]
-                except Exception as error:  # noqa: BLE001 - raised below
+                except (Exception, StepError) as error:  # noqa: BLE001 - raised below
                     # An abort in one branch must not hide a bug in another.
                     if failure is None or (
-                        isinstance(cause_of(failure), Abort)
-                        and not isinstance(cause_of(error), Abort)
+                        isinstance(cause_of(failure), ENDINGS)
+                        and not isinstance(cause_of(error), ENDINGS)
                     ):
                         failure = error
         finally:
@@ -529,7 +542,7 @@ class Tx:
 
 
 def cause_of(error: BaseException) -> BaseException:
-    """Return the errors in an exception group that are bugs, or else the group's first `Abort`."""
+    """Return the errors in an exception group that are bugs, or else the group's first error."""
     if not isinstance(error, BaseExceptionGroup):
         return error
-    return error.split(Abort)[1] or cause_of(error.exceptions[0])
+    return error.split(ENDINGS)[1] or cause_of(error.exceptions[0])

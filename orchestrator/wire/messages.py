@@ -21,6 +21,15 @@ SCHEMA_VERSION = 1
 ALL_EXECUTIONS = 1 << 62
 _EXECUTION_COUNTER_BITS = 24
 
+# The operations of the steps that raytx adds to a flow. A resume locks the flow's held changes
+# again. An undo discards the changes of the steps that its request lists.
+RESUME, UNDO = "(resume)", "(undo)"
+BUILT_IN = (RESUME, UNDO)
+# The step and the operation of the lock row that stores a hold.
+HOLD = "(held)"
+# The request of a resume, and the result of both built-in steps: an empty map as msgpack.
+NO_FIELDS = b"\x80"
+
 
 def first_execution(epoch: int) -> int:
     return epoch << _EXECUTION_COUNTER_BITS | 1
@@ -116,6 +125,8 @@ class Command(Wire, frozen=True):
     restarts: int = 0
     # For the commit or final rollback of a locking step, whether the answer may be APPLIED.
     may_skip_sync: bool = False
+    # The execution of the flow's latest logged part, which the service first turns into a hold.
+    held: int = 0
 
 
 class LockWait(Wire, frozen=True):
@@ -154,6 +165,8 @@ class Reply(Wire, frozen=True):
     after: Sequence[tuple[str, int]] = ()
     # With a vote, whether the entry has no writes.
     is_read_only: bool = False
+    # With a vote, whether the step has a lock row. A request that cannot run is refused without.
+    has_locks: bool = False
 
 
 class CommandBatch(Wire, frozen=True):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
+from typing import NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick, Wire
+from raytx.orchestrator.wire.messages import RESUME, ActKind, FlowWait, Parent, Tick, Wire
 
 RECORD_SCHEMA = 1
 # Each wake gives a flow a new deadline, this long after `Woken.at_ms`.
@@ -105,13 +106,40 @@ class StepAnswer(Wire, frozen=True):
     result: bytes = b""
     code: str = ""
     message: str = ""
+    # Whether this locking step failed without a vote, and is in no entry of its execution.
+    is_left_out: bool = False
+
+
+class AnsweredStep(NamedTuple):
+    step: LoggedStep
+    answer: StepAnswer
+
+
+class Part(Wire, frozen=True):
+    """A run of locking steps that has ended. Their services hold the changes."""
+
+    execution: int
+    # The app's steps, without the built-in ones.
+    steps: list[AnsweredStep]
+    # The steps, also of earlier parts, whose changes this part has discarded.
+    undone: list[str] = []  # noqa: RUF012
+
+    @property
+    def services(self) -> list[str]:
+        """The services at which this part has begun or extended a hold."""
+        return [step.service for step, answer in self.steps if not answer.is_left_out]
+
+
+def resume_step(service: str) -> LoggedStep:
+    """Return the step that stands for a flow's hold at a service."""
+    return LoggedStep(f"(resume {service})", service, RESUME)
 
 
 class Staged(Wire, frozen=True, tag="stage"):
-    """A stage of a flow, with compensating steps, one wait, or only a list of abandoned steps.
+    """A stage of a flow, with compensating steps, one wait, or neither.
 
-    This record is durable before any of the stage's steps is sent, and before any step that the
-    stage abandons is rolled back.
+    This record is durable before any of the stage's steps is sent, before any step that the stage
+    abandons is rolled back, and before any service turns the stage's part into a hold.
     """
 
     transaction: str
@@ -133,9 +161,15 @@ class Staged(Wire, frozen=True, tag="stage"):
     has_branch_contexts: bool = False
     # The name and item of each event that the flow has received since the previous stage.
     taken: list[tuple[str, str]] = []  # noqa: RUF012
+    # The locking steps that end here. A stage with compensating steps ends none.
+    part: Part | None = None
+    # The failures of the running part on which this stage's steps rest, if a new execution might
+    # not repeat them. After a crash, these steps fail again without being sent.
+    left_out: tuple[AnsweredStep, ...] = ()
 
     @property
     def only_abandons(self) -> bool:
+        """Whether the stage has no steps and no wait, and only abandons steps or ends a part."""
         return not self.steps and self.wait is None
 
 
@@ -184,7 +218,7 @@ class FlowEnd(Wire, frozen=True):
 
     # The answers to the steps of the last stage, and to the locking steps.
     answers: list[StepAnswer] = []  # noqa: RUF012
-    # The locking steps of the last execution.
+    # The locking steps of the last execution, including built-in steps and those left out.
     locking: list[LoggedStep] = []  # noqa: RUF012
     # The steps after the commit, with their requests.
     performs: list[LoggedStep] = []  # noqa: RUF012
@@ -346,6 +380,19 @@ class FlowRecords(Wire, frozen=True):
     def wait(self) -> FlowWait | None:
         """What the sleeper waits for; None while the flow is awake."""
         return None if self.wake_ms is None else self.stages[-1].wait
+
+    @property
+    def parts(self) -> list[Part]:
+        return [stage.part for stage in self.stages if stage.part is not None]
+
+    @property
+    def held_execution(self) -> int:
+        """The execution of the latest part, which is the one that every hold has; 0 if none."""
+        return next((one.part.execution for one in reversed(self.stages) if one.part), 0)
+
+    @property
+    def holding_services(self) -> list[str]:
+        return list(dict.fromkeys(service for part in self.parts for service in part.services))
 
     def event(self, name: str, item: str) -> Signalled | None:
         # Search backwards, because the event is usually one of the latest.

@@ -10,6 +10,7 @@ import msgspec
 from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.batch import RefusedRequest, call_outside, run_handler
+from raytx.actors.runtime.locking.changes import applied
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.locking.locks import Entry, LockTable
 from raytx.actors.runtime.locking.runner import lock_row
@@ -199,7 +200,7 @@ class ServiceBench:
         entry = locks.entries.get(transaction) or Entry(
             transaction, 0, transaction, (0, "", transaction), "", Caution.ALONE, 0
         )
-        used = KeysUsed(committed, locks, entry, entry.held.writes, thread_limit())
+        used = KeysUsed(committed, locks, entry, entry.held, thread_limit())
         try:
             result, encoded, _ = thread_limit().call(
                 inf, used.run, operation, command, request, None
@@ -210,7 +211,8 @@ class ServiceBench:
                 raise
             result, encoded = None, None
         needs = used.needs()
-        if blocker := locks.blocker(entry, locks.conflicts(entry, needs)):
+        conflicts = locks.conflicts(entry, needs)
+        if blocker := locks.quantity_blocker(entry, needs) or locks.blocker(entry, conflicts):
             holder = blocker.entry.transaction
             return NotYet(f"waits for a lock on {blocker.key!r}, which {holder} holds")
         if encoded is not None:
@@ -226,7 +228,8 @@ class ServiceBench:
         if (entry := self._locks.entries.get(transaction)) is None:
             return
         if state == "COMMITTED":
-            self.state.layer().writes.update(entry.held.writes)
+            layer = self.state.layer()
+            layer.writes.update(applied(entry.held, layer.value))
         for step in entry.rows:
             key = (transaction, step)
             self.rows[key] = msgspec.structs.replace(self.rows[key], state=state, finished_ms=1)

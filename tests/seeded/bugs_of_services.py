@@ -351,7 +351,7 @@ SERVICES: Final = (
     Bug(
         "reads take no lock",
         "a writer changes a key that an undecided transaction has read",
-        (Edit(f"{_KEYS_USED}.needs", "if key not in writes}", "if False}"),),
+        (Edit(f"{_KEYS_USED}.needs", "in reads if key not in writes}", "in ()}"),),
         "generated",
     ),
     Bug(
@@ -378,8 +378,8 @@ SERVICES: Final = (
         (
             Edit(
                 f"{_LOCK_TABLE}.supersede",
-                "entry.held = msgspec.structs.replace(entry.held, writes={})",
-                "",
+                "replace(entry.held, writes={}, ",
+                "replace(entry.held, ",
             ),
         ),
         "generated",
@@ -408,7 +408,7 @@ SERVICES: Final = (
         (
             Edit(
                 f"{_SERIALIZABLE_RUNNER}._apply",
-                "batch.state.writes.update(entry.held.writes)",
+                "batch.state.writes.update(applied(entry.held, batch.state.value))",
                 "[batch.state.writes.update(one.writes) for one in reversed(entry.rows.values())]",
             ),
         ),

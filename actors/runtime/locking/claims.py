@@ -7,7 +7,8 @@ that key becomes free, another key may block the waiter, which is called a *setb
 bounded number of setbacks, the waiter claims all its keys.
 """
 
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 from raytx.actors.runtime.locking.locks import Blocker, Entry, LockSet, LockTable, covers
 
@@ -26,6 +27,7 @@ class Claims:
         self._locks, self._now_ms = locks, now_ms
         self._shared: dict[str, Entry] = {}
         self._exclusive: dict[str, Entry] = {}
+        self._quantities: dict[str, Entry] = {}
         self._scanners: list[tuple[Entry, LockSet]] = []
         self.is_empty = True
 
@@ -35,14 +37,21 @@ class Claims:
         A claim does not count if it conflicts with a key or range that the entry already holds,
         because the claiming waiter is waiting for this entry.
         """
-        shared, exclusive, held = self._shared, self._exclusive, entry.held
-        for key in needs.exclusive:
-            other = exclusive.get(key) or shared.get(key)
-            if other is not None and key not in held.exclusive and key not in held.shared:
-                return Blocker(key, other)
-        for key in needs.shared:
-            if key in exclusive and key not in held.exclusive and key not in held.shared:
-                return Blocker(key, exclusive[key])
+        shared, exclusive, quantities = self._shared, self._exclusive, self._quantities
+        held = entry.held
+        sides: tuple[tuple[Mapping[str, Any], dict[str, Entry]], ...] = (
+            (needs.exclusive, exclusive),
+            (needs.exclusive, shared),
+            (needs.shared, exclusive),
+            (needs.exclusive, quantities),
+            (needs.shared, quantities),
+            (needs.taken, exclusive),
+            (needs.taken, shared),
+        )
+        for keys, claims in sides:
+            for key in filter(claims.__contains__, keys) if claims else ():
+                if key not in held.exclusive and key not in held.shared and key not in held.taken:
+                    return Blocker(key, claims[key])
         return self._range_blocker(entry, needs) if needs.ranges or self._scanners else None
 
     def add(self, entry: Entry, needs: LockSet, blocker: Blocker) -> None:
@@ -64,19 +73,31 @@ class Claims:
         self.is_empty = False
         if entry.is_patient and key in needs.exclusive:
             self._exclusive[key] = entry
-        elif entry.is_patient and key in needs.shared:
-            self._shared[key] = entry
+        elif entry.is_patient and (key in needs.shared or key in needs.taken):
+            if key in needs.shared:
+                self._shared[key] = entry
+            if key in needs.taken:
+                self._quantities[key] = entry
         else:
             self._exclusive.update(dict.fromkeys(needs.exclusive, entry))
             self._shared.update(dict.fromkeys(needs.shared, entry))
+            self._quantities.update(dict.fromkeys(needs.taken, entry))
             if needs.ranges:
                 self._scanners.append((entry, needs))
 
     def _range_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
         changed_in, changed_by = self._locks.changed_in, self._locks.changed_by
+        added_in = self._locks.added_in
         for other, theirs in self._scanners:
             key = changed_in(theirs.ranges, needs.writes)
             if key is not None and changed_by(theirs.ranges, entry) is None:
+                return Blocker(key, other)
+            key = added_in(theirs.ranges, needs)
+            if key is not None and added_in(theirs.ranges, entry.held) is None:
+                return Blocker(key, other)
+        for key, other in self._quantities.items() if needs.ranges else ():
+            is_new = covers(needs.ranges, key) and not covers(entry.held.ranges, key)
+            if is_new and self._locks.may_be_absent(key):
                 return Blocker(key, other)
         for key, other in self._exclusive.items() if needs.ranges else ():
             writes = other.needs.writes if other.needs else {}

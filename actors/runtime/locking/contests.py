@@ -9,8 +9,8 @@ from heapq import nsmallest
 from operator import attrgetter
 from typing import Any
 
-from raytx.actors.runtime.locking.keys_used import shown
-from raytx.actors.runtime.locking.locks import Blocker, Entry, LockTable
+from raytx.actors.runtime.locking.locks import NOTHING, Blocker, Entry, LockTable
+from raytx.actors.runtime.quantities import shown
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Inquiry
 
@@ -82,7 +82,9 @@ class Contests:
         """Return an inquiry about an entry. `key` is a key that another transaction needs."""
         named = key
         if named is None:
-            named = next(iter(holder.held.exclusive or holder.held.shared), None)
+            named = next(
+                iter(holder.held.exclusive or holder.held.taken or holder.held.shared), None
+            )
         return Inquiry(
             holder.transaction,
             step or next(iter(holder.rows)),
@@ -97,9 +99,15 @@ class Contests:
         if not blocker.entry.rows:
             # The blocker is an older waiter, which deals its own wounds.
             return
-        is_write = waiter.needs is not None and blocker.key in waiter.needs.exclusive
-        for holder in (blocker.entry, *self._locks.holders(blocker.key)):
-            conflicts = is_write or holder is blocker.entry or blocker.key in holder.held.exclusive
+        key, needs = blocker.key, waiter.needs or NOTHING
+        for holder in (blocker.entry, *self._locks.holders(key)):
+            conflicts = (
+                holder is blocker.entry
+                or key in needs.exclusive
+                or key in holder.held.exclusive
+                or (key in needs.taken and key in holder.held.shared)
+                or (key in needs.shared and key in holder.held.taken)
+            )
             if conflicts and holder.age > waiter.age:
                 yield holder
 

@@ -8,7 +8,7 @@ when it next reads a key.
 
 from collections.abc import Iterator
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, NoReturn
 
 import msgspec
 from pydantic import BaseModel
@@ -26,18 +26,32 @@ from raytx.actors.runtime.locking.locks import (
     Writes,
     covers,
 )
-from raytx.actors.runtime.operation import Operation
-from raytx.actors.runtime.state import BatchState, Items, OperationState, refuse_late_use
+from raytx.actors.runtime.operation import Operation, Refused
+from raytx.actors.runtime.quantities import (
+    AMOUNT_MAX,
+    TooLittle,
+    check_amount,
+    checked_quantity,
+    shown,
+)
+from raytx.actors.runtime.state import (
+    BatchState,
+    Items,
+    OperationState,
+    check_new_key,
+    checked_key,
+    decode_value,
+    encode_quantity,
+    refuse_late_use,
+)
 from raytx.orchestrator.cpu_limit import CpuLimit
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX, clipped
+from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import key_range
 from raytx.orchestrator.time_limit import SPECULATION_S_MAX, TookTooLongError
-from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.user_code import is_app_error
 from raytx.orchestrator.wire.messages import Caution, Command
 
-# Keys are shortened to this length, because they appear in replies, reports and errors.
-KEY_SHOWN_CHARS_MAX: Final = 256
 _STRICT = Caution.STRICT
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -46,11 +60,37 @@ class KeyIsChanging(BaseException):
     """Stops the handler of a STRICT entry at a key that another transaction is changing."""
 
 
+class KeyIsHeld(BaseException):
+    """Stops a handler at a key that another flow holds."""
+
+
+class LockingState(OperationState):
+    """The state of a `transact_` handler, whose takes and adds do not read their key."""
+
+    __slots__ = ()
+    _batch: "KeysUsed"
+
+    def take(self, key: str, amount: int) -> None:
+        if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
+            check_amount("take", key := checked_key(key), amount)
+        if key in self._writes or not self._batch.take(key, amount):
+            super().take(key, amount)
+
+    def add(self, key: str, amount: int) -> None:
+        if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
+            check_amount("add", key := checked_key(key), amount)
+        if key in self._writes or not self._batch.add(key, amount):
+            super().add(key, amount)
+
+    def held(self, key: str) -> int:
+        return self._batch.held(checked_key(key))
+
+
 class KeysUsed:
     """A `Layer` that records the keys that one step reads, and buffers the step's writes.
 
     Args:
-        own: the writes of the entry's earlier steps.
+        own: the locks and changes of the entry's earlier steps.
 
     Attributes:
         is_speculative: whether the run is speculative.
@@ -59,29 +99,40 @@ class KeysUsed:
 
     __slots__ = (
         "_committed",
+        "_deltas",
         "_entry",
         "_has_ended",
         "_has_run_away",
+        "_held",
+        "_holds",
         "_limit",
         "_locks",
         "_operation",
         "_own",
         "_ranges",
+        "_taken",
         "is_speculative",
         "is_stopped",
         "key_length_max",
+        "own_reads",
         "reads",
         "writes",
     )
 
     def __init__(
-        self, committed: BatchState, locks: LockTable, entry: Entry, own: Writes, limit: CpuLimit
+        self, committed: BatchState, locks: LockTable, entry: Entry, own: LockSet, limit: CpuLimit
     ) -> None:
         self._committed, self._locks, self._entry, self._own = committed, locks, entry, own
         self._limit, self.key_length_max = limit, committed.key_length_max
         self.reads: dict[str, int] = {}
         self.writes: Writes = {}
+        self.own_reads: dict[str, None] = {}
         self._ranges: list[KeyRange] = []
+        self._taken: dict[str, int] = {}
+        self._deltas: dict[str, int] = {}
+        # The key at which another flow's hold has stopped the handler, and the step's refusal.
+        self._held: tuple[str, Refused] | None = None
+        self._holds = locks.holds
         self._has_ended = self._has_run_away = self.is_speculative = self.is_stopped = False
 
     def speculate(self) -> None:
@@ -91,55 +142,183 @@ class KeysUsed:
         self, operation: Operation, command: Command, request: BaseModel, answer: Any
     ) -> tuple[Any, bytes | None, BaseModel | None]:
         """See `run_handler`. Encoding the result may also read keys from the state."""
-        state, self._operation = OperationState(self), operation.name
+        state, self._operation = LockingState(self), operation.name
         try:
-            return run_handler(operation, command, state, request, answer)
+            outcome = run_handler(operation, command, state, request, answer)
+            if self._holds.executions:
+                self._check_writes()
+        except BaseException as error:
+            # The handler may have caught `KeyIsHeld`, and raised something else.
+            if self._held is None or not (isinstance(error, KeyIsHeld) or is_app_error(error)):
+                raise
         finally:
             state.end()
             self._has_ended = True
             if self._has_run_away:
                 # The handler may have caught the first one.
                 raise TookTooLongError
+        if self._held is not None:
+            self.reads.pop(self._held[0], None)
+            outcome, self.writes, self._taken, self._ranges = (
+                (self._held[1], None, None),
+                {},
+                {},
+                [],
+            )
+        if outcome[1] is None:
+            # The takes stay reserved, because the refusal may depend on their success.
+            self._deltas = {}
+        return outcome
 
     def stored(self, key: str) -> bytes | None:
         if self._has_ended:
             refuse_late_use()
         if self.is_speculative:
             self._stop_if_running_away()
-        if key in self._own:
-            return self._own[key]
+        own, locks = self._own, self._locks
+        if key in own.writes:
+            self.own_reads[key] = None
+            return own.writes[key]
+        if key in self._holds.writers:
+            self._check_unwritten(key)
         # A key is locked even if it is absent.
         self.reads[key] = SHARED
-        if key in self._locks.writers and (writer := self._writer_of(key)) is not None:
+        if key in locks.changers:
+            self._see_changers(key)
+        if key in locks.writers and (writer := self._writer_of(key)) is not None:
             self._see_pending()
-            return writer.held.writes[key]
-        return self._committed.value(key)
+            value = writer.held.writes[key]
+        else:
+            value = self._committed.value(key)
+        if key in own.deltas:
+            self.own_reads[key] = None
+        elif key not in self._deltas:
+            return value
+        return self._with_deltas(key, value)
+
+    def take(self, key: str, amount: int) -> bool:
+        """Take from a quantity. Return False if its key must be read and written instead."""
+        if (value := self._quantity(key)) is None:
+            return False
+        own, total = self._own.taken.get(key, 0), self._taken.get(key, 0) + amount
+        if total > AMOUNT_MAX:
+            check_amount("take", key, total)
+        left = value - own - total
+        if left < self._locks.taken.get(key, 0) + self._holds.taken.get(key, 0):
+            self._check_fit(key, amount, left)
+        self._taken[key], self._deltas[key] = total, self._deltas.get(key, 0) - amount
+        return True
+
+    def add(self, key: str, amount: int) -> bool:
+        """Like `take`, for an add."""
+        if self._quantity(key) is None:
+            return False
+        if (delta := self._deltas.get(key, 0) + amount) > AMOUNT_MAX:
+            check_amount("add", key, delta)
+        self._deltas[key] = delta
+        if key not in self._taken:
+            self._taken[key] = 0
+        return True
+
+    def held(self, key: str) -> int:
+        return self._holds.amount(key, self._entry.transaction)
 
     def keys(self) -> Iterator[str]:
         pending = self._pending_in(ALL_KEYS)
         # An update of an existing key does not change the result of an iteration.
         changes = {key: one for key, one in pending.items() if self._locks.may_be_absent(key)}
-        keys = self._committed.layered({**changes, **self._own}, []).keys()
+        keys = self._committed.layered({**changes, **self._own_values()}, []).keys()
         return map(itemgetter(0), self._ranged(((key, b"") for key in keys), ALL_KEYS, changes))
 
     def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
         whole = key_range(prefix, after, reverse=reverse)
         pending = self._pending_in(whole)
-        layer = self._committed.layered({**pending, **self._own}, [])
+        layer = self._committed.layered({**pending, **self._own_values()}, [])
         items = layer.scan(prefix, after, limit, reverse=reverse)
         for key, value in self._ranged(items, whole, pending, reverse=reverse):
             self.reads[key] = SHARED
             self._check_count(self.reads)
+            if key in self._locks.changers:
+                self._see_changers(key)
             yield key, value
 
     def needs(self) -> LockSet:
         """Return the locks that the step needs, or raise `RefusedRequest` if it needs too many."""
         reads, writes, ranges = self.reads, self.writes, tuple(self._ranges)
+        taken, deltas = self._taken, self._deltas
         if len(reads) + len(writes) > LOCK_KEYS_MAX:
             self._check_count({**reads, **writes})
+        if deltas and not deltas.keys().isdisjoint(writes):
+            deltas = {key: delta for key, delta in deltas.items() if key not in writes}
         if self._entry.caution is _STRICT:
-            return LockSet({}, {**reads, **writes}, writes, ranges)
-        return LockSet({key: SHARED for key in reads if key not in writes}, writes, writes, ranges)
+            return LockSet({}, {**reads, **writes}, writes, ranges, taken, deltas)
+        shared = {key: SHARED for key in reads if key not in writes}
+        return LockSet(shared, writes, writes, ranges, taken, deltas)
+
+    def _quantity(self, key: str) -> int | None:
+        """Return a committed quantity without locking it.
+
+        Returns None if the transaction has written the key, or if its value is not an `int`.
+        """
+        if key in self._own.writes:
+            return None
+        if key in self._holds.writers:
+            self._check_unwritten(key)
+        if (stored := self._committed.value(key)) is None:
+            check_new_key(key, self.key_length_max)
+            return 0
+        value = decode_value(stored)
+        return value if type(value) is int else None
+
+    def _check_fit(self, key: str, amount: int, left: int) -> None:
+        """Raise `TooLittle` unless a take fits; `left` counts only the transaction's own takes.
+
+        If the answer depends on running transactions or on an add, the key is read.
+        """
+        locks, held = self._locks, self.held(key) if key not in self._holds.writers else 0
+        others = locks.taken.get(key, 0) - locks.changers.get(key, {}).get(self._entry, 0)
+        if left >= others + held:
+            return
+        stored = self.stored(key)
+        value = checked_quantity("take", key, 0 if stored is None else decode_value(stored))
+        if amount and value - held < amount:
+            raise TooLittle(key, amount, value, held)
+
+    def _with_deltas(self, key: str, stored: bytes | None) -> bytes | None:
+        value = 0 if stored is None else decode_value(stored)
+        if type(value) is not int:
+            # This is a pending write, so the step will wait and run again.
+            return stored
+        return encode_quantity(value + self._own.deltas.get(key, 0) + self._deltas.get(key, 0))
+
+    def _own_values(self) -> Writes:
+        """Return the values of the keys that the transaction has changed, without locking them."""
+        keys, committed = (*self._own.deltas, *self._deltas), self._committed.value
+        return {key: self._with_deltas(key, committed(key)) for key in keys} | self._own.writes
+
+    def _see_changers(self, key: str) -> None:
+        if any(other is not self._entry for other in self._locks.changers[key]):
+            self._see_pending()
+
+    def _is_waiting(self, holder: str) -> bool:
+        """Whether a hold refuses others. Once its flow has resumed, ordinary locks protect it."""
+        return holder != self._entry.transaction and not self._locks.rows_of(holder)
+
+    def _check_unwritten(self, key: str) -> None:
+        if self._is_waiting(holder := self._holds.writers[key]):
+            self._refuse(key, holder)
+
+    def _check_writes(self) -> None:
+        for key in self.writes:
+            if key in self._holds.writers:
+                self._check_unwritten(key)
+            for holder in filter(self._is_waiting, self._holds.changers.get(key, ())):
+                self._refuse(key, holder, ": use state.take or state.add")
+
+    def _refuse(self, key: str, holder: str, remedy: str = "") -> NoReturn:
+        message = f"key {shown(key)!r} is held by transaction {holder}{remedy}"
+        self._held = self._held or (key, Refused(ErrorCode.HELD, message))
+        raise KeyIsHeld
 
     def _stop_if_running_away(self) -> None:
         # A loop that reads from a distant database needs little CPU time, but many keys.
@@ -155,7 +334,8 @@ class KeysUsed:
 
     def _pending_in(self, whole: KeyRange) -> Writes:
         """Return the newest pending writes of other transactions in a range."""
-        keys = [key for key in self._locks.writers if covers([whole], key) and key not in self._own]
+        own = self._own.writes
+        keys = [key for key in self._locks.writers if covers([whole], key) and key not in own]
         return {key: one.held.writes[key] for key in keys if (one := self._writer_of(key))}
 
     def _see_pending(self) -> None:
@@ -170,6 +350,8 @@ class KeysUsed:
         """Yield the items of a range, and lock only the part of it that the handler has reached."""
         (start, end), index = whole, len(self._ranges)
         first_pending = (max if reverse else min)(pending, default=None)
+        held = self._holds.written_in(start, end, reverse=reverse) if self._holds.writers else ()
+        first_held = next((k for k in held if self._is_waiting(self._holds.writers[k])), None)
         self._ranges.append((start, start))
         while not self._has_ended:
             item = next(items, None)
@@ -177,6 +359,8 @@ class KeysUsed:
             if item is not None:
                 reached = (item[0], end) if reverse else (start, item[0] + "\0")
             self._ranges[index] = reached
+            if first_held is not None and covers([reached], first_held):
+                self._check_unwritten(first_held)
             if first_pending is not None and covers([reached], first_pending):
                 self.reads[first_pending] = SHARED
                 self._see_pending()
@@ -208,7 +392,7 @@ def check_size(lock: LockRow) -> None:
     if size <= LOCK_ROW_BYTES_MAX:
         return
     row, written = lock.row, {key: len(value or b"") for key, value in lock.writes.items()}
-    keys = [*lock.modes, *written]
+    keys = [*lock.modes, *written, *lock.taken, *lock.deltas]
     parts = {
         "its request": len(row.request),
         "its result": len(row.result),
@@ -224,8 +408,3 @@ def check_size(lock: LockRow) -> None:
         f"is {LOCK_ROW_BYTES_MAX}. Of these, {parts[largest]} bytes are for {largest}: store "
         "less, or split the work into several steps",
     )
-
-
-def shown(key: str) -> str:
-    """Return a key redacted and shortened, for display to operators and clients."""
-    return clipped(redact(key), KEY_SHOWN_CHARS_MAX)

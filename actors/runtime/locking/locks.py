@@ -7,6 +7,9 @@ Entries may hold conflicting locks if they form a *chain*: the younger entry has
 writes of the older one, and can commit only after the older one. An entry is *behind* the entries
 that it conflicts with, and those entries are *ahead* of it. If an entry is dropped, every entry
 behind it is *voided*: it becomes a waiter, and runs again under a new *ticket*.
+
+Takes and adds lock a *quantity* in a third mode, which conflicts with reads and writes but not with
+itself. Such a conflict never forms a chain.
 """
 
 from __future__ import annotations
@@ -18,10 +21,12 @@ from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
-from raytx.actors.runtime.ledger import Key, Row, RowState
+from raytx.actors.runtime.ledger import Key, Row
+from raytx.actors.runtime.locking.holds import Holds
 from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import Caution
+from raytx.orchestrator.wire.messages import HOLD, Caution
 
 SHARED: Final = 1
 EXCLUSIVE: Final = 3
@@ -41,7 +46,6 @@ KeyRange = tuple[str, str | None]
 ALL_KEYS: Final[KeyRange] = ("", None)
 _NO_ROWS: Final[Mapping[str, Any]] = {}
 _NO_LINKS: Final[dict[Entry, None]] = {}
-_REFUSED = RowState.REFUSED
 
 
 class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -61,6 +65,19 @@ class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ranges: tuple[KeyRange, ...] = ()
     # The name of the shard that sent the step.
     shard: str = ""
+    # See `LockSet`.
+    taken: dict[str, int] = {}
+    deltas: dict[str, int] = {}
+    # The keys at which the step has read a change of an earlier step of its transaction.
+    own_reads: tuple[str, ...] = ()
+    # For an undo, the steps that it undoes. Its writes and deltas are those of the whole entry.
+    undone: tuple[str, ...] = ()
+    # For a hold or a resume, the rows of all steps of the flow's earlier parts.
+    earlier: tuple[LockRow, ...] = ()
+
+    @property
+    def is_hold(self) -> bool:
+        return self.row.step == HOLD
 
 
 class LockSet(msgspec.Struct, frozen=True, gc=False):
@@ -70,24 +87,48 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
     exclusive: Mapping[str, Any]
     writes: Writes
     ranges: tuple[KeyRange, ...]
+    # The locked quantities, each with the amount that is reserved; 0 if it was only added to.
+    taken: dict[str, int] = {}
+    # The net change of each quantity that is not among the writes.
+    deltas: dict[str, int] = {}
+    # Whether the writes and deltas replace those of the earlier steps.
+    is_undo: bool = False
 
     @classmethod
     def of(cls, lock: LockRow) -> LockSet:
+        if lock.earlier:
+            net = reduce(LockSet.joined, map(LockSet.of, lock.earlier))
+            return cls({}, net.writes, net.writes, (), net.taken, net.deltas)
         modes = {key: mode for key, mode in lock.modes.items() if key is not KEY_SET}
         ranges = (ALL_KEYS,) if lock.modes.get(KEY_SET, 0) & SHARED else lock.ranges
         shared = {key: mode for key, mode in modes.items() if mode == SHARED}
-        exclusive = {key: mode for key, mode in modes.items() if mode != SHARED}
-        return cls(shared, {**exclusive, **lock.writes}, lock.writes, ranges)
+        exclusive = {key: mode for key, mode in modes.items() if mode != SHARED} | lock.writes
+        return cls(
+            shared, exclusive, lock.writes, ranges, lock.taken, lock.deltas, bool(lock.undone)
+        )
 
     def joined(self, later: LockSet) -> LockSet:
         if self is NOTHING:
             return later
+        writes, deltas = later.writes, later.deltas
+        if not later.is_undo:
+            writes = {**self.writes, **writes}
+            if self.deltas:
+                summed = _summed(self.deltas, deltas).items()
+                deltas = {key: delta for key, delta in summed if key not in writes}
         return LockSet(
             {**self.shared, **later.shared},
             {**self.exclusive, **later.exclusive},
-            {**self.writes, **later.writes},
+            writes,
             self.ranges + later.ranges,
+            _summed(self.taken, later.taken) if self.taken else later.taken,
+            deltas,
+            self.is_undo or later.is_undo,
         )
+
+
+def _summed(first: dict[str, int], second: dict[str, int]) -> dict[str, int]:
+    return first | {key: first.get(key, 0) + amount for key, amount in second.items()}
 
 
 NOTHING: Final = LockSet({}, {}, {}, ())
@@ -123,8 +164,8 @@ class Entry(msgspec.Struct, eq=False):
     # The writes of earlier executions, which the new execution will probably repeat. Their inserts
     # and deletions keep scans waiting. They are not stored, so they must never link a chain.
     replaced_writes: Writes | None = None
-    # Whether the last placed step was refused. No later step runs then.
-    is_refused: bool = False
+    # The takes of earlier executions, which stay reserved; None if there was no such execution.
+    replaced_takes: Mapping[str, int] | None = None
     # These dicts serve as ordered sets, so that every process visits entries in the same order.
     ahead: dict[Entry, None] = {}
     behind: dict[Entry, None] = {}
@@ -145,6 +186,13 @@ class Entry(msgspec.Struct, eq=False):
     setbacks: int = 0
     # Whether the waiter claims only the key that blocks it.
     is_patient: bool = False
+
+    def current_rows(self) -> list[LockRow]:
+        """Return the rows of `execution`, by position."""
+        if self.replaced_takes is None:
+            return list(self.rows.values())
+        rows = (lock for lock in self.rows.values() if lock.execution == self.execution)
+        return sorted(rows, key=attrgetter("position"))
 
     def may_follow(self, other: Entry) -> bool:
         """Whether this entry may hold its locks behind an entry that it conflicts with."""
@@ -169,6 +217,8 @@ class LockTable:
         committed: reads a committed value. The caller sets this attribute for each batch.
         waiters: the entries that have steps to run, by transaction.
         writers: the entries that hold each key exclusively, in the order of their chain.
+        changers: the entries that take from or add to each quantity, with what each has reserved.
+        taken: the sum of those reservations.
         voided: the entries that were voided since the caller last emptied this list.
         has_freed: whether any lock was released since the caller last reset this flag.
         changed: the previous row of each step whose row has changed since `settle`.
@@ -179,6 +229,9 @@ class LockTable:
         self.entries: dict[str, Entry] = {}
         self.waiters: dict[str, Entry] = {}
         self.writers: dict[str, list[Entry]] = {}
+        self.changers: dict[str, dict[Entry, int]] = {}
+        self.taken: dict[str, int] = {}
+        self.holds = Holds()
         self.voided: list[Entry] = []
         self.has_freed = False
         self.changed: dict[Key, LockRow | None] = {}
@@ -197,8 +250,8 @@ class LockTable:
 
     @property
     def locked_keys(self) -> int:
-        """The number of locked keys. A key with both readers and writers counts twice."""
-        return len(self.writers) + len(self._readers)
+        """The number of locked keys. A key counts once for each mode."""
+        return len(self.writers) + len(self._readers) + len(self.changers)
 
     def rows(self) -> list[LockRow]:
         return [lock for entry in self.entries.values() for lock in entry.rows.values()]
@@ -218,6 +271,11 @@ class LockTable:
             by_transaction.setdefault(lock.row.transaction, []).append(lock)
         for transaction in sorted(by_transaction, key=begin_order):
             locks = by_transaction[transaction]
+            # A hold is older than any other execution of its flow.
+            if locks[0].is_hold:
+                self.add_hold(locks.pop(0))
+            if not locks:
+                continue
             age, first = age_of(transaction, locks[-1].shard), locks[0]
             entry = Entry(transaction, first.execution, age[2], age, "", Caution.ALONE, 0)
             self.entries[transaction] = entry
@@ -229,6 +287,46 @@ class LockTable:
                 entry.ticket = lock.ticket
                 self.hold(entry, lock, needs, ahead)
         self.settle()
+
+    def add_hold(self, hold: LockRow) -> None:
+        changes = LockSet.of(hold)
+        self.holds.add(hold.row.transaction, hold.execution, changes.writes, changes.taken)
+
+    def remove_hold(self, hold: LockRow) -> None:
+        changes = LockSet.of(hold)
+        self.holds.remove(hold.row.transaction, changes.writes, changes.taken)
+
+    def quantity_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
+        """Return a conflict between a take or an add, and a read, a write or a scan."""
+        changers, taken = self.changers, needs.taken
+        sides: tuple[tuple[Mapping[str, Any], Mapping[str, Iterable[Entry]]], ...] = (
+            (needs.shared, changers),
+            (needs.exclusive, changers),
+            (taken, self.writers),
+            (taken, self._readers),
+        )
+        for keys, holders in sides:
+            for key in filter(holders.__contains__, keys):
+                for other in holders[key]:
+                    if other is not entry:
+                        return Blocker(key, other)
+        for other in self.entries.values() if needs.ranges else ():
+            if (
+                other is not entry
+                and (found := self.added_in(needs.ranges, other.held)) is not None
+            ):
+                return Blocker(found, other)
+        for other in self._scanners:
+            if (
+                other is not entry
+                and (found := self.added_in(other.held.ranges, needs)) is not None
+            ):
+                return Blocker(found, other)
+        return None
+
+    def added_in(self, ranges: Collection[KeyRange], needs: LockSet) -> str | None:
+        """Return an absent key in the ranges that a take or an add would insert, if any."""
+        return next((k for k in needs.taken if covers(ranges, k) and self.may_be_absent(k)), None)
 
     def conflicts(self, entry: Entry, needs: LockSet) -> dict[Entry, str]:
         """Return the entries that conflict directly with these locks, each with one of the keys.
@@ -283,6 +381,7 @@ class LockTable:
     def holders(self, key: str) -> Iterator[Entry]:
         yield from self.writers.get(key, ())
         yield from self._readers.get(key, ())
+        yield from self.changers.get(key, ())
 
     def hold(self, entry: Entry, lock: LockRow, needs: LockSet, ahead: Iterable[Entry]) -> None:
         """Give an entry's next step its locks, behind the entries that the step conflicts with."""
@@ -290,7 +389,8 @@ class LockTable:
         self.changed.setdefault((entry.transaction, step), entry.rows.get(step))
         entry.rows[step], entry.held = lock, entry.held.joined(needs)
         entry.placed += 1
-        entry.is_refused = lock.row.state is _REFUSED
+        if needs.taken:
+            self._reserve(entry, needs.taken)
         for key in needs.exclusive:
             if key not in writers:
                 writers[key] = [entry]
@@ -311,14 +411,18 @@ class LockTable:
         self.void(entry.behind)
         entry.execution, entry.ticket = execution, next(self.tickets)
         entry.works, entry.placed, entry.unanswered = [], 0, {}
-        entry.is_refused = entry.is_wounded = False
-        entry.held = msgspec.structs.replace(entry.held, writes={})
+        entry.is_wounded = False
+        entry.replaced_takes = {key: self.changers[key][entry] for key in entry.held.taken}
+        taken = dict.fromkeys(entry.held.taken, 0)
+        entry.held = replace(entry.held, writes={}, taken=taken, deltas={})
         # The rows lose their writes too, or `load` would find conflicts with later scans.
         for step, lock in entry.rows.items():
-            if lock.writes:
+            if (was := LockSet.of(lock)).writes:
                 self.changed.setdefault((entry.transaction, step), lock)
-                modes = lock.modes | dict.fromkeys(lock.writes, EXCLUSIVE)
-                entry.rows[step] = msgspec.structs.replace(lock, modes=modes, writes={})
+                modes = lock.modes | dict.fromkeys(was.writes, EXCLUSIVE)
+                entry.rows[step] = replace(
+                    lock, modes=modes, writes={}, taken=was.taken, earlier=()
+                )
 
     def remove(self, entry: Entry) -> Collection[Entry]:
         """Remove an entry, and return the entries that were directly behind it."""
@@ -344,8 +448,8 @@ class LockTable:
             entry.needs, entry.blocker, entry.voided_rows = entry.held, None, entry.rows
             stack += self._release(entry)
             entry.rows, entry.held, entry.ahead, entry.behind = {}, NOTHING, {}, {}
-            entry.placed, entry.is_refused, entry.is_wounded = 0, False, False
-            entry.replaced_writes = None
+            entry.placed, entry.is_wounded = 0, False
+            entry.replaced_writes = entry.replaced_takes = None
             entry.ticket, entry.reruns = next(self.tickets), entry.reruns + 1
             entry.unanswered = dict.fromkeys(range(len(entry.works)))
             self.waiters[entry.transaction] = entry
@@ -355,6 +459,19 @@ class LockTable:
         """Clear the record of changes, once the changes are durable."""
         self.changed = {}
 
+    def _reserve(self, entry: Entry, keys: Iterable[str]) -> None:
+        """Bring an entry's reservations of these quantities up to its takes."""
+        changers, totals = self.changers, self.taken
+        taken, replaced = entry.held.taken, entry.replaced_takes
+        for key in keys:
+            amount = max(taken[key], replaced.get(key, 0)) if replaced else taken[key]
+            if key in changers:
+                holders = changers[key]
+                totals[key] += amount - holders.get(entry, 0)
+                holders[entry] = amount
+            else:
+                changers[key], totals[key] = {entry: amount}, amount
+
     def _range_conflicts(self, needs: LockSet) -> Iterator[tuple[Entry, str]]:
         for other in self.entries.values() if needs.ranges else ():
             if (key := self.changed_by(needs.ranges, other)) is not None:
@@ -362,6 +479,14 @@ class LockTable:
         for other in self._scanners:
             if (key := self.changed_in(other.held.ranges, needs.writes)) is not None:
                 yield other, key
+
+    def _release_quantities(self, entry: Entry) -> None:
+        changers, totals = self.changers, self.taken
+        for key in entry.held.taken:
+            if len(changers[key]) == 1:
+                del changers[key], totals[key]
+            else:
+                totals[key] -= changers[key].pop(entry)
 
     def _release(self, entry: Entry) -> Collection[Entry]:
         writers, readers, behind = self.writers, self._readers, entry.behind
@@ -375,6 +500,8 @@ class LockTable:
                 del readers[key]
             else:
                 del readers[key][entry]
+        if entry.held.taken:
+            self._release_quantities(entry)
         if entry.held.ranges:
             del self._scanners[entry]
         for other in entry.ahead:

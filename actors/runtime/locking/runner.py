@@ -3,7 +3,7 @@
 A batch applies its commits and rollbacks, adds its prepares to their entries, and then tries all
 waiters, oldest first. A vote is stored as a lock row that contains the step's buffered writes. A
 commit applies the entry's writes without calling the app's code, and only then does a step get a
-ledger row. See `locks` for the terms.
+ledger row. See `locks` and `holds` for the terms.
 """
 
 from collections.abc import Iterable, Mapping
@@ -24,18 +24,15 @@ from raytx.actors.runtime.batch import (
     is_fatal,
 )
 from raytx.actors.runtime.ledger import Action, Key, Row, RowState, decide, reply_for
+from raytx.actors.runtime.locking.built_in_steps import StoredHolds, run_undo
+from raytx.actors.runtime.locking.changes import applied, steps_of
 from raytx.actors.runtime.locking.claims import Claims
 from raytx.actors.runtime.locking.contests import Contests
-from raytx.actors.runtime.locking.keys_used import (
-    KeyIsChanging,
-    KeysUsed,
-    check_size,
-    modes_of,
-    shown,
-)
+from raytx.actors.runtime.locking.keys_used import KeyIsChanging, KeysUsed, check_size, modes_of
 from raytx.actors.runtime.locking.locks import NOTHING, Blocker, Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.quantities import shown
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.cpu_limit import thread_limit
@@ -44,6 +41,8 @@ from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.wire.ids import began_ms_of, begin_order, partition_of
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
+    BUILT_IN,
+    RESUME,
     Caution,
     Command,
     Inquiry,
@@ -63,7 +62,7 @@ _TICKET_BITS: Final = 40
 _HAS_RUN: Final = Reply("", "", Kind.PREPARE, 0, Status.YES)
 # These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE, _COMMIT, _ROLLBACK = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
-_RUN_PREPARE, _STRICT = Action.RUN_PREPARE, Caution.STRICT
+_RUN_PREPARE, _STRICT, _PREPARED = Action.RUN_PREPARE, Caution.STRICT, RowState.PREPARED
 
 
 def age_of(transaction: str, shard: str) -> tuple[int, str, str]:
@@ -78,7 +77,7 @@ class _Trial:
     def __init__(self, entry: Entry) -> None:
         self.entry, self.needs = entry, NOTHING
         self.steps: list[tuple[LockRow, LockSet]] = []
-        # Whether no further step may run, because a step was refused or stopped.
+        # Whether no further step may run, because a step was stopped.
         self.is_complete = False
         # Whether the entry's writes may be derived from the pending writes of others.
         self.is_speculative = (
@@ -108,6 +107,8 @@ class SerializableRunner(BatchRunner):
         self._trial: _Trial
         # The entries that may have unanswered prepares or commits in this batch.
         self._touched: dict[Entry, None] = {}
+        # The flows that have ended a part in this batch.
+        self._continuing: list[str]
         self._load_locks(store.tables.epoch << _TICKET_BITS | 1)
 
     @property
@@ -145,14 +146,16 @@ class SerializableRunner(BatchRunner):
         self.locks = LockTable(self._store.value, first_ticket)
         self.locks.load(self._store.lock_rows(), age_of)
         self.contests, self._touched = Contests(self.locks), {}
+        self._holds, self._continuing = StoredHolds(self.locks, self._store), []
         for entry in self.locks.entries.values():
-            rows = [lock for lock in entry.rows.values() if lock.execution == entry.execution]
-            entry.works = [_work_of(lock) for lock in rows]
+            entry.works = [_work_of(lock) for lock in entry.current_rows()]
 
     def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
         locks, add, has_prepares = self.locks, self._outcomes.append, False
         locks.committed, self._steps_run = batch.state.value, 0
         for work in works:
+            if work.command.held and self._holds.convert(work.command, batch.now_ms):
+                self._continuing.append(work.command.transaction)
             if work.command.kind is _PREPARE:
                 has_prepares = True
                 self._accept(work, batch)
@@ -167,13 +170,14 @@ class SerializableRunner(BatchRunner):
             self._run_waiters(batch, runs)
         self._answer_touched()
         locks.committed, batch.locks = self._store.value, locks.changed
-        self._store.change_locks(
-            {
-                key: now
-                for key, before in locks.changed.items()
-                if (now := locks.rows_of(key[0]).get(key[1])) is not before
-            }
-        )
+        rows = {
+            key: now
+            for key, before in locks.changed.items()
+            if (now := locks.rows_of(key[0]).get(key[1])) is not before
+        }
+        if holds := self._holds.take_changed():
+            batch.locks, rows = locks.changed | dict.fromkeys(holds), rows | holds
+        self._store.change_locks(rows)
 
     def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         kind = work.command.kind
@@ -193,7 +197,9 @@ class SerializableRunner(BatchRunner):
         reply: Reply | None
         if action is not _RUN_PREPARE:
             reply = reply_for(action, row, command)
-        elif entry is not None and entry.execution > command.execution:
+        elif (entry is not None and entry.execution > command.execution) or (
+            locks.holds.executions.get(command.transaction, -1) >= command.execution
+        ):
             message = "the step has been prepared again by a later execution"
             reply = ledger.answer(command, Status.NO, ErrorCode.LATE_PREPARE, message)
         elif entry is not None and command.position < known:
@@ -261,6 +267,11 @@ class SerializableRunner(BatchRunner):
     def _run_waiters(self, batch: ServiceBatch, runs: Runs) -> None:
         """Try the waiters, oldest first, and start over as long as that releases locks."""
         locks = self.locks
+        # A flow that goes straight into its next part locks its changes again before anybody else
+        # can be refused because of them.
+        continuing, self._continuing = self._continuing, []
+        for entry in filter(None, map(locks.waiters.get, continuing)):
+            self._attend(entry, Claims(locks, batch.now_ms), batch, runs)
         locks.has_freed = True
         while locks.has_freed:
             locks.has_freed, claims = False, Claims(locks, batch.now_ms)
@@ -290,7 +301,8 @@ class SerializableRunner(BatchRunner):
                 return
             needs = trial.needs
             blocker, ahead = self._find_blocker(entry, needs, claims)
-            if blocker is None:
+            # The entries behind may have read the changes that an undo discards.
+            if blocker is None and not (needs.is_undo and entry.behind):
                 self._grant(trial, ahead, batch.now_ms)
                 return
         if entry.rows:
@@ -301,6 +313,7 @@ class SerializableRunner(BatchRunner):
             locks.void([entry])
             entry.needs = held.joined(needs)
             return
+        assert blocker is not None
         entry.needs, entry.since_ms = needs, entry.since_ms or batch.now_ms
         if entry.blocker != blocker:
             entry.setbacks += entry.blocker is not None and entry.blocker.key != blocker.key
@@ -314,8 +327,11 @@ class SerializableRunner(BatchRunner):
         """Return what blocks an entry, and the entries that would be ahead of it."""
         if not claims.is_empty and (blocker := claims.blocker(entry, needs)) is not None:
             return blocker, {}
-        conflicts = self.locks.conflicts(entry, needs)
-        return self.locks.blocker(entry, conflicts) if conflicts else None, conflicts
+        locks = self.locks
+        if (needs.taken or locks.changers) and (blocker := locks.quantity_blocker(entry, needs)):
+            return blocker, {}
+        conflicts = locks.conflicts(entry, needs)
+        return locks.blocker(entry, conflicts) if conflicts else None, conflicts
 
     def _run_steps(self, entry: Entry, batch: ServiceBatch, runs: Runs) -> _Trial | None:
         """Run the steps that have no lock row. Return None if the entry was dropped instead."""
@@ -325,12 +341,15 @@ class SerializableRunner(BatchRunner):
             self.locks.drop(entry)
             return None
         trial = self._trial = _Trial(entry)
-        trial.is_complete = entry.is_refused
         for position in range(entry.placed, len(works)):
             if trial.is_complete:
                 break
             self._steps_run += 1
-            if (reply := self._handle(works[position], batch, runs)) is _HAS_RUN:
+            if works[position].command.operation in BUILT_IN:
+                reply = self._run_built_in(works[position].command, batch.now_ms)
+            else:
+                reply = self._handle(works[position], batch, runs)
+            if reply is _HAS_RUN:
                 continue
             failed, *later = works[position:]
             del works[position:]
@@ -348,18 +367,35 @@ class SerializableRunner(BatchRunner):
     def _is_admitted(self, command: Command) -> bool:
         return self.fence.admits(partition_of(command.transaction), command.epoch)
 
+    def _run_built_in(self, command: Command, now_ms: int) -> Reply | None:
+        """Add a resume or an undo to the trial. Neither is refused because the disk is full."""
+        trial = self._trial
+        entry = trial.entry
+        if command.operation == RESUME:
+            lock = self._holds.resume(command, now_ms)
+        else:
+            rows = [*entry.current_rows(), *(lock for lock, _ in trial.steps)]
+            lock = run_undo(command, steps_of(rows), now_ms)
+        if lock is None:
+            message = "the service has lost the changes that the flow was holding"
+            return ledger.answer(command, Status.NO, ErrorCode.VIOLATION, message)
+        needs = LockSet.of(lock)
+        trial.steps.append((replace(lock, ticket=entry.ticket, shard=entry.age[1]), needs))
+        trial.needs = trial.needs.joined(needs)
+        return _HAS_RUN
+
     def _transact(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply | None:
         """Run one step's handler, and add the step to the trial."""
         command, trial, limit = work.command, self._trial, thread_limit()
         entry = trial.entry
-        own = {**entry.held.writes, **trial.needs.writes} if trial.steps else entry.held.writes
+        own = entry.held.joined(trial.needs) if trial.steps else entry.held
         used = KeysUsed(batch.state, self.locks, entry, own, limit)
         try:
             result = limit.call(inf, self._run_handler, work, used)
             if used.is_stopped:
                 raise KeyIsChanging  # noqa: TRY301 - the handler has caught the first one
             needs = used.needs()
-            lock = lock_row(command, result, needs, entry, batch.now_ms)
+            lock = lock_row(command, result, needs, entry, batch.now_ms, own_reads=used.own_reads)
         except BaseException as error:
             if not isinstance(error, KeyIsChanging | TookTooLongError) and is_fatal(error):
                 raise
@@ -371,7 +407,7 @@ class SerializableRunner(BatchRunner):
             raise
         trial.is_speculative |= used.is_speculative
         trial.steps.append((lock, needs))
-        trial.needs, trial.is_complete = trial.needs.joined(needs), isinstance(result, Refused)
+        trial.needs = trial.needs.joined(needs)
         return _HAS_RUN
 
     def _run_handler(self, work: Work, used: KeysUsed) -> bytes | Refused:
@@ -444,10 +480,10 @@ class SerializableRunner(BatchRunner):
             if entry.ahead or not entry.commits:
                 continue
             commits, entry.commits = entry.commits, []
-            batch.state.writes.update(entry.held.writes)
-            for lock in entry.rows.values():
-                if lock.execution == entry.execution:
-                    batch.put(ledger.finished(lock.row, commits[0].command, batch.now_ms))
+            batch.state.writes.update(applied(entry.held, batch.state.value))
+            rows, has_hold = entry.current_rows(), self._holds.end(entry.transaction)
+            for lock in steps_of(rows) if has_hold or entry.held.is_undo else rows:
+                batch.put(_finished(lock.row, commits[0].command, batch.now_ms))
             stack += self.locks.remove(entry)
             for work in commits:
                 self._outcomes.append(Handled(work, _ack(work.command, batch)))
@@ -470,6 +506,7 @@ class SerializableRunner(BatchRunner):
         row, action = self._ledger_action(command, batch)
         if action is Action.VIOLATION:
             return reply_for(action, row, command)
+        hold = self._holds.end(command.transaction)
         # An expired transaction needs no ledger rows, because they would be purged and the
         # watermark already rejects any late prepare.
         if not self._has_expired(command.transaction):
@@ -479,6 +516,8 @@ class SerializableRunner(BatchRunner):
                 batch.put(ledger.tombstone(command, batch.now_ms))
             for row in _rolled_back(entry, command, batch.now_ms) if entry else ():
                 batch.put(row)
+            for lock in hold.earlier if hold else ():
+                batch.put(_finished(lock.row, command, batch.now_ms))
         if entry is not None:
             self._drop_aborted(entry, batch)
         return ledger.ack(command, None)
@@ -534,7 +573,13 @@ def _identity(command: Command) -> tuple[str, str, bytes]:
 
 
 def lock_row(
-    command: Command, result: bytes | Refused, needs: LockSet, entry: Entry, now_ms: int
+    command: Command,
+    result: bytes | Refused,
+    needs: LockSet,
+    entry: Entry,
+    now_ms: int,
+    *,
+    own_reads: Iterable[str] = (),
 ) -> LockRow:
     """Return the row that stores a step's vote, or raise `RefusedRequest` if it is too large."""
     if isinstance(result, Refused):
@@ -550,6 +595,9 @@ def lock_row(
         entry.ticket,
         needs.ranges,
         entry.age[1],
+        needs.taken,
+        needs.deltas,
+        tuple(own_reads),
     )
     check_size(lock)
     return lock
@@ -586,6 +634,13 @@ def _reply_to(command: Command, entry: Entry) -> Reply:
 def _ack(command: Command, batch: ServiceBatch) -> Reply:
     key = (command.transaction, command.step)
     return ledger.ack(command, batch.changed.get(key) or batch.loaded.get(key))
+
+
+def _finished(row: Row, command: Command, now_ms: int) -> Row:
+    """Return a step's ledger row. A step that was refused or undone keeps that state."""
+    if row.state is _PREPARED:
+        return ledger.finished(row, command, now_ms)
+    return replace(row, finished_ms=now_ms)
 
 
 def _rolled_back(entry: Entry, command: Command, now_ms: int) -> Iterable[Row]:

@@ -3,7 +3,8 @@
 `FlowRun` drives the flow's function and says what comes next. A compensating step is added to the
 transaction's steps only when its stage is durable, so that any succeeding shard can roll the step
 back. A locking step is added at once, because it has no effect before the decision. If a locking
-step leaves a lock row behind, the service's inquiries remove the row.
+step leaves a lock row behind, the service's inquiries remove the row. The steps of a logged part
+leave the transaction; at each service, a resume then stands for all of them.
 """
 
 from __future__ import annotations
@@ -18,7 +19,13 @@ from raytx.orchestrator.core.chains import conclude, may_be_misled, rests_on_oth
 from raytx.orchestrator.core.driver import Driver
 from raytx.orchestrator.core.executions import execution_of
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
-from raytx.orchestrator.core.flows.progress import UNLOGGED, FlowProgress, StagedStep, logged_step
+from raytx.orchestrator.core.flows.progress import (
+    UNLOGGED,
+    FlowProgress,
+    StagedStep,
+    logged_step,
+    needless_steps,
+)
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
 from raytx.orchestrator.core.parking import STEP_TIMEOUTS
 from raytx.orchestrator.core.states import Phase, StepEvent
@@ -28,7 +35,9 @@ from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
-from raytx.orchestrator.wire.messages import Caution, Kind, OutcomeMessage
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.messages import BUILT_IN, Caution, Kind, OutcomeMessage
 from raytx.orchestrator.wire.records import (
     UNANSWERED,
     WAKE_DEADLINE_MS,
@@ -51,6 +60,9 @@ ROLLBACK_WAIT_MS = 1_000
 # long before their deadline.
 FIRST_TIMER_MS = 1_000
 _NO_RECORDS = FlowRecords()
+# These refusals of a locking step concern the protocol, so no fallback could help.
+_FATAL = (ErrorCode.LATE_PREPARE, ErrorCode.EXPIRED, ErrorCode.FINGERPRINT, ErrorCode.VIOLATION)
+_NOT_NEEDED = "another step in the same gather failed first"
 
 
 class FlowDriver(Driver[Transaction]):
@@ -77,6 +89,7 @@ class FlowDriver(Driver[Transaction]):
             txn.woken_ms, txn.wakes = records.wakes[-1].at_ms, len(records.wakes)
             txn.duration_ms = WAKE_DEADLINE_MS
         if records.stages:
+            txn.held_execution = records.held_execution
             self.reset_steps(txn)
         return txn
 
@@ -100,13 +113,11 @@ class FlowDriver(Driver[Transaction]):
         flow, wall_ms = _flow_of(txn), self._call.wall_ms
         if flow.unreleased:
             self._roll_back(txn)
-        records = flow.ordered_records()
-        if flow.run is not None:
-            run = flow.run
-            if not run.is_asleep:
-                run.forget_unlogged(len(records.stages))
-            following = run.wake(records, wall_ms) if run.is_asleep else run.restart(wall_ms)
-            self._follow(txn, following)
+        records, flow.due_ms = flow.ordered_records(), 0
+        if (run := flow.run) is not None:
+            wakes = run.is_asleep and len(run.stages) == len(records.stages)
+            run.forget_unlogged(len(records.stages))
+            self._follow(txn, run.wake(records, wall_ms) if wakes else run.restart(wall_ms))
             return
         assert isinstance(txn.saga, Flow)
         flow.run = FlowRun(
@@ -130,7 +141,7 @@ class FlowDriver(Driver[Transaction]):
         run, sent = flow.run, execution.sent
         assert run is not None
         run.forget_unlogged(len(flow.records.stages))
-        following = run.restart(wall_ms)
+        following, flow.due_ms = run.restart(wall_ms), 0
         while sent:
             steps = following.steps if isinstance(following, Send) else []
             stage, sent = sent[: len(steps)], sent[len(steps) :]
@@ -140,11 +151,14 @@ class FlowDriver(Driver[Transaction]):
             flow.answers = {one.step.name: _answer_of(one) for one in stage}
             answers = [answer for answer in flow.answers.values() if answer is not None]
             flow.unanswered = len(stage) - len(answers)
-            if refused := next((one for one in stage if one.vote.refusal), None):
-                self._prepares.conclude_refusal(txn, refused)
+            refused = [one for one in stage if one.vote.refusal]
+            if fatal := next((one for one in refused if not self.takes_refusal(txn, one)), None):
+                self._prepares.conclude_refusal(txn, fatal)
             elif flow.unanswered and sent:
                 self._executions.restart(txn)
-            if flow.unanswered:
+            elif flow.unanswered and refused:
+                self._await_siblings(txn)
+            if fatal or len(answers) < len(stage):
                 return
             following = self._resume(txn, run, answers)
         self._follow(txn, following)
@@ -155,9 +169,12 @@ class FlowDriver(Driver[Transaction]):
         flow.records.stages.append(record)
         steps, flow.staging = flow.staging, None
         if steps is None:
+            txn.held_execution = flow.records.held_execution
             for step in record.steps:
                 txn.add_step(logged_step(step, record.number))
             return
+        if record.part is not None:
+            self._executions.hold(txn, record.part.execution)
         if record.abandoned:
             flow.unreleased |= dict.fromkeys(record.abandoned, True)
             self._roll_back(txn)
@@ -167,12 +184,25 @@ class FlowDriver(Driver[Transaction]):
             assert flow.run is not None
             self._follow(txn, flow.run.answer([], self._call.wall_ms))
 
-    def on_yes(self, txn: Transaction, progress: StepProgress) -> None:
-        self._on_answer(txn, progress, StepAnswer(progress.step.name, progress.result or b""))
+    def on_vote(self, txn: Transaction, progress: StepProgress) -> None:
+        answer = _answer_of(progress)
+        assert answer is not None
+        self._on_answer(txn, progress, answer)
+
+    def takes_refusal(self, txn: Transaction, progress: StepProgress) -> bool:
+        is_built_in = progress.step.operation in BUILT_IN
+        return progress.vote.has_locks and (is_built_in or _may_catch(txn))
 
     def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
-        self._delivery.withdraw(txn, progress)
-        self._on_answer(txn, progress, StepAnswer(progress.step.name, b"", str(code), message))
+        step = progress.step
+        answer = StepAnswer(step.name, b"", str(code), message)
+        if step.service not in self._executions.serializable:
+            self._delivery.withdraw(txn, progress)
+            self._on_answer(txn, progress, answer)
+        elif step.operation in BUILT_IN or code in _FATAL or not _may_catch(txn):
+            self._decisions.decide_abort(txn, code, message, progress)
+        else:
+            self._leave_out(txn, {step.name: answer})
 
     def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
         """Continue the rollbacks, steps or sleep that were waiting for an abandoned step."""
@@ -204,8 +234,13 @@ class FlowDriver(Driver[Transaction]):
         flow.due_ms = 0
         if flow.sleep is not None:
             self._sleep(txn, flow.sleep)
+        elif (execution := txn.execution) is None or execution.is_frozen or not execution.sent:
+            if execution is None or execution.stalled is None:
+                self._answer_early(txn)
+        elif execution.has_changed or execution.conclusion:
+            self._await_siblings(txn)
         else:
-            self._answer_early(txn)
+            self._leave_out(txn, {})
 
     def stop(self, txn: Transaction) -> None:
         _flow_of(txn).stop()
@@ -217,7 +252,7 @@ class FlowDriver(Driver[Transaction]):
         return cast("bytes", step.request) if is_logged else None
 
     def will_freeze(self, txn: Transaction) -> bool:
-        return txn.begun.saga in self._freezing
+        return txn.begun.saga in self._freezing and not txn.held_execution
 
     def reset_locking_step(self, txn: Transaction, progress: StepProgress) -> None:
         # The next execution may ask for different steps.
@@ -256,6 +291,8 @@ class FlowDriver(Driver[Transaction]):
     def plan_commit(self, txn: Transaction, decided: Decided) -> None:
         txn.stop_preparing()
         txn.plan_finish(decided)
+        for name in needless_steps(decided):
+            txn.remove_step(name)
 
     def unlisted_steps(self, txn: Transaction, decided: Decided) -> list[StagedStep]:
         return _flow_of(txn).finish(decided, () if txn.saga else txn.begun.after_abort)
@@ -297,7 +334,7 @@ class FlowDriver(Driver[Transaction]):
         flow = _flow_of(txn)
         progress.set_timeout(NEVER_MS)
         # A timeout must not replace an earlier refusal.
-        is_timeout = answer.code in STEP_TIMEOUTS
+        is_timeout = answer.code in STEP_TIMEOUTS and not progress.execution
         if is_timeout and flow.has_new_refusal and self._answer_early(txn):
             return
         flow.answers[answer.step] = answer
@@ -306,7 +343,7 @@ class FlowDriver(Driver[Transaction]):
             flow.has_failure |= bool(answer.code)
             flow.has_new_refusal |= bool(answer.code) and not is_timeout
             if flow.has_failure and not flow.due_ms:
-                self._set_timer(txn, min(self._call.now_ms + SIBLINGS_WAIT_MS, txn.expires_ms))
+                self._await_siblings(txn)
             return
         flow.due_ms = 0
         if txn.waits:
@@ -316,8 +353,45 @@ class FlowDriver(Driver[Transaction]):
         answers = [one for one in flow.answers.values() if one is not None]
         self._follow(txn, self._resume(txn, flow.run, answers))
 
+    def _await_siblings(self, txn: Transaction) -> None:
+        self._set_timer(txn, min(self._call.now_ms + SIBLINGS_WAIT_MS, txn.expires_ms))
+
+    def _leave_out(self, txn: Transaction, failed: dict[str, StepAnswer]) -> None:
+        """Begin a new execution without the locking steps that have failed without a vote.
+
+        Their services may still run them, so the current execution can never commit. The function
+        is first tried on the answers so far. That shows whether it catches the failure, and whether
+        it still needs the unanswered steps.
+        """
+        flow = _flow_of(txn)
+        run, awaited = flow.run, flow.answers
+        assert run is not None
+        if failed.keys() <= awaited.keys():
+            missing = (name for name, one in awaited.items() if one is None)
+            given_up = {name: StepAnswer(name, b"", UNANSWERED, _NOT_NEEDED) for name in missing}
+            given_up |= failed
+            end = self._resume(txn, run, [given_up.get(n) or one for n, one in awaited.items()])  # type: ignore[misc]  # no answer is None now
+            if isinstance(end, Fail) and end.step in failed and not end.is_fault:
+                self._fail(txn, end)
+                return
+            failed = failed if run.is_premature else given_up
+        if not failed:
+            self.replay(txn)
+            return
+        for name, answer in failed.items():
+            # A suspended execution has forgotten all steps but the stalled one.
+            if (progress := txn.steps.get(name)) is not None:
+                step = cast("StagedStep", progress.step)
+                fingerprint = fingerprint_of(step.operation, step.request)
+                identity = name, step.service, step.operation, fingerprint
+                run.left_out[identity] = replace(answer, is_left_out=True)
+                self._delivery.withdraw(txn, progress)
+        self._executions.restart(txn)
+
     def _remember_pattern(self, txn: Transaction, *, freezes: bool) -> None:
-        """Record whether a flow sends compensating steps after its locking steps."""
+        """Record whether a flow waits or sends compensating steps after its first part."""
+        if txn.held_execution:
+            return
         if freezes:
             self._freezing.add(txn.begun.saga)
         elif self._freezing:
@@ -333,9 +407,9 @@ class FlowDriver(Driver[Transaction]):
         flow = _flow_of(txn)
         assert flow.run is not None
         flow.has_new_refusal = False
-        why = "another step in the same gather failed first"
         answers = [
-            one or StepAnswer(name, b"", UNANSWERED, why) for name, one in flow.answers.items()
+            one or StepAnswer(name, b"", UNANSWERED, _NOT_NEEDED)
+            for name, one in flow.answers.items()
         ]
         following = flow.run.answer_early(answers, self._call.wall_ms)
         if following is None:
@@ -354,13 +428,13 @@ class FlowDriver(Driver[Transaction]):
         execution, executions = txn.execution, self._executions
         if execution is None or not execution.sent:
             self._obey(txn, following)
-        elif not isinstance(following, Send):
+        elif isinstance(following, Commit | Fail):
             if isinstance(following, Fail) and following.is_fault and may_be_misled(execution):
                 executions.restart(txn, Caution.STRICT)
                 return
             self._remember_pattern(txn, freezes=execution.is_frozen)
             conclude(txn, partial(self._obey, txn, following))
-        elif execution.is_frozen or following.steps[0].locking:
+        elif execution.is_frozen or _is_locking(following):
             self._obey(txn, following)
         elif rests_on_others(execution):
             self._remember_pattern(txn, freezes=True)
@@ -386,16 +460,21 @@ class FlowDriver(Driver[Transaction]):
             self._send(txn, following.steps)
         else:
             flow.staging = following.steps
-            self._log_stage(flow, following.record)
+            self._log_stage(txn, following.record)
 
     def _sleep(self, txn: Transaction, record: Staged) -> None:
         flow = _flow_of(txn)
         flow.sleep, flow.due_ms = None, 0
         self._protocol.trials.acquit(txn)
         self._protocol.parking.clear_fault(txn)
-        self._log_stage(flow, record)
+        self._log_stage(txn, record)
 
-    def _log_stage(self, flow: FlowProgress, record: Staged) -> None:
+    def _log_stage(self, txn: Transaction, record: Staged) -> None:
+        flow = _flow_of(txn)
+        if record.part is not None:
+            execution = execution_of(txn)
+            self._executions.chains.freeze(execution)
+            record = replace(record, part=replace(record.part, execution=execution.number))
         self._call.append(abandoned_steps.with_released(flow, record) if flow.released else record)
 
     def _set_timer(self, txn: Transaction, due_ms: int) -> None:
@@ -443,7 +522,8 @@ class FlowDriver(Driver[Transaction]):
 
     def _fail(self, txn: Transaction, fail: Fail) -> None:
         if not fail.is_fault:
-            self._decisions.decide_abort(txn, fail.code, fail.message, txn.steps.get(fail.step))
+            progress, where = txn.steps.get(fail.step), (fail.service, fail.step)
+            self._decisions.decide_abort(txn, fail.code, fail.message, progress, where=where)
             return
         self._delivery.log(
             txn,
@@ -472,7 +552,19 @@ def _request_of(step: FlowStep | StagedStep | Step) -> tuple[object, ...]:
 
 
 def _answer_of(progress: StepProgress) -> StepAnswer | None:
-    return None if progress.result is None else StepAnswer(progress.step.name, progress.result)
+    if progress.result is not None:
+        return StepAnswer(progress.step.name, progress.result)
+    refusal = progress.vote.refusal
+    return refusal and StepAnswer(progress.step.name, b"", str(refusal[0]), refusal[1])
+
+
+def _is_locking(following: Send | Sleep) -> bool:
+    return isinstance(following, Send) and bool(following.steps) and following.steps[0].locking
+
+
+def _may_catch(txn: Transaction) -> bool:
+    run = _flow_of(txn).run
+    return run is not None and run.may_catch
 
 
 def _flow_of(txn: Transaction) -> FlowProgress:

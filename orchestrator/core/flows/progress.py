@@ -12,7 +12,7 @@ import msgspec
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
-from raytx.orchestrator.wire.messages import OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.messages import BUILT_IN, OutcomeMessage, OutcomeStatus, StepResult
 from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
@@ -21,6 +21,7 @@ from raytx.orchestrator.wire.records import (
     LoggedStep,
     Staged,
     StepAnswer,
+    resume_step,
 )
 
 # The stage number of locking steps and performs, which belong to no logged stage.
@@ -118,7 +119,9 @@ class FlowProgress:
     def end_of_abort(self) -> FlowEnd:
         if self.sleep is not None:
             # The postponed stage has the last answers and events, but will never be logged.
-            return FlowEnd(self.sleep.answers, taken=self.sleep.taken)
+            sleep, part = self.sleep, self.sleep.part.steps if self.sleep.part else ()
+            answers = [*sleep.answers, *(one.answer for one in part)]
+            return FlowEnd(answers, [one.step for one in part], taken=sleep.taken)
         return FlowEnd() if self.run is None else self.run.end_of_abort()
 
     def logged_steps(self) -> Iterator[StagedStep]:
@@ -143,12 +146,15 @@ class FlowProgress:
         if decided.decision is Decision.COMMIT:
             added += [_performed(step, after_commit=True) for step in end.performs]
         else:
+            holds = map(resume_step, self.records.holding_services)
+            added += [logged_step(step, UNLOGGED) for step in holds]
             added += [_performed(step, after_commit=False) for step in after_abort]
         return added
 
     def committed(self, decided: Decided, number: int, *, applied: bool) -> OutcomeMessage:
         """The outcome of a commit, as the answer to a client's request `number`."""
         end, commits = decided.flow or FlowEnd(), set(decided.commits or ())
+        commits.difference_update(step.name for step in end.locking if step.operation in BUILT_IN)
         results = [
             StepResult(answer.step, answer.result)
             for answer in (*logged_answers(self.records), *end.answers)
@@ -165,9 +171,30 @@ class FlowProgress:
 
 
 def logged_answers(records: FlowRecords) -> Iterator[StepAnswer]:
-    """The answers to all stages but the last."""
+    """The answers to all stages but the last, and to the parts that have ended."""
     for stage in records.stages:
         yield from stage.answers
+        if stage.part is not None:
+            yield from (one.answer for one in stage.part.steps)
+
+
+def needless_steps(decided: Decided) -> list[str]:
+    """Return the locking steps of a COMMIT that get no message, because they do not commit.
+
+    A commit applies a whole entry, and a rollback drops it. An entry with nothing but refusals is
+    therefore rolled back, and any other entry is only committed.
+    """
+    end = decided.flow or FlowEnd()
+    commits = set(decided.commits or ())
+    if all(step.name in commits for step in end.locking):
+        return []
+    services = {step.service for step in end.locking if step.name in commits}
+    left_out = {answer.step for answer in end.answers if answer.is_left_out}
+    return [
+        step.name
+        for step in end.locking
+        if step.name in left_out or (step.name not in commits and step.service in services)
+    ]
 
 
 def logged_step(step: LoggedStep, stage: int) -> StagedStep:

@@ -2,12 +2,12 @@
 
 A stage is either one wait or a group of steps that the function awaits together. Compensating steps
 are logged before they are sent, and their answers are logged with the next record. Locking steps
-are never logged as a stage, because they have no effect before the decision and run again in every
-execution.
+are logged only when their part ends; see `parts`.
 
 A step is abandoned if it has failed or belongs to a failed `gather`. The next record names the
-step, so that the shard can roll the step back before the decision. If a wait or locking steps come
-next, the abandoned steps are logged as a separate stage.
+step, so that the shard can roll the step back before the decision. If a wait or a new part comes
+next, the abandoned steps are logged as a separate stage. An abandoned locking step is undone by a
+built-in step instead.
 """
 
 from __future__ import annotations
@@ -18,17 +18,19 @@ from typing import Any
 import msgspec
 
 from raytx.orchestrator.core.flows.inbox import Inbox
+from raytx.orchestrator.core.flows.parts import Parts, StepIdentity, identity_of, logged_step_of
 from raytx.orchestrator.coroutines import (
     ASYNCIO_IN_A_FLOW,
     CallSite,
     NoEventLoop,
     describe_interruption,
+    mentions,
     unfinished,
 )
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
-from raytx.orchestrator.definitions.tx import Abort, StepFailed, Tx, cause_of
+from raytx.orchestrator.definitions.tx import ENDINGS, Abort, StepError, Tx, cause_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX, clipped
 from raytx.orchestrator.retry import FINISH_RETRY
@@ -41,8 +43,7 @@ from raytx.orchestrator.user_code import (
     traceback_end,
 )
 from raytx.orchestrator.values.plain import as_text, encode_unchecked
-from raytx.orchestrator.wire.ids import fingerprint_of
-from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import (
     Begun,
     FlowEnd,
@@ -70,7 +71,7 @@ class Send(msgspec.Struct, frozen=True):
     The steps are either all locking steps or all compensating steps.
     """
 
-    # Empty if the record only abandons steps before a wait.
+    # Empty if the record only abandons steps or ends a part.
     steps: list[FlowStep]
     # None for a stage that is in the log already, and usually for locking steps.
     record: Staged | None
@@ -102,6 +103,7 @@ class Fail(msgspec.Struct, frozen=True):
 
 
 Next = Send | Sleep | Commit | Fail
+_NO_PARTS = Parts((), {})
 
 
 class FlowRun:
@@ -119,6 +121,8 @@ class FlowRun:
         has_slept: whether the flow has woken from a wait.
         size: the bytes of all results and events so far.
         has_log: whether `Tx.log` writes lines.
+        left_out: the answers of the locking steps that fail at once, without being sent.
+        is_premature: whether the function has awaited a step that was given up as `UNANSWERED`.
     """
 
     def __init__(
@@ -140,7 +144,8 @@ class FlowRun:
         # The logged answers, keyed by the number of the stage that they answer.
         self._answers = {stage.number - 1: stage.answers for stage in self.stages[1:]}
         self._function: Coroutine[Any, Any, Any] | None = None
-        self._locking: list[FlowStep] = []
+        self.left_out: dict[StepIdentity, StepAnswer] = {}
+        self._parts = _NO_PARTS
         self.stays_open = self.has_log = self._is_asleep = False
         self._limit, self._may_run_again = limit, True
 
@@ -148,6 +153,15 @@ class FlowRun:
     def is_asleep(self) -> bool:
         """Whether the function is still open and suspended in a wait."""
         return self._function is not None and self._is_asleep
+
+    @property
+    def may_catch(self) -> bool:
+        """Whether the suspended function may see the failure of a locking step.
+
+        Code that predates `StepError` relies on such a failure aborting the flow, whatever its bare
+        `except:` and `finally:` clauses say.
+        """
+        return mentions([self._function, *self._asked.branches], StepError)
 
     def start(self, wall_ms: int) -> Next:
         """Run the function from its first line, through the logged stages."""
@@ -166,13 +180,12 @@ class FlowRun:
         # names.
         self._unlogged: dict[str, None] = {}
         self._abandoned: set[str] = set()
-        self._is_premature = False
-        self._locking = []
-        self._locks_ended = False
+        self.is_premature = False
+        self._parts = Parts(self.stages, self.left_out)
         self._sent: list[FlowStep] = []
-        # If a stage has both kinds of steps, its compensating steps are kept here while its locking
-        # steps run.
-        self._held_back: list[FlowStep] = []
+        # What the function awaits. Once it has returned, this is None and `_value` is its result.
+        self._ask: Ask | None = None
+        self._value: Any = None
         if self._begun.start_ms:
             # Stage 0 is the delay, which the function knows nothing about.
             if 0 not in self._wakes:
@@ -193,15 +206,15 @@ class FlowRun:
 
     def answer(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next:
         """Resume the function with the answers to the last `Send`, in the order of its steps."""
-        sent, held_back, self._held_back = self._sent, self._held_back, []
-        if not sent:
-            return self._advance(wall_ms, self._follow(self._ask, wall_ms))
-        following: Next | None = self._take(sent, answers)
-        if following is None and not sent[0].locking:
-            self._answers[self._position - 1] = list(answers)
-        if following is None and held_back:
-            following = self._stage(held_back, wall_ms)
-        return self._advance(wall_ms, following)
+        sent = self._sent
+        if sent and (failure := self._take(sent, answers)):
+            return self._advance(wall_ms, failure)
+        if not sent or sent[0].operation in BUILT_IN:
+            return self._advance(wall_ms, self._follow(wall_ms))
+        if sent[0].locking:
+            return self._advance(wall_ms, self._after_locking(wall_ms))
+        self._answers[self._position - 1] = list(answers)
+        return self._advance(wall_ms)
 
     def answer_speculatively(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next:
         """Like `answer`, for results that may show only a part of another transaction.
@@ -222,11 +235,11 @@ class FlowRun:
         """
         number = self._position - 1
         following = self.answer(answers, wall_ms)
-        if not self._is_premature:
+        if not self.is_premature:
             return following
         del self._answers[number]
         following = self._replay(wall_ms)
-        if isinstance(following, Send) and following.steps[0].locking:
+        if isinstance(following, Send) and following.steps and following.steps[0].locking:
             return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, following.steps[0].site))
         return None if isinstance(following, Send) else following
 
@@ -236,14 +249,14 @@ class FlowRun:
         self._wakes[self._position], self._events = records.wakes[-1], records.events
         if self._inbox is not None:
             self._inbox.extend(records.events)
-        return self._advance(wall_ms, self._follow(self._ask, wall_ms))
+        return self._advance(wall_ms, self._follow(wall_ms))
 
     def end_of_abort(self) -> FlowEnd:
         """Return the flow's data that is stored with an ABORT."""
         answers = self._answers.get(len(self.stages) - 1, [])
         return FlowEnd(
-            [*answers, *(step.answer for step in self._locking if step.answer)],
-            [_logged(step) for step in self._locking],
+            [*answers, *(step.answer for step in self._parts.steps if step.answer)],
+            [logged_step_of(step) for step in self._parts.steps],
             taken=[*self._inbox.unlogged] if self._inbox else [],
         )
 
@@ -270,13 +283,17 @@ class FlowRun:
 
     def _replay(self, wall_ms: int) -> Next:
         """Run the function from its first line, with the answers that its locking steps had."""
-        locking = {step.name: step for step in self._locking if step.answer is not None}
+        locking = {step.name: step for step in self._parts.steps if step.answer is not None}
         following = self.restart(wall_ms)
         while isinstance(following, Send) and any(step.name in locking for step in following.steps):
             known = []
             for step in following.steps:
                 before = locking.get(step.name)
-                if before is None or before.answer is None or _logged(before) != _logged(step):
+                if (
+                    before is None
+                    or before.answer is None
+                    or logged_step_of(before) != logged_step_of(step)
+                ):
                     return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, step.site))
                 known.append(before.answer)
             following = self.answer(known, wall_ms)
@@ -318,25 +335,18 @@ class FlowRun:
                 asked.fatal = asked.fatal or FlowError(ASYNCIO_IN_A_FLOW)
                 self._loop.run(self._context, function.throw, asked.fatal)
         except StopIteration as stop:
-            return self._broken_rule() or self._commit(stop.value)
+            self._ask, self._value = None, stop.value
         except BaseException as error:  # noqa: BLE001 - not even CancelledError may end the shard
             return self._failure(asked.fatal or cause_of(error))
         finally:
             asked.is_running = False
-        return self._broken_rule() or self._follow(ask, wall_ms)
+        return self._broken_rule() or self._follow(wall_ms)
 
     def _broken_rule(self) -> Fail | None:
         """Check whether the function broke a rule before it returned or reached an await."""
         asked = self._asked
         if asked.fatal:
             return self._failure(asked.fatal)
-        if asked.failed_gather:
-            return _fault(
-                "the flow continued after a tx.gather failed, but that gather had steps at "
-                "serializable services, and a flow cannot commit without those steps: let the "
-                "exception abort the flow, or catch StepFailed inside the branch",
-                asked.failed_gather,
-            )
         return self._pass_abandoned() if asked.abandoned or self._is_replaying else None
 
     @property
@@ -351,23 +361,32 @@ class FlowRun:
         self._asked.abandoned.clear()
         while self._is_replaying:
             stage = self.stages[self._position]
+            known = self._unlogged.keys() | self._abandoned if stage.abandoned else ()
+            if kept := next((name for name in stage.abandoned if name not in known), None):
+                # The locking steps before a stage may still fail a `gather`.
+                is_early = self._ask is not None and any(step.locking for step in self._ask.steps)
+                if is_early and (stage.part or not stage.only_abandons):
+                    return None
+                return self._mismatch(f"kept the step {kept}", None, "has rolled it back")
             for name in stage.abandoned:
-                if name not in self._unlogged and name not in self._abandoned:
-                    return self._mismatch(f"kept the step {name}", None, "has rolled it back")
                 self._unlogged.pop(name, None)
                 self._abandoned.add(name)
-            if not stage.only_abandons:
+            if not (stage.only_abandons and self._parts.is_replayed(stage)):
                 break
             self._position += 1
         return None
 
-    def _follow(self, ask: Ask, wall_ms: int) -> Next | None:
+    def _follow(self, wall_ms: int) -> Next | None:
+        """Handle the function's latest await, or its return."""
+        ask, parts = self._ask, self._parts
+        if ask is None:
+            return self._returned(wall_ms)
         if ask.wait is not None:
             return self._wait(ask.wait, wall_ms)
         locking = []
         for step in ask.steps:
-            if step.answer is not None:
-                self._is_premature = True
+            if step.answer is not None and not parts.take_back(step):
+                self.is_premature = True
                 message = f"on replay, the flow waited for {step.name}, which it had abandoned"
                 return Fail(ErrorCode.REPLAY, f"{message} ({step.site})", is_fault=True)
             if step.name in self._flow.by_name:
@@ -378,39 +397,88 @@ class FlowRun:
                 )
             if step.locking:
                 locking.append(step)
+        return self._choose(ask.steps, locking, wall_ms)
+
+    def _choose(self, steps: list[FlowStep], locking: list[FlowStep], wall_ms: int) -> Next | None:
+        """Return what comes next for the awaited steps, of which `locking` run first."""
+        parts = self._parts
+        if self._position <= parts.last_stage:
+            return self._replay_part(locking, wall_ms) if locking else self._stage(steps, wall_ms)
+        must_undo = self._asked.undone and parts.to_undo(self._asked.undone)
         if not locking:
-            return self._stage(ask.steps, wall_ms)
-        self._held_back = [step for step in ask.steps if not step.locking]
+            # An undo after a compensating step would end the part, so it is put off.
+            is_due = must_undo and not parts.has_called
+            return self._begin_part(wall_ms) if is_due else self._stage(steps, wall_ms)
+        if must_undo or parts.has_called or parts.must_resume:
+            return self._begin_part(wall_ms)
         return self._lock(locking, wall_ms)
 
-    def _lock(self, steps: list[FlowStep], wall_ms: int) -> Next:
-        if self._locks_ended:
-            return _fault(
-                "a flow's steps at serializable services must be consecutive: move the other "
-                "steps before or after them",
-                steps[0].site,
-            )
-        later = self.stages[self._position :]
-        # A locking step that reused a logged step's name would displace that step's rollback.
-        taken = {step.name for stage in later for step in stage.steps}
-        if any(stage.wait for stage in later) or any(step.name in taken for step in steps):
-            return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
-        self._locking += steps
-        self._sent = steps
-        must_log = self._unlogged and not later
-        return Send(steps, self._new_stage([], None, wall_ms) if must_log else None)
+    def _begin_part(self, wall_ms: int) -> Next:
+        """End a part that compensating steps have followed, or else send the built-in steps."""
+        parts = self._parts
+        if parts.has_called and self._is_replaying:
+            return self._mismatch("asked for a further locking step", None)
+        if parts.has_called:
+            return self._log_only(wall_ms)
+        self._sent = parts.built_ins(self._asked.undone)
+        parts.steps += self._sent
+        return Send(self._sent, None)
+
+    def _log_only(self, wall_ms: int) -> Send:
+        self._sent = []
+        return Send([], self._new_stage([], None, wall_ms))
+
+    def _replay_part(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
+        """Answer locking steps from the log."""
+        answers = []
+        for step in steps:
+            if (held := self._parts.logged.get(step.name)) is None:
+                return self._mismatch(f"asked for {_steps_text([step])}", step.site)
+            if identity_of(held.step) != identity_of(logged := logged_step_of(step)):
+                return self._steps_mismatch([step], [logged], [held.step])
+            answers.append(self._parts.logged.pop(step.name).answer)
+        return self._take(steps, answers, is_logged=True) or self._after_locking(wall_ms)
+
+    def _lock(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
+        parts, record = self._parts, None
+        if later := self.stages[self._position :]:
+            # A locking step that reused a logged step's name would displace that step's rollback.
+            taken = {step.name for stage in later for step in stage.steps}
+            if any(stage.wait for stage in later) or any(step.name in taken for step in steps):
+                return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
+        unsent = steps
+        if self.left_out:
+            for step in steps:
+                step.answer = self.left_out.get(identity_of(logged_step_of(step)))
+            unsent = [step for step in steps if step.answer is None]
+        # Within a part, the answers that abandon a step may still change, so they are not logged.
+        if self._unlogged and unsent and not (parts.steps or later):
+            record = self._new_stage([], None, wall_ms)
+        parts.steps += steps
+        self._sent = unsent
+        return Send(unsent, record) if unsent else self._after_locking(wall_ms)
+
+    def _after_locking(self, wall_ms: int) -> Next | None:
+        """Continue with the compensating steps of a mixed `gather`, unless a step has failed."""
+        assert self._ask is not None
+        others = []
+        for step in self._ask.steps:
+            if step.answer is None:
+                others.append(step)
+            elif step.answer.code:
+                return None
+        return self._stage(others, wall_ms) if others else None
 
     def _stage(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
-        logged = [_logged(step) for step in steps]
+        logged = [logged_step_of(step) for step in steps]
         number = self._position
-        self._locks_ended = bool(self._locking)
-        self._sent = steps
+        self._parts.has_called, self._sent = bool(self._parts.steps), steps
         if self._inbox is not None and self._inbox.logged_before(number):
             return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
         if number == len(self.stages):
             return Send(steps, self._new_stage(logged, None, wall_ms))
         stored = self.stages[number].steps
-        if [*map(_identity, logged)] != [*map(_identity, stored)] and not _matches_unsorted(
+        if [*map(identity_of, logged)] != [*map(identity_of, stored)] and not _matches_unsorted(
             steps, stored
         ):
             return self._steps_mismatch(steps, logged, stored)
@@ -420,12 +488,6 @@ class FlowRun:
         return self._take(steps, self._answers[number])
 
     def _wait(self, wait: WaitFor, wall_ms: int) -> Next | None:
-        if self._locking:
-            return _fault(
-                "a flow cannot wait after a step at a serializable service, because the flow "
-                "would keep its locks during the wait: move the wait before that step",
-                wait.site,
-            )
         number, inbox = self._position, self._inbox
         event = inbox.logged_before(number) if inbox else None
         if inbox is not None and event is not None and event.event in wait.any_of:
@@ -435,6 +497,8 @@ class FlowRun:
             return self._new_wait(wait, wall_ms)
         stored = self.stages[number].wait
         if event is not None or stored is None or wait_identity(stored) != wait_identity(wait):
+            return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
+        if not self._parts.is_replayed(self.stages[number]):
             return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
         woken = self._wakes.get(number)
         if woken is None:
@@ -470,9 +534,10 @@ class FlowRun:
                 "longer",
                 wait.site,
             )
+        if self._parts.to_undo(self._asked.undone):
+            return self._begin_part(wall_ms)
         if self._unlogged:
-            self._sent = []
-            return Send([], self._new_stage([], None, wall_ms))
+            return self._log_only(wall_ms)
         until_ms = wall_ms + wait.timeout_ms if wait.timeout_ms else wait.until_ms
         seen = inbox.seen if inbox and wait.any_of else 0
         logged = FlowWait(wait.event, wait.item, wall_ms, until_ms, wait.any_of, seen)
@@ -498,16 +563,17 @@ class FlowRun:
             abandoned,
             has_branch_contexts=True,
             taken=taken,
+            part=None if steps else self._parts.end(number),
+            left_out=tuple(self._parts.unrepeatable()),
         )
         self.stages.append(record)
         self._position += 1
         return record
 
-    def _take(self, steps: list[FlowStep], answers: Sequence[StepAnswer]) -> Fail | None:
-        """Give the steps their answers.
-
-        The failure of a locking step is never passed to the flow's function.
-        """
+    def _take(
+        self, steps: list[FlowStep], answers: Sequence[StepAnswer], *, is_logged: bool = False
+    ) -> Fail | None:
+        """Give the steps their answers, or return a failure that the function must not see."""
         for answer in answers:
             self.size += len(answer.result)
         if self.size > FLOW_BYTES_MAX:
@@ -521,18 +587,30 @@ class FlowRun:
         failure = None
         for step, answer in zip(steps, answers, strict=True):
             step.answer = answer
-            if answer.code and step.locking:
-                failure = failure or Fail(answer.code, answer.message, step.service, step.name)
-            elif answer.code:
+            if not answer.code or failure:
+                continue
+            if not step.locking:
                 self._asked.abandoned.append(step.name)
+            elif step.operation in BUILT_IN:
+                failure = Fail(answer.code, answer.message, is_fault=True)
+            elif not (is_logged or self.may_catch):
+                failure = Fail(answer.code, answer.message, step.service, step.name)
         return failure
 
-    def _commit(self, value: Any) -> Commit | Fail:
-        asked = self._asked
+    def _returned(self, wall_ms: int) -> Next:
+        asked, parts = self._asked, self._parts
         if site := asked.never_awaited():
             return _fault("this call was never awaited: write await before it", site)
         if self._is_replaying or (self._inbox and self._inbox.logged_before(self._position)):
             return self._mismatch("returned", None)
+        if parts.last_stage >= 0 and (name := parts.wrongly_undone(asked.undone)):
+            return self._mismatch(f"kept the step {name}", None, "has undone it")
+        if parts.must_resume or (asked.undone and parts.to_undo(asked.undone)):
+            return self._begin_part(wall_ms)
+        return self._commit(self._value)
+
+    def _commit(self, value: Any) -> Commit | Fail:
+        asked, parts = self._asked, self._parts
         try:
             payload = self._loop.run(self._context, self._flow.encode_value, value)
             if self.size + len(payload) > FLOW_BYTES_MAX:
@@ -547,6 +625,8 @@ class FlowRun:
             for step in asked.steps
             if step.answer and not step.answer.code and not step.abandoned
         ]
+        if parts.last_stage >= 0 or asked.undone:
+            commits += [step.name for step in parts.steps if step.operation in BUILT_IN]
         performs = [_performed(step) for step in asked.performs if not step.abandoned]
         # These requests all go into the decision record, and a huge record would delay other
         # appends.
@@ -560,7 +640,7 @@ class FlowRun:
         return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload, end.taken))
 
     def _failure(self, error: BaseException) -> Fail:
-        if not isinstance(error, Abort):
+        if not isinstance(error, ENDINGS):
             message = describe_interruption(error) or f"the flow raised {describe_failure(error)}"
             if isinstance(error, TypeError) and any(text in message for text in _AWAITED_NONE):
                 message += _DROP_THE_AWAIT
@@ -585,14 +665,14 @@ class FlowRun:
             return fault
         if self._is_replaying:
             return self._mismatch(f"aborted with {checked.code}", None)
-        if isinstance(error, StepFailed):
+        if isinstance(error, StepError):
             return Fail(checked.code, checked.message, error.service, error.step)
         return Fail(checked.code, checked.message)
 
     def _steps_mismatch(
         self, steps: list[FlowStep], logged: list[LoggedStep], stored: list[LoggedStep]
     ) -> Fail:
-        if [_identity(one)[:3] for one in logged] != [_identity(one)[:3] for one in stored]:
+        if [identity_of(one)[:3] for one in logged] != [identity_of(one)[:3] for one in stored]:
             return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
         step = next(
             step
@@ -605,12 +685,15 @@ class FlowRun:
         stage = self.stages[min(self._position, len(self.stages) - 1)]
         if not logged and self._inbox and (event := self._inbox.logged_before(self._position)):
             logged = f"has first received {event.event}"
+        if not logged and (held := next(iter(self._parts.logged.values()), None)):
+            is_due = not self._parts.is_replayed(stage)
+            logged = f"has {_steps_text([held.step])}" if is_due else ""
         logged = (
             logged or f"has {_wait_text(stage.wait) if stage.wait else _steps_text(stage.steps)}"
         )
         where = f" ({site})" if site else location_of(self._flow.run)
         found = f"the flow {did}{where}, but stage {stage.number} in the log {logged}"
-        if self._locking:
+        if any(step.operation not in BUILT_IN for step in self._parts.steps):
             # This is not a bug in the flow: the data that the locking steps read has changed since
             # the crash.
             return Fail(
@@ -623,28 +706,17 @@ def _fault(message: str, site: CallSite) -> Fail:
     return Fail(ErrorCode.FLOW_FAILED, f"{message} ({site})", is_fault=True)
 
 
-def _logged(step: FlowStep) -> LoggedStep:
-    policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
-    fingerprint = fingerprint_of(step.operation, step.request)
-    return LoggedStep(step.name, step.service, step.operation, fingerprint, policy)
-
-
 def _matches_unsorted(steps: list[FlowStep], stored: list[LoggedStep]) -> bool:
     """Whether the steps match those logged by an earlier release, which left some sets unsorted."""
     for step, logged in zip(steps, stored, strict=False):
-        if step.given is not None and _logged(step).fingerprint != logged.fingerprint:
+        if step.given is not None and logged_step_of(step).fingerprint != logged.fingerprint:
             step.request = encode_unchecked(step.given) or step.request
-    return [_identity(_logged(step)) for step in steps] == [*map(_identity, stored)]
+    return [identity_of(logged_step_of(step)) for step in steps] == [*map(identity_of, stored)]
 
 
 def _performed(step: FlowStep) -> LoggedStep:
     policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
     return LoggedStep(step.name, step.service, step.operation, b"", policy, step.request)
-
-
-def _identity(step: LoggedStep) -> tuple[str, str, str, bytes]:
-    """Return the fields that a replay must reproduce; retries and timeouts may change."""
-    return step.name, step.service, step.operation, step.fingerprint
 
 
 def _steps_text(steps: Sequence[FlowStep | LoggedStep]) -> str:

@@ -109,6 +109,8 @@ class Sleepers:
         assert txn.flow is not None
         records = txn.flow.records
         records.stages.append(record)
+        if record.part is not None:
+            self._protocol.executions.hold(txn, record.part.execution)
         run = txn.flow.run
         if run is not None and run.is_asleep:
             txn.flow.run = None

@@ -16,7 +16,7 @@ NOW_MS = 1_700_000_000_000
 
 
 class Script(BaseModel):
-    """Lines such as "get a", "add a 5", "put a 1", "del a", "need a", "scan a" and "len"."""
+    """Lines such as "get a", "add a 5", "put a 1", "del a", "take a 1", "give a 1" and "len"."""
 
     lines: list[str]
 
@@ -33,6 +33,12 @@ def run_script(state: State, script: Script) -> Seen | Refused:  # noqa: C901, P
                 seen.append(state.get(key))
             case ["add", key, amount]:
                 state[key] = state.get(key, 0) + int(amount)
+            case ["take", key, amount]:
+                state.take(key, int(amount))
+            case ["give", key, amount]:
+                state.add(key, int(amount))
+            case ["held", key]:
+                seen.append(state.held(key))
             case ["put", key, value]:
                 state[key] = int(value)
             case ["fill", key, size]:

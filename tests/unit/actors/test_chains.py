@@ -10,11 +10,12 @@ import pytest
 from conformance.engines import MemoryEngine
 from raytx.actors.runtime import batch
 from raytx.actors.runtime.batch import Work, run_batch
+from raytx.actors.runtime.locking.changes import decided_writes
 from raytx.actors.runtime.locking.locks import CHAIN_MAX
 from raytx.actors.runtime.locking.runner import SLICE_MS
-from raytx.actors.runtime.views import decided_writes
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.messages import Caution, Committing, Status, first_execution
+from unit.actors.locking_rig import Rig
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,
@@ -25,7 +26,6 @@ from unit.actors.scripted_services import (
     run_script,
     txn,
 )
-from unit.actors.test_serializable import Rig
 
 
 def chained(number: int, *lines: str, **more):
@@ -141,7 +141,9 @@ def test_a_snapshot_applies_decided_rows_in_the_order_of_their_chain() -> None:
     rig.send(chained(1, "put b 1"), chained(1, "put a 1", step="t", position=1))
     rig.send(chained(2, "put a 2"))
     committing = {txn(number): Committing(txn(number), 1) for number in (1, 2)}
-    assert decode_plain(decided_writes(rig.runner.locks.rows(), committing)["a"]) == 2
+    assert (
+        decode_plain(decided_writes(rig.runner.locks.rows(), committing, rig.store.value)["a"]) == 2
+    )
 
 
 def test_a_later_step_of_an_entry_reruns_the_entries_that_saw_its_earlier_step() -> None:

@@ -5,30 +5,22 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
-from msgspec import msgpack
 from msgspec.structs import replace
 
-from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
-from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
+from conformance.engines import SqliteEngine
+from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migrator import _decisions
-from raytx.actors.runtime.state import QueryState
-from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.store import Retention
 from raytx.actors.service import NotYet, Refused
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
-from raytx.orchestrator.wire.messages import (
-    Caution,
-    Committing,
-    Inquiry,
-    Position,
-    Reply,
-    first_execution,
-)
+from raytx.orchestrator.wire.messages import Caution, Committing, Inquiry, Position, first_execution
 from raytx.testing.benches import ServiceBench
+from unit.actors.locking_rig import Rig
 from unit.actors.scripted_services import (
     NOW_MS,
     Stack,
@@ -39,64 +31,6 @@ from unit.actors.scripted_services import (
     rollback,
     txn,
 )
-
-
-class Rig:
-    def __init__(self, engine) -> None:
-        self.engine, self.service, self.retention = engine, Vault(), Retention()
-        self.open()
-
-    def open(self) -> None:
-        self.store = Store(self.engine.open_service())
-        self.runner = SerializableRunner("shelf", self.service.bound, self.store)
-
-    def restart(self) -> None:
-        self.store.close()
-        self.open()
-
-    def replies(self, *commands):
-        works = [Work(command, "shard") for command in commands]
-        outcomes = run_batch(self.runner, self.store, works, self.retention, NOW_MS)
-        assert all(one.reply.execution == one.work.command.execution for one in outcomes)
-        # A shard decodes the replies strictly.
-        encoded = msgpack.encode([outcome.reply for outcome in outcomes])
-        return msgpack.decode(encoded, type=list[Reply])
-
-    def send(self, *commands):
-        return list(map(brief, self.replies(*commands)))
-
-    def seed(self, *lines) -> None:
-        assert self.send(prepare(0, *lines)) + self.send(commit(0)) == [(0, "yes"), (0, "ack")]
-
-    @property
-    def state(self) -> dict:
-        return dict(QueryState(self.store.value, self.store.sorted_keys))
-
-    def ledger(self, number: int) -> dict[str, str]:
-        with closing(self.engine.read_service()) as reader:
-            return {row.step: row.state for row in reader.rows(txn(number))}
-
-    def assert_nothing_held(self) -> None:
-        locks = self.runner.locks
-        assert (locks.holding, locks.waiting, locks.locked_keys) == (0, 0, 0)
-        assert self.store.lock_rows() == []
-
-
-@pytest.fixture
-def rig():
-    return Rig(MemoryEngine())
-
-
-@pytest.fixture(params=["memory", "sqlite", "postgres"])
-def any_rig(request):
-    if request.param == "postgres":
-        engine = PostgresEngine(request.getfixturevalue("postgres").url)
-    else:
-        engine = SqliteEngine() if request.param == "sqlite" else MemoryEngine()
-    made = Rig(engine)
-    yield made
-    made.store.close()
-    engine.close()
 
 
 def test_locks_survive_a_restart_and_a_commit_runs_no_handler(any_rig) -> None:
@@ -320,11 +254,6 @@ def test_a_step_runs_only_after_the_earlier_steps_of_its_entry(rig) -> None:
     assert rig.send(second) == [(1, "working")]
     rig.assert_nothing_held()
     assert rig.send(first, second) == [(1, "yes"), (1, "yes", 1)]
-
-
-def test_no_step_runs_after_a_refused_one(rig) -> None:
-    steps = prepare(1, "need a"), prepare(1, "put b 1", step="t", position=1)
-    assert (rig.send(*steps), rig.service.calls) == ([(1, "MISSING"), (1, "working")], 1)
 
 
 @pytest.mark.parametrize("final", [rollback(1), rollback(1, execution=0)])

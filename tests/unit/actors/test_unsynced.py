@@ -9,8 +9,8 @@ from conformance.engines import MemoryEngine
 from raytx.actors.runtime.unsynced import UNSYNCED_MESSAGES_MAX, commits_to_redo
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.messages import Caution, Committing, Position
+from unit.actors.locking_rig import Rig
 from unit.actors.scripted_services import commit, prepare, rollback, txn
-from unit.actors.test_serializable import Rig, any_rig  # noqa: F401 - a fixture
 
 
 def first(command, **changes):
@@ -28,7 +28,7 @@ def lose_power(rig):
 
 
 @pytest.mark.parametrize(("finish", "state"), [(commit, {"a": 2}), (rollback, {"a": 1})])
-def test_a_first_finish_is_applied_and_its_repeat_is_acknowledged(any_rig, finish, state):  # noqa: F811
+def test_a_first_finish_is_applied_and_its_repeat_is_acknowledged(any_rig, finish, state):
     rig = any_rig
     # This commit creates the day's partitions in PostgreSQL, and changes SQLite's mode.
     rig.send(prepare(0, "put a 1"))

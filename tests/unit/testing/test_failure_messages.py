@@ -31,18 +31,11 @@ async def uses_an_unawaited_event(tx: Tx, _: Parcel) -> bool:
     return verdict.approved
 
 
-async def waits_with_a_lock(tx: Tx, parcel: Parcel) -> None:
-    await tx.step("register.open", parcel)
-    await tx.wait(approval, timeout=DAY)
-
-
 @pytest.mark.parametrize(
     ("run", "is_signalled", "advice"),
     [
         (forgets_an_await_after_a_wait, True, "write await"),
         (uses_an_unawaited_event, True, "write await"),
-        (waits_with_a_lock, True, "move the wait before that step"),
-        (waits_with_a_lock, False, "move the wait before that step"),
     ],
 )
 def test_a_failed_scenario_reports_the_error_of_its_flow_first(run, is_signalled, advice) -> None:

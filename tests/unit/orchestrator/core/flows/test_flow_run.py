@@ -269,22 +269,6 @@ def test_a_flow_aborts_without_a_fault_if_rerun_locking_steps_change_a_logged_st
     assert (fail.code, fail.is_fault) == ("E_FINGERPRINT", False)
 
 
-@pytest.mark.parametrize(("added", "taken"), [("POOR", None), (1, "POOR")])
-def test_a_flow_cannot_continue_after_a_gather_abandons_a_locking_step(added, taken):
-    async def function(tx, _):
-        try:
-            await tx.gather(add(tx), take(tx))
-        except StepFailed:
-            await take(tx, name="fallback")
-
-    run = run_of(function)
-    following = answer(run, run.start(NOW_MS), added)
-    fail = answer(run, following, taken) if taken else following
-
-    assert (fail.code, fail.is_fault) == (("E_FLOW_FAILED", True) if taken else ("POOR", False))
-    assert not taken or "catch StepFailed inside the branch" in fail.message
-
-
 async def uses_gather(tx, _):
     await asyncio.gather(take(tx), take(tx))
 
@@ -303,17 +287,6 @@ async def forgets_await(tx, _):
 
 async def waits_in_gather(tx, _):
     await tx.gather(tx.wait(approval))
-
-
-async def waits_with_locks(tx, _):
-    await add(tx)
-    await tx.wait(approval)
-
-
-async def locks_twice(tx, _):
-    await add(tx)
-    await take(tx)
-    await add(tx)
 
 
 async def hides_its_mistake(tx, _):
@@ -355,8 +328,6 @@ def calling(call):
         (yields, "cannot use asyncio"),
         (forgets_await, "never awaited"),
         (waits_in_gather, "inside tx.gather"),
-        (waits_with_locks, "move the wait before that step"),
-        (locks_twice, "must be consecutive"),
         (hides_its_mistake, "tx.after_commit"),
         (loops, "at most 1024 steps"),
         (fans_out, "at most 1024 steps"),

@@ -1,0 +1,69 @@
+"""An index of the changes that flows hold between their parts, without I/O.
+
+A *hold* is what remains of an entry when its part has ended: the changes stay reserved, but nothing
+is locked. It is stored as one lock row, which is read again only when the flow continues or ends.
+"""
+
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Iterator, Mapping
+
+
+class Holds:
+    """The holds of one service.
+
+    Attributes:
+        executions: the held execution of each flow.
+        writers: the flow that holds a write of each key.
+        changers: for each quantity, the flows that hold a change, and what each has taken.
+        taken: the sum of those takes.
+    """
+
+    def __init__(self) -> None:
+        self.executions: dict[str, int] = {}
+        self.writers: dict[str, str] = {}
+        self.changers: dict[str, dict[str, int]] = {}
+        self.taken: dict[str, int] = {}
+        # The keys of `writers` in order. Most services never scan, so it is built on demand.
+        self._sorted: list[str] | None = None
+
+    def add(
+        self, transaction: str, execution: int, written: Iterable[str], taken: Mapping[str, int]
+    ) -> None:
+        self.executions[transaction] = execution
+        for key in written:
+            if self._sorted is not None and key not in self.writers:
+                insort(self._sorted, key)
+            self.writers[key] = transaction
+        for key, amount in taken.items():
+            self.changers.setdefault(key, {})[transaction] = amount
+            self.taken[key] = self.taken.get(key, 0) + amount
+
+    def remove(self, transaction: str, written: Iterable[str], changed: Iterable[str]) -> None:
+        del self.executions[transaction]
+        for key in written:
+            # A flow that was chained behind this one may hold the key already.
+            if self.writers.get(key) != transaction:
+                continue
+            del self.writers[key]
+            if self._sorted is not None:
+                del self._sorted[bisect_left(self._sorted, key)]
+        for key in changed:
+            self.taken[key] -= self.changers[key].pop(transaction)
+            if not self.changers[key]:
+                del self.changers[key], self.taken[key]
+
+    def amount(self, key: str, but: str = "") -> int:
+        """Return the value of `State.held`, without the hold of the flow `but`."""
+        if self.writers.get(key, but) != but:
+            return 1
+        return self.taken[key] - self.changers[key].get(but, 0) if key in self.taken else 0
+
+    def written_in(self, start: str, end: str | None, *, reverse: bool) -> Iterator[str]:
+        """Return the keys with a held write in a range, in the order of a scan."""
+        if self._sorted is None:
+            self._sorted = sorted(self.writers)
+        keys = self._sorted
+        found = range(
+            bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end)
+        )
+        return map(keys.__getitem__, found[::-1] if reverse else found)

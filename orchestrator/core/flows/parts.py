@@ -1,0 +1,146 @@
+"""The locking steps of one run of a flow, grouped into parts.
+
+A *part* is a run of locking steps with no wait or compensating step between them. The running part
+is not logged, and runs again in every execution. A part that has ended is logged with a stage. Its
+steps never run again, and their services hold the changes until the transaction ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from raytx.orchestrator.coroutines import CallSite
+from raytx.orchestrator.definitions.asked import FlowStep
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import FINISH_RETRY
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS, RESUME, UNDO
+from raytx.orchestrator.wire.records import (
+    UNANSWERED,
+    AnsweredStep,
+    LoggedStep,
+    Part,
+    Staged,
+    StepAnswer,
+    resume_step,
+)
+
+StepIdentity = tuple[str, str, str, bytes]
+# These refusals depend on other flows' holds, which no lock keeps from ending.
+_PASSING = (ErrorCode.HELD, ErrorCode.TOO_LITTLE)
+
+
+class Parts:
+    """The parts of a run that begins with these logged stages.
+
+    Attributes:
+        steps: the steps of the running part.
+        has_called: whether a compensating step has followed them.
+        logged: the steps of the logged parts that the function has not asked for yet.
+        last_stage: the number of the stage with the latest part, or -1.
+        left_out: the answers of the steps that fail without being sent. It outlives the run.
+    """
+
+    __slots__ = ("_services", "_undone", "has_called", "last_stage", "left_out", "logged", "steps")
+
+    def __init__(self, stages: Iterable[Staged], left_out: dict[StepIdentity, StepAnswer]) -> None:
+        self.steps: list[FlowStep] = []
+        self.has_called, self.last_stage, self.left_out = False, -1, left_out
+        self.logged: dict[str, AnsweredStep] = {}
+        self._services: dict[str, None] = {}
+        self._undone: dict[str, None] = {}
+        for stage in stages:
+            for step, answer in stage.left_out:
+                left_out[identity_of(step)] = answer
+            if stage.part is not None:
+                self._note(stage.number, stage.part)
+                self.logged.update((one.step.name, one) for one in stage.part.steps)
+
+    @property
+    def must_resume(self) -> bool:
+        return bool(self._services) and not self.steps
+
+    def is_replayed(self, stage: Staged) -> bool:
+        """Whether the function has asked for all steps of the stage's part."""
+        return not (stage.part and any(one.step.name in self.logged for one in stage.part.steps))
+
+    def to_undo(self, abandoned: Iterable[FlowStep]) -> list[FlowStep]:
+        return [step for step in abandoned if step.name not in self._undone]
+
+    def wrongly_undone(self, abandoned: Iterable[FlowStep]) -> str | None:
+        """Return a step that the log has undone, but that the function has kept."""
+        names = {step.name for step in abandoned} if self._undone else ()
+        return next((name for name in self._undone if name not in names), None)
+
+    def built_ins(self, abandoned: Iterable[FlowStep]) -> list[FlowStep]:
+        """Return the resumes and undos that must precede any further step."""
+        services = self._services if self.must_resume else ()
+        steps = [_built_in(resume_step(one).name, one, RESUME, NO_FIELDS) for one in services]
+        by_service: dict[str, list[str]] = {}
+        for step in self.to_undo(abandoned):
+            by_service.setdefault(step.service, []).append(step.name)
+            self._undone[step.name] = None
+        for service, names in by_service.items():
+            request = msgspec.msgpack.encode(names)
+            steps.append(_built_in(f"(undo {names[0]})", service, UNDO, request))
+        return steps
+
+    def take_back(self, step: FlowStep) -> bool:
+        """Take back a step that was left out as not needed, because the function needs it."""
+        answer = step.answer
+        if not (answer and answer.is_left_out and answer.code == UNANSWERED and step in self.steps):
+            return False
+        del self.left_out[identity_of(logged_step_of(step))]
+        self.steps.remove(step)
+        step.answer = None
+        return True
+
+    def unrepeatable(self) -> list[AnsweredStep]:
+        """Return the failures of the running part that another execution might not repeat."""
+        return [
+            AnsweredStep(logged_step_of(step), msgspec.structs.replace(answer, is_left_out=True))
+            for step in self.steps
+            if (answer := step.answer) and (answer.is_left_out or answer.code in _PASSING)
+        ]
+
+    def end(self, stage: int) -> Part | None:
+        """End the running part, if it has steps, and return its record without the execution."""
+        steps, self.steps, self.has_called = self.steps, [], False
+        if not steps:
+            return None
+        undone = [
+            name
+            for step in steps
+            if step.operation == UNDO
+            for name in msgspec.msgpack.decode(step.request)
+        ]
+        part = Part(0, _answered([one for one in steps if one.operation not in BUILT_IN]), undone)
+        self._note(stage, part)
+        return part
+
+    def _note(self, stage: int, part: Part) -> None:
+        self.last_stage = stage
+        self._services |= dict.fromkeys(part.services)
+        self._undone |= dict.fromkeys(part.undone)
+
+
+def logged_step_of(step: FlowStep) -> LoggedStep:
+    policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
+    fingerprint = fingerprint_of(step.operation, step.request)
+    return LoggedStep(step.name, step.service, step.operation, fingerprint, policy)
+
+
+def identity_of(step: LoggedStep) -> StepIdentity:
+    """Return the fields that a replay must reproduce; retries and timeouts may change."""
+    return step.name, step.service, step.operation, step.fingerprint
+
+
+def _answered(steps: Sequence[FlowStep]) -> list[AnsweredStep]:
+    return [AnsweredStep(logged_step_of(step), step.answer) for step in steps if step.answer]
+
+
+def _built_in(name: str, service: str, operation: str, request: bytes) -> FlowStep:
+    site = CallSite(_built_in.__code__, 0)
+    return FlowStep(name, service, operation, request, True, site, FINISH_RETRY)

@@ -1,0 +1,55 @@
+"""A serializable service with the real store, but without an actor."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from msgspec import msgpack
+
+from raytx.actors.runtime.batch import Work, run_batch
+from raytx.actors.runtime.locking.runner import SerializableRunner
+from raytx.actors.runtime.state import QueryState
+from raytx.actors.runtime.store import Retention, Store
+from raytx.orchestrator.wire.messages import Reply
+from unit.actors.scripted_services import NOW_MS, Vault, brief, commit, prepare, txn
+
+
+class Rig:
+    def __init__(self, engine) -> None:
+        self.engine, self.service, self.retention = engine, Vault(), Retention()
+        self.open()
+
+    def open(self) -> None:
+        self.store = Store(self.engine.open_service())
+        self.runner = SerializableRunner("shelf", self.service.bound, self.store)
+
+    def restart(self) -> None:
+        self.store.close()
+        self.open()
+
+    def replies(self, *commands):
+        works = [Work(command, "shard") for command in commands]
+        outcomes = run_batch(self.runner, self.store, works, self.retention, NOW_MS)
+        assert all(one.reply.execution == one.work.command.execution for one in outcomes)
+        # A shard decodes the replies strictly.
+        encoded = msgpack.encode([outcome.reply for outcome in outcomes])
+        return msgpack.decode(encoded, type=list[Reply])
+
+    def send(self, *commands):
+        return list(map(brief, self.replies(*commands)))
+
+    def seed(self, *lines) -> None:
+        assert self.send(prepare(0, *lines)) + self.send(commit(0)) == [(0, "yes"), (0, "ack")]
+
+    @property
+    def state(self) -> dict:
+        return dict(QueryState(self.store.value, self.store.sorted_keys))
+
+    def ledger(self, number: int) -> dict[str, str]:
+        with closing(self.engine.read_service()) as reader:
+            return {row.step: row.state for row in reader.rows(txn(number))}
+
+    def assert_nothing_held(self) -> None:
+        locks = self.runner.locks
+        assert (locks.holding, locks.waiting, locks.locked_keys) == (0, 0, 0)
+        assert self.store.lock_rows() == []

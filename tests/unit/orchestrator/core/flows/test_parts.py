@@ -1,0 +1,234 @@
+"""Flows that fall back, wait or call a provider between locking steps, on real services."""
+
+from datetime import timedelta
+
+import pytest
+from pydantic import BaseModel
+
+from raytx import Abort, Flow, StepError, StepFailed
+from raytx.orchestrator.wire.messages import Kind
+from unit.actors.scripted_services import Script
+from unit.orchestrator.core.chain_bench import ChainBench, Left, Provider, Right
+from unit.orchestrator.core.flows import released_flows
+
+SOON = timedelta(milliseconds=300)
+
+
+class Steps(BaseModel):
+    steps: list[str]
+
+
+def step(tx, text, **more):
+    service, _, lines = text.partition(": ")
+    return tx.step(f"{service}.run", Script(lines=lines.split("; ")), **more)
+
+
+def bench_of(function, *lines):
+    """Run a function as the transaction "it", after `lines` at the service "left"."""
+    services = [Left(), Right(), Provider()]
+    bench = ChainBench(Flow(name="it", input=Steps, run=function, services=services))
+    if lines:
+        bench.submit(seed=["left: " + "; ".join(lines)])
+    return bench
+
+
+def run(function, *lines):
+    bench = bench_of(function, *lines)
+    bench.submit("it", it=[])
+    return bench
+
+
+def assert_clean(bench):
+    assert (bench.events.count("parked"), bench.core.open_count) == (0, 0)
+    assert [bench.stores[name].lock_rows() for name in ("left", "right")] == [[], []]
+
+
+def test_a_flow_falls_back_within_one_execution():
+    async def function(tx, _):
+        for text in ("left: put a 1; need x", "right: put b 1; need x", "left: put c 1"):
+            try:
+                return await step(tx, text) and None
+            except StepError as error:
+                assert (error.code, isinstance(error, Exception)) == ("MISSING", False)
+        return None
+
+    bench = run(function)
+    assert (bench.said("it"), bench.state("left"), bench.state("right")) == ([], {"c": 1}, {})
+    assert len({one.execution for _, one in bench.sent if one.kind is Kind.PREPARE}) == 1
+    assert_clean(bench)
+
+
+@pytest.mark.parametrize("function", released_flows.ALL)
+def test_a_flow_that_does_not_name_step_error_aborts_as_before(function):
+    bench = run(function)
+    outcome = bench.outcomes["it"]
+    assert (outcome.code, outcome.service, outcome.step) == ("MISSING", "left", "run")
+    assert {service for service, _ in bench.sent} == {"left"}
+
+
+@pytest.mark.parametrize("clause", [Exception, StepFailed, Abort])
+def test_no_older_clause_catches_the_failure_of_a_locking_step(clause):
+    async def function(tx, _):
+        try:
+            await step(tx, "left: need x")
+        except clause:
+            return
+
+    outcome = run(function).outcomes["it"]
+    assert (outcome.code, outcome.service, outcome.attempts) == ("MISSING", "left", 1)
+
+
+def test_a_failed_gather_is_undone_and_its_provider_is_never_called():
+    async def function(tx, _):
+        await step(tx, "left: take q 1")
+        try:
+            texts = "left: take q 2; put a 1", "right: need x", "provider: charge"
+            await tx.gather(*(step(tx, text) for text in texts))
+        except StepError:
+            await step(tx, "left: get a; get q")
+
+    bench = run(function, "put q 5")
+    assert (bench.said("it"), bench.state("left")) == ([None, 4], {"q": 4})
+    assert "provider" not in {service for service, _ in bench.sent}
+    assert_clean(bench)
+
+
+def test_a_gather_is_undone_after_its_provider_has_answered():
+    async def declined(tx):
+        await step(tx, "provider: charge")
+        raise Abort("DECLINED")
+
+    async def function(tx, _):
+        await step(tx, "right: put b 1")
+        try:
+            await tx.gather(step(tx, "left: put a 1"), declined(tx))
+        except Abort:
+            await step(tx, "provider: other")
+
+    bench = run(function)
+    assert (bench.said("it"), bench.state("left"), bench.state("right")) == ([], {}, {"b": 1})
+    assert_clean(bench)
+
+
+def test_a_flow_fails_if_a_step_that_stays_has_read_an_undone_change():
+    async def attempt(tx):
+        try:
+            await tx.gather(step(tx, "left: put a 1"), step(tx, "right: need x"))
+        except StepError:
+            return
+
+    async def function(tx, _):
+        await tx.gather(attempt(tx), step(tx, "left: get a"))
+
+    bench = run(function)
+    assert (bench.said("it"), bench.state("left")) == ("E_FLOW_FAILED", {})
+
+
+async def with_timeout(tx, _):
+    await step(tx, "left: add n 1")
+    try:
+        await step(tx, "right: put b 1", timeout=SOON)
+    except StepError as error:
+        await step(tx, f"left: put {error.code} 1")
+
+
+def test_a_step_that_times_out_is_left_out_even_if_it_has_run():
+    bench = bench_of(with_timeout)
+    bench.loses = lambda reply: (reply.step, reply.kind) == ("run.2", Kind.PREPARE)
+    bench.submit("it", it=[])
+    bench.wait(400)
+    assert (bench.state("left"), bench.state("right")) == ({"n": 1, "E_TIMEOUT": 1}, {})
+    assert_clean(bench)
+
+
+def test_an_uncaught_timeout_aborts_without_running_the_steps_again():
+    async def function(tx, _):
+        await step(tx, "left: add n 1")
+        await step(tx, "left: add n 1", timeout=SOON)
+
+    bench = bench_of(function)
+    bench.loses = lambda reply: (reply.step, reply.kind) == ("run.2", Kind.PREPARE)
+    bench.submit("it", it=[])
+    bench.wait(400)
+    assert (bench.said("it"), bench.outcomes["it"].step) == ("E_TIMEOUT", "run.2")
+    assert bench.services["left"].calls == 2
+
+
+@pytest.mark.parametrize("is_needed", [False, True])
+def test_a_fallback_waits_for_a_silent_sibling_only_if_it_needs_it(is_needed):
+    async def forgiving(tx):
+        try:
+            await step(tx, "left: need x")
+        except StepError:
+            if not is_needed:
+                raise
+
+    async def function(tx, _):
+        try:
+            await tx.gather(forgiving(tx), step(tx, "right: put b 1"))
+        except StepError:
+            await step(tx, "left: put rail 1")
+
+    bench = bench_of(function)
+    bench.holds = lambda command: command.kind is Kind.PREPARE and b"put b" in command.request
+    bench.submit("it", it=[])
+    bench.wait(1_500)
+    assert bench.said("it") == (None if is_needed else [])
+    bench.release()
+    assert (bench.said("it"), bench.state("left")) == ([], {} if is_needed else {"rail": 1})
+    assert bench.state("right") == ({"b": 1} if is_needed else {})
+
+
+def test_a_provider_between_locking_steps_ends_a_part():
+    bench = ChainBench()
+    bench.submit(it=["left: put a 1", "provider: charge", "right: put b 1", "left: get a"])
+    assert (bench.said("it"), bench.state("left"), bench.state("right")) == (
+        [1],
+        {"a": 1},
+        {"b": 1},
+    )
+    assert_clean(bench)
+
+
+def test_a_provider_after_the_last_part_keeps_all_locks():
+    bench = ChainBench()
+    bench.submit(it=["left: get a", "provider: busy"])
+    bench.submit(other=["left: put a 1"])
+    assert (bench.said("other"), bench.runners["left"].locks.holds.executions) == (None, {})
+
+
+async def sleeper(tx, _):
+    await step(tx, "left: get price; take q 3; put seat 1")
+    await tx.sleep(timedelta(days=1))
+
+
+def test_a_sleeper_holds_its_changes_until_it_is_cancelled():
+    bench = run(sleeper, "put q 4")
+    bench.submit(seat=["left: get seat"], many=["left: take q 2"])
+    bench.submit(price=["left: put price 2; take q 1"])
+    assert [bench.said(key) for key in ("seat", "many", "price")] == ["E_HELD", "E_TOO_LITTLE", []]
+    assert bench.runners["left"].locks.entries == {}
+
+
+def test_a_part_ends_only_on_votes_without_conditions():
+    async def function(tx, _):
+        await step(tx, "left: add a 1")
+        await tx.sleep(timedelta(days=1))
+
+    bench = bench_of(function)
+    bench.holds = lambda command: command.step == "s1"
+    bench.submit(ahead=["left: put a 5", "right: get b"])
+    bench.submit("it", it=[])
+    assert "it" not in bench.outcomes
+    bench.cancel("ahead")
+    (hold,) = bench.stores["left"].lock_rows()
+    assert hold.earlier[0].writes == {"a": b"\x01"}
+
+
+def test_a_slow_transaction_does_not_delay_those_that_share_no_key_with_it():
+    bench = ChainBench()
+    bench.holds = lambda command: command.step == "s1"
+    bench.submit(slow=["left: add tea 1", "right: get b"])
+    bench.submit(both=["left: add tea 1; add milk 1"], milk=["left: add milk 1"])
+    bench.wait(1_100)
+    assert (bench.said("both"), bench.said("milk")) == (None, [])
