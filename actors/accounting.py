@@ -60,10 +60,7 @@ class StoredAccounts:
             return refusal
         available = account["balance_minor"] - account["held_minor"]
         if amount_minor > available:
-            short = f"{amount_minor - available} {currency}".rstrip()
-            return Refused(
-                RefusalCode.INSUFFICIENT_FUNDS, f"account {name} is short by {short} minor units"
-            )
+            return refuse_funds(name, amount_minor - available, currency)
         account["held_minor"] += amount_minor
         state[key] = account
         return None
@@ -86,13 +83,7 @@ class StoredAccounts:
 
     def check_usable(self, account: Any, name: str, currency: str = "") -> Refused | None:
         """Return the reason why an account cannot pay or be paid, or None if it is usable."""
-        if account is None or not account[self.opened]:
-            return Refused(RefusalCode.UNKNOWN_ACCOUNT, f"account {name} was never opened")
-        if account["blocked"]:
-            return Refused(RefusalCode.ACCOUNT_BLOCKED, f"account {name} is blocked")
-        if currency and account["currency"] != currency:
-            return refuse_currency(name, account["currency"], currency)
-        return None
+        return check_account(account if account and account[self.opened] else None, name, currency)
 
     def prepare_deposit(self, state: State, accounts: Mapping[str, Any]) -> None:
         """Create the accounts that a deposit names but that do not exist yet.
@@ -127,6 +118,28 @@ class StoredAccounts:
                 state[f"account/{name}"] = account
             else:
                 del state[f"account/{name}"]
+
+
+def check_account(account: Any, name: str, currency: str) -> Refused | None:
+    """Like `StoredAccounts.check_usable`, for an account that is open, or else None."""
+    if account is None:
+        return refuse_unknown(name)
+    if account["blocked"]:
+        return Refused(RefusalCode.ACCOUNT_BLOCKED, f"account {name} is blocked")
+    if currency and account["currency"] != currency:
+        return refuse_currency(name, account["currency"], currency)
+    return None
+
+
+def refuse_unknown(name: str) -> Refused:
+    return Refused(RefusalCode.UNKNOWN_ACCOUNT, f"account {name} was never opened")
+
+
+def refuse_funds(name: str, short_minor: int, currency: str) -> Refused:
+    short = f"{short_minor} {currency}".rstrip()
+    return Refused(
+        RefusalCode.INSUFFICIENT_FUNDS, f"account {name} is short by {short} minor units"
+    )
 
 
 def refuse_currency(name: str, have: str, asked: str) -> Refused:

@@ -48,7 +48,18 @@ async def place(tx: Tx, order: Order) -> None:
 
 
 async def place_serializably(tx: Tx, order: Order) -> None:
-    # A flow cannot keep locks while it waits, so the review comes first.
+    _, _, shipped = await tx.gather(
+        tx.step("inventory.reserve", shop.reserve_request(order)),
+        tx.step("payment.authorize", shop.authorize_request(order)),
+        tx.step("shipping.create", serializable.ship_request(order), name="ship"),
+    )
+    # Stock and money stay on hold during the review.
+    await _await_review(tx, order)
+    await tx.step("notification.send", shop.notify_request(order, shipped.tracking), name="notify")
+
+
+async def _review_first(tx: Tx, order: Order) -> None:
+    """Version 5 of the order, which the orders that began with it need in order to finish."""
     await _await_review(tx, order)
     _, shipped = await tx.gather(
         tx.step("payment.authorize", shop.authorize_request(order)),
@@ -83,4 +94,6 @@ def _make_app(saga_app: App, run: Any, version: int) -> App:
 
 
 app = _make_app(shop.app, place, version=4)
-serializable_app = _make_app(serializable.app, place_serializably, version=5)
+serializable_app = _make_app(
+    _make_app(serializable.app, _review_first, version=5), place_serializably, version=6
+)

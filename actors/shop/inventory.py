@@ -140,10 +140,7 @@ class Inventory(Service):
         """Reserve all lines, or refuse the order."""
         order = f"order/{request.order_id}"
         if state.get(order) is not None:
-            return Refused(
-                RefusalCode.DUPLICATE_ORDER,
-                f"order {request.order_id} has already reserved its stock",
-            )
+            return refuse_duplicate(request.order_id)
         units = sum_units(request.lines)
         reserved: dict[str, list[int]] = {}
         for sku, quantity in units.items():
@@ -169,12 +166,7 @@ class Inventory(Service):
             state[key] = [left, reserved - quantity, sold + quantity, returned, received]
         # The old value need not be read, because no return can have been claimed against an order
         # that is not sold yet.
-        order: dict[str, Any] = {"sold": dict(allocation), "claimed": {}, "returns": []}
-        costs_minor = request.costs_minor
-        if costs_minor is not None:
-            order["costs"] = _costs(request.lines, costs_minor, request.fees_minor)
-            order["refunded"] = {}
-        state[f"order/{request.order_id}"] = order
+        state[f"order/{request.order_id}"] = sold_order(request, dict(allocation))
 
     def rollback_reserve(self, state: State, request: ReserveRequest, result: Reserved) -> None:
         for sku, quantity in result.allocation:
@@ -187,27 +179,7 @@ class Inventory(Service):
         self, state: State, request: RestockRequest
     ) -> Restocked | Refused | NotYet:
         """Claim the returned units from the order. The units are added to the stock at commit."""
-        order = state.get(f"order/{request.order_id}")
-        if order is None:
-            return _refuse_unknown(request.order_id)
-        if order == RESERVED:
-            return NotYet(f"order {request.order_id} is reserved but not sold yet")
-        if request.return_id in order["returns"]:
-            return Refused(
-                RefusalCode.DUPLICATE_RETURN, f"return {request.return_id} has already been used"
-            )
-        units, refunds = sum_units(request.lines), _refunds(request)
-        refusal = _check_units(request.order_id, units, order) or _check_refunds(
-            request.order_id, units, refunds, order
-        )
-        if refusal is not None:
-            return refusal
-        _add(order, "claimed" if request.to_stock else "broken", units)
-        if "costs" in order:
-            _add(order, "refunded", refunds)
-        order["returns"].append(request.return_id)
-        state[f"order/{request.order_id}"] = order
-        return Restocked(allocation=list(units.items()))
+        return claim_return(state, request)
 
     def commit_restock(self, state: State, request: RestockRequest, result: Restocked) -> None:
         """Put the units into the stock, unless they are broken."""
@@ -264,43 +236,49 @@ class Inventory(Service):
 
         Memory use grows with the number of SKUs, not of orders.
         """
-        checks = AuditChecks(purged=purged)
-        orders = _OrderSums()
-        stock: dict[str, list[int]] = {}
-        for key, value in state.items():
-            kind, _, name = key.partition("/")
-            if kind == "sku":
-                stock[name] = value
-            elif kind == "order":
-                orders.add(key, value, checks)
-        ledger = LedgerSums(
-            rows, {"reserve": _units_of, "restock": _units_of, "receive": _units_received}
-        )
-        for sku, units in stock.items():
-            _check_sku(checks, sku, units, orders, ledger)
-        named = ledger.names().union(orders.sold, orders.claimed)
-        for sku in sorted(named - stock.keys()):
-            checks.add(f"sku {sku}: it appears in orders or ledger rows, but not in the stock")
-        checks.equal(
-            "inventory",
-            "open reservations in the state vs. prepared rows",
-            orders.reserved,
-            ledger.rows["reserve", PREPARED],
-        )
-        on_hand, reserved, sold, returned, received = (
-            sum(units[place] for units in stock.values()) for place in range(5)
-        )
-        return ServiceAudit(
-            {
-                "units_sold": sold,
-                "units_returned": returned,
-                "units_on_hand": on_hand,
-                "units_reserved": reserved,
-                "units_received": received,
-                "skus": len(stock),
-            },
-            checks.violations,
-        )
+        return audit_stock(state.items(), rows, purged=purged)
+
+
+def audit_stock(
+    records: Iterable[tuple[str, Any]], rows: Iterable[LedgerRow], *, purged: bool
+) -> ServiceAudit:
+    checks = AuditChecks(purged=purged)
+    orders = _OrderSums()
+    stock: dict[str, list[int]] = {}
+    for key, value in records:
+        kind, _, name = key.partition("/")
+        if kind == "sku":
+            stock[name] = value
+        elif kind == "order":
+            orders.add(key, value, checks)
+    ledger = LedgerSums(
+        rows, {"reserve": _units_of, "restock": _units_of, "receive": _units_received}
+    )
+    for sku, units in stock.items():
+        _check_sku(checks, sku, units, orders, ledger)
+    named = ledger.names().union(orders.sold, orders.claimed)
+    for sku in sorted(named - stock.keys()):
+        checks.add(f"sku {sku}: it appears in orders or ledger rows, but not in the stock")
+    checks.equal(
+        "inventory",
+        "open reservations in the state vs. prepared rows",
+        orders.reserved,
+        ledger.rows["reserve", PREPARED],
+    )
+    on_hand, reserved, sold, returned, received = (
+        sum(units[place] for units in stock.values()) for place in range(5)
+    )
+    return ServiceAudit(
+        {
+            "units_sold": sold,
+            "units_returned": returned,
+            "units_on_hand": on_hand,
+            "units_reserved": reserved,
+            "units_received": received,
+            "skus": len(stock),
+        },
+        checks.violations,
+    )
 
 
 def sum_units(lines: Iterable[tuple[str, int]]) -> dict[str, int]:
@@ -309,6 +287,44 @@ def sum_units(lines: Iterable[tuple[str, int]]) -> dict[str, int]:
     for sku, quantity in lines:
         units[sku] = units.get(sku, 0) + quantity
     return units
+
+
+def sold_order(request: ReserveRequest, units: dict[str, int]) -> dict[str, Any]:
+    """Make the value of `order/<order id>` for an order that has bought these units."""
+    order: dict[str, Any] = {"sold": units, "claimed": {}, "returns": []}
+    if request.costs_minor is not None:
+        order["costs"] = _costs(request.lines, request.costs_minor, request.fees_minor)
+        order["refunded"] = {}
+    return order
+
+
+def claim_return(state: State, request: RestockRequest) -> Restocked | Refused | NotYet:
+    """Record a return in its order, unless the return exceeds the order."""
+    order = state.get(f"order/{request.order_id}")
+    if order is None:
+        return _refuse_unknown(request.order_id)
+    if order == RESERVED:
+        return NotYet(f"order {request.order_id} is reserved but not sold yet")
+    if request.return_id in order["returns"]:
+        return Refused(
+            RefusalCode.DUPLICATE_RETURN, f"return {request.return_id} has already been used"
+        )
+    units, refunds = sum_units(request.lines), _refunds(request)
+    refusal = _check_units(request.order_id, units, order) or _check_refunds(
+        request.order_id, units, refunds, order
+    )
+    if refusal is not None:
+        return refusal
+    _add(order, "claimed" if request.to_stock else "broken", units)
+    if "costs" in order:
+        _add(order, "refunded", refunds)
+    order["returns"].append(request.return_id)
+    state[f"order/{request.order_id}"] = order
+    return Restocked(allocation=list(units.items()))
+
+
+def refuse_duplicate(order_id: str) -> Refused:
+    return Refused(RefusalCode.DUPLICATE_ORDER, f"order {order_id} has already reserved its stock")
 
 
 def _refuse_unknown(order_id: str) -> Refused:
@@ -320,14 +336,19 @@ def _refuse_shortage(state: State, units: Mapping[str, int]) -> Refused:
 
     This function makes a second pass over the lines, which only orders with a shortage need.
     """
-    stock: dict[str, Any] = {sku: state.get(f"sku/{sku}") for sku in units}
-    unknown = [sku for sku in units if stock[sku] is None]
+    stock = {sku: state.get(f"sku/{sku}") for sku in units}
+    return refuse_stock(units, {sku: one and one[0] - one[1] for sku, one in stock.items()})
+
+
+def refuse_stock(units: Mapping[str, int], stock: Mapping[str, Any]) -> Refused:
+    """Refuse an order, given the available units of some SKUs; None stands for an unknown SKU."""
+    unknown = [sku for sku, available in stock.items() if available is None]
     if unknown:
         return Refused(RefusalCode.UNKNOWN_SKU, f"never received into stock: {_listed(unknown)}")
     short = [
         f"{sku} is short by {quantity - available} (ordered {quantity}, available {available})"
-        for sku, quantity in units.items()
-        if quantity > (available := stock[sku][0] - stock[sku][1])
+        for sku, available in stock.items()
+        if (quantity := units[sku]) > available
     ]
     return Refused(RefusalCode.OUT_OF_STOCK, _listed(short))
 

@@ -21,6 +21,7 @@ from raytx.actors.accounting import (
     deposited_money,
     moved_money,
     refuse_currency,
+    refuse_unknown,
 )
 from raytx.actors.models import (
     LINES_MAX,
@@ -129,18 +130,8 @@ class Payment(Service):
     def prepare_authorize(
         self, state: State, request: AuthorizeRequest
     ) -> Authorized | Refused | NotYet:
-        order_id, amount_minor, currency = request.order_id, request.amount_minor, request.currency
-        refusal = _ACCOUNTS.hold(state, request.account, amount_minor, currency)
-        if refusal is not None:
-            return refusal
-        key = f"payment/{order_id}"
-        if state.get(key) is not None:
-            return Refused(RefusalCode.DUPLICATE_PAYMENT, f"order {order_id} already has a payment")
-        state[key] = stored_payment(request, HELD)
-        code = blake2b(order_id.encode(), digest_size=6, person=b"authorization").hexdigest()
-        return Authorized(
-            authorization=f"A{code.upper()}", amount_minor=amount_minor, currency=currency
-        )
+        refusal = _ACCOUNTS.hold(state, request.account, request.amount_minor, request.currency)
+        return refusal or record_payment(state, request, HELD)
 
     def commit_authorize(self, state: State, request: AuthorizeRequest, result: Authorized) -> None:  # noqa: ARG002 - the amount is in the request
         _ACCOUNTS.capture(state, request.account, request.amount_minor)
@@ -199,9 +190,7 @@ class Payment(Service):
     def query_balance(self, state: State, request: AccountLookup) -> Balance | Refused:
         account = state.get(f"account/{request.account}")
         if account is None or not account["opened"]:
-            return Refused(
-                RefusalCode.UNKNOWN_ACCOUNT, f"account {request.account} was never opened"
-            )
+            return refuse_unknown(request.account)
         balance_minor, held_minor = account["balance_minor"], account["held_minor"]
         return Balance(
             balance_minor=balance_minor,
@@ -217,31 +206,52 @@ class Payment(Service):
 
         Memory use grows with the number of accounts, not of orders.
         """
-        checks = AuditChecks(purged=purged)
-        payments = PaymentSums()
-        accounts: dict[str, Mapping[str, Any]] = {}
-        for key, value in state.items():
-            kind, _, name = key.partition("/")
-            if kind == "account":
-                accounts[name] = value
-            elif kind == "payment":
-                payments.add(key, value, checks)
-        ledger = LedgerSums(
-            rows, {"authorize": moved_money, "refund": moved_money, "deposit": deposited_money}
-        )
-        for name, account in accounts.items():
-            _check_account(checks, name, account, payments, ledger)
-        named = ledger.names().union(payments.held, payments.captured)
-        for name in sorted(named - accounts.keys()):
-            checks.add(f"account {name}: it appears in payments or ledger rows, but does not exist")
-        totals = ("captured", "refunded", "held", "balance", "deposited")
-        return ServiceAudit(
-            {
-                **{f"{total}_minor": _total(accounts, f"{total}_minor") for total in totals},
-                "accounts": len(accounts),
-            },
-            checks.violations,
-        )
+        return audit_accounts(state.items(), rows, purged=purged)
+
+
+def audit_accounts(
+    records: Iterable[tuple[str, Any]], rows: Iterable[LedgerRow], *, purged: bool
+) -> ServiceAudit:
+    checks = AuditChecks(purged=purged)
+    payments = PaymentSums()
+    accounts: dict[str, Mapping[str, Any]] = {}
+    for key, value in records:
+        kind, _, name = key.partition("/")
+        if kind == "account":
+            accounts[name] = value
+        elif kind == "payment":
+            payments.add(key, value, checks)
+    ledger = LedgerSums(
+        rows, {"authorize": moved_money, "refund": moved_money, "deposit": deposited_money}
+    )
+    for name, account in accounts.items():
+        _check_account(checks, name, account, payments, ledger)
+    named = ledger.names().union(payments.held, payments.captured)
+    for name in sorted(named - accounts.keys()):
+        checks.add(f"account {name}: it appears in payments or ledger rows, but does not exist")
+    totals = ("captured", "refunded", "held", "balance", "deposited")
+    return ServiceAudit(
+        {
+            **{f"{total}_minor": _total(accounts, f"{total}_minor") for total in totals},
+            "accounts": len(accounts),
+        },
+        checks.violations,
+    )
+
+
+def record_payment(state: State, request: AuthorizeRequest, phase: str) -> Authorized | Refused:
+    """Store the payment of an order, unless the order has one already."""
+    order_id = request.order_id
+    key = f"payment/{order_id}"
+    if state.get(key) is not None:
+        return Refused(RefusalCode.DUPLICATE_PAYMENT, f"order {order_id} already has a payment")
+    state[key] = stored_payment(request, phase)
+    code = blake2b(order_id.encode(), digest_size=6, person=b"authorization").hexdigest()
+    return Authorized(
+        authorization=f"A{code.upper()}",
+        amount_minor=request.amount_minor,
+        currency=request.currency,
+    )
 
 
 def claim_refund(state: State, request: RefundRequest) -> dict[str, Any] | Refused | NotYet:

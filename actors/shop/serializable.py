@@ -1,77 +1,173 @@
 """The shop with isolation, `raytx.actors.shop.serializable:app`: its orders are serializable.
 
-This app takes the same orders and returns as `raytx.actors.shop:app`, stores the same state, and
-answers the same queries. Each operation runs the ordinary shop's prepare and commit together. raytx
-locks the keys and buffers the writes, so nothing is ever held or rolled back.
+This app takes the same orders and returns as `raytx.actors.shop:app`, and answers the same queries.
+Each operation is one handler, and nothing needs a rollback. Stock and money are quantities (see
+`quantities`), so orders for the same SKU do not wait for each other, on any number of shards.
 
 The outbox entry is part of the transaction too. An order is refused as out of stock only if the
-stock is really sold, never because the stock is reserved for an order that aborts later.
+stock is really sold, or is held by an order that waits for its review.
 """
 
-from collections.abc import Callable
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
 from raytx.actors import shop
-from raytx.actors.service import NotYet, Refused, SerializableService, Service, State
+from raytx.actors.accounting import check_account, refuse_currency, refuse_funds, refuse_unknown
+from raytx.actors.service import NotYet, Refused, SerializableService, State, TooLittle
 from raytx.actors.shop import inventory, notification, payment, shipping
 from raytx.actors.shop.examples import OPENING
 from raytx.actors.shop.prices import is_goods
+from raytx.actors.shop.quantities import as_records, split_account, split_stock
 from raytx.orchestrator.definitions.saga import Context, Step
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
-_stock = inventory.Inventory()
-_accounts = payment.Payment()
-_parcels = shipping.Shipping()
-
-
-def _at_once(prepare: Callable[..., Any], commit: Callable[..., None]) -> Callable[..., Any]:
-    """Make a `transact_x` method that runs an ordinary prepare and its commit."""
-
-    def transact(_self: Service, state: State, request: Any) -> Any:
-        result = prepare(state, request)
-        # A prepare waits only for another transaction's hold, and this shop has no holds.
-        assert not isinstance(result, NotYet)
-        if not isinstance(result, Refused):
-            commit(state, request, result)
-        return result
-
-    # A service reads its models from the annotations.
-    models = commit.__annotations__
-    transact.__annotations__ = {"request": models["request"], "return": models["result"] | Refused}
-    return transact
+WAREHOUSE = "main"
+_ordinary_shipping = shipping.Shipping()
 
 
 class Inventory(SerializableService):
     """Sells stock, takes returns back, and receives goods."""
 
     name = "inventory"
-    transact_reserve = _at_once(_stock.prepare_reserve, _stock.commit_reserve)
-    transact_restock = _at_once(_stock.prepare_restock, _stock.commit_restock)
-    transact_receive = _at_once(_stock.prepare_receive, _stock.commit_receive)
-    query_stock = inventory.Inventory.query_stock
+    state_migrations = (split_stock,)
+
+    def transact_reserve(
+        self, state: State, request: inventory.ReserveRequest
+    ) -> inventory.Reserved | Refused:
+        order = f"order/{request.order_id}"
+        if order in state:
+            return inventory.refuse_duplicate(request.order_id)
+        units = inventory.sum_units(request.lines)
+        available: dict[str, int | None] = {}
+        for sku, quantity in units.items():
+            try:
+                state.take(f"stock/{sku}", quantity)
+            except TooLittle as short:
+                available[sku] = short.value - short.held if short.key in state else None
+        if available:
+            return inventory.refuse_stock(units, available)
+        state[order] = inventory.sold_order(request, units)
+        return inventory.Reserved(warehouse=WAREHOUSE, allocation=list(units.items()))
+
+    def transact_restock(
+        self, state: State, request: inventory.RestockRequest
+    ) -> inventory.Restocked | Refused:
+        claimed = inventory.claim_return(state, request)
+        # Only the ordinary shop has orders that are reserved but not sold.
+        assert not isinstance(claimed, NotYet)
+        if request.to_stock and not isinstance(claimed, Refused):
+            for sku, quantity in claimed.allocation:
+                state.add(f"stock/{sku}", quantity)
+                state.add(f"returned/{sku}", quantity)
+        return claimed
+
+    def transact_receive(
+        self, state: State, request: inventory.ReceiveRequest
+    ) -> inventory.Received:
+        for line in request.lines:
+            state.add(f"stock/{line.sku}", line.quantity)
+            state.add(f"received/{line.sku}", line.quantity)
+        return inventory.Received(units=sum(line.quantity for line in request.lines))
+
+    def query_stock(
+        self, state: State, request: inventory.StockLookup
+    ) -> inventory.Stock | Refused:
+        key = f"stock/{request.sku}"
+        if (on_hand := state.get(key)) is None:
+            return inventory.refuse_stock({}, {request.sku: None})
+        reserved = state.held(key)
+        return inventory.Stock(on_hand=on_hand, reserved=reserved, available=on_hand - reserved)
+
     query_order = inventory.Inventory.query_order
-    audit = _stock.audit
+
+    def audit(
+        self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
+    ) -> ServiceAudit:
+        return inventory.audit_stock(as_records(state.items()), rows, purged=purged)
 
 
 class Payment(SerializableService):
     """Charges accounts, refunds payments, and takes deposits."""
 
     name = "payment"
-    transact_authorize = _at_once(_accounts.prepare_authorize, _accounts.commit_authorize)
-    transact_refund = _at_once(_accounts.prepare_refund, _accounts.commit_refund)
-    transact_deposit = _at_once(_accounts.prepare_deposit, _accounts.commit_deposit)
-    query_balance = payment.Payment.query_balance
-    audit = _accounts.audit
+    state_migrations = (split_account,)
+
+    def transact_authorize(
+        self, state: State, request: payment.AuthorizeRequest
+    ) -> payment.Authorized | Refused:
+        name, currency = request.account, request.currency
+        if refusal := check_account(state.get(f"account/{name}"), name, currency):
+            return refusal
+        try:
+            state.take(f"balance/{name}", request.amount_minor)
+        except TooLittle as short:
+            return refuse_funds(name, short.needed - short.value + short.held, currency)
+        return payment.record_payment(state, request, payment.CAPTURED)
+
+    def transact_refund(
+        self, state: State, request: payment.RefundRequest
+    ) -> payment.Refunded | Refused:
+        if isinstance(claimed := payment.claim_refund(state, request), Refused):
+            return claimed
+        state.add(f"balance/{request.account}", request.amount_minor)
+        state.add(f"refunded/{request.account}", request.amount_minor)
+        return payment.Refunded(amount_minor=request.amount_minor, currency=request.currency)
+
+    def transact_deposit(
+        self, state: State, request: payment.DepositRequest
+    ) -> payment.Deposited | Refused:
+        for line in request.lines:
+            key = f"account/{line.account}"
+            stored = state.get(key)
+            account = stored or {"currency": line.currency, "blocked": False}
+            if account["currency"] != line.currency:
+                return refuse_currency(line.account, account["currency"], line.currency)
+            if line.blocked is not None:
+                account = account | {"blocked": line.blocked}
+            if account != stored:
+                state[key] = account
+            state.add(f"balance/{line.account}", line.amount_minor)
+            state.add(f"deposited/{line.account}", line.amount_minor)
+        return payment.Deposited(
+            amount_minor=sum(line.amount_minor for line in request.lines),
+            accounts=len({line.account for line in request.lines}),
+        )
+
+    def query_balance(
+        self, state: State, request: payment.AccountLookup
+    ) -> payment.Balance | Refused:
+        if (account := state.get(f"account/{request.account}")) is None:
+            return refuse_unknown(request.account)
+        key = f"balance/{request.account}"
+        balance_minor, held_minor = state[key], state.held(key)
+        return payment.Balance(
+            balance_minor=balance_minor,
+            held_minor=held_minor,
+            available_minor=balance_minor - held_minor,
+            currency=account["currency"],
+        )
+
+    def audit(
+        self, state: Mapping[str, Any], rows: Iterable[LedgerRow], *, purged: bool = False
+    ) -> ServiceAudit:
+        return payment.audit_accounts(as_records(state.items()), rows, purged=purged)
 
 
 class Shipping(SerializableService):
     """Dispatches one shipment for each order."""
 
     name = "shipping"
-    transact_create = _at_once(_parcels.prepare_create, _parcels.commit_create)
+
+    def transact_create(
+        self, state: State, request: shipping.CreateRequest
+    ) -> shipping.Created | Refused:
+        unserved = _ordinary_shipping.unserved
+        return shipping.create_shipment(state, request, shipping.DISPATCHED, unserved)
+
     query_shipment = shipping.Shipping.query_shipment
-    audit = _parcels.audit
+    audit = _ordinary_shipping.audit
 
 
 class Notification(SerializableService):
@@ -89,7 +185,7 @@ def ship_request(order: shop.PlaceOrder) -> dict[str, Any]:
     This is correct because the order aborts unless the inventory service can sell all of them.
     """
     units = inventory.sum_units((line.sku, line.quantity) for line in order.lines if is_goods(line))
-    return shop.ship_request(order, _stock.warehouse, list(units.items()))
+    return shop.ship_request(order, WAREHOUSE, list(units.items()))
 
 
 def _ship(context: Context) -> Any:
@@ -98,8 +194,7 @@ def _ship(context: Context) -> Any:
 
 _steps = shop.place_order.by_name
 
-# Orders contend for popular SKUs, so `reserve` comes last and holds its locks for the shortest
-# time. All orders lock their account before their stock, so they cannot deadlock.
+# `reserve` comes last, so that an order that cannot be paid or shipped never takes stock.
 place_order = replace(
     shop.place_order,
     version=3,

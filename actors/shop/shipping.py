@@ -3,7 +3,7 @@
 State: `shipment/<order id>` stores the shipment's phase, tracking number, units and address.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from hashlib import blake2b
 from typing import Annotated, Any
 
@@ -73,23 +73,7 @@ class Shipping(Service):
         self.unserved = frozenset(country.strip().casefold() for country in unserved) | {""}
 
     def prepare_create(self, state: State, request: CreateRequest) -> Created | Refused | NotYet:
-        country = request.address.country.strip()
-        if country.casefold() in self.unserved:
-            return Refused(
-                RefusalCode.UNDELIVERABLE,
-                f"country {country!r} is not served" if country else "no country",
-            )
-        key = f"shipment/{request.order_id}"
-        if state.get(key) is not None:
-            return Refused(
-                RefusalCode.DUPLICATE_SHIPMENT, f"order {request.order_id} already has a shipment"
-            )
-        code = blake2b(request.order_id.encode(), digest_size=6, person=b"tracking").hexdigest()
-        created = Created(
-            tracking=f"T{code.upper()}", units=sum(quantity for _, quantity in request.allocation)
-        )
-        state[key] = _shipment(request, created, CREATED)
-        return created
+        return create_shipment(state, request, CREATED, self.unserved)
 
     def commit_create(self, state: State, request: CreateRequest, result: Created) -> None:
         state[f"shipment/{request.order_id}"] = _shipment(request, result, DISPATCHED)
@@ -124,6 +108,29 @@ class Shipping(Service):
             "shipments_created": stored[CREATED]["shipments"],
         }
         return ServiceAudit(totals, checks.violations)
+
+
+def create_shipment(
+    state: State, request: CreateRequest, phase: str, unserved: Collection[str]
+) -> Created | Refused:
+    """Store an order's shipment, unless it has one or its country is among `unserved`."""
+    country = request.address.country.strip()
+    if country.casefold() in unserved:
+        return Refused(
+            RefusalCode.UNDELIVERABLE,
+            f"country {country!r} is not served" if country else "no country",
+        )
+    key = f"shipment/{request.order_id}"
+    if state.get(key) is not None:
+        return Refused(
+            RefusalCode.DUPLICATE_SHIPMENT, f"order {request.order_id} already has a shipment"
+        )
+    code = blake2b(request.order_id.encode(), digest_size=6, person=b"tracking").hexdigest()
+    created = Created(
+        tracking=f"T{code.upper()}", units=sum(quantity for _, quantity in request.allocation)
+    )
+    state[key] = _shipment(request, created, phase)
+    return created
 
 
 def _shipment(request: CreateRequest, created: Created, phase: str) -> dict[str, Any]:

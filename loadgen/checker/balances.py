@@ -16,6 +16,7 @@ from typing import Any, ClassVar, Final, NamedTuple
 import msgspec
 
 from raytx.actors.shop.prices import FEES
+from raytx.actors.shop.quantities import as_records
 from raytx.loadgen.checker.decisions import Claims
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView, Transactions
@@ -334,7 +335,7 @@ class _StateCheck:
         """Check one service's state in one pass; return the sum of its balances."""
         book, on_hand = _BOOKS.get(service), 0
         balances, orders = set(), set()
-        for key, record in state.items():
+        for key, record in as_records(state.items()) if service in SERVICES else state.items():
             kind, _, name = key.partition("/")
             self.kinds[kind] += 1
             if book is not None and kind == book.kind:
@@ -556,7 +557,9 @@ def _seen(service: str, row: LedgerRow) -> Iterator[tuple[str, int]]:
 
 def _available(ledgers: Mapping[str, LedgerView]) -> Iterator[tuple[str, int]]:
     for service in ("inventory", "payment"):
-        for key, record in ledgers[service].state().items() if service in ledgers else ():
+        for key, record in as_records(
+            ledgers[service].state().items() if service in ledgers else ()
+        ):
             kind, _, name = key.partition("/")
             if kind == _BOOKS[service].kind:
                 balance = _BOOKS[service].read(record)

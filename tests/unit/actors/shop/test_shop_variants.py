@@ -7,7 +7,8 @@ import pytest
 from raytx.actors import shop
 from raytx.actors.shop import flow, serializable
 from raytx.actors.shop.examples import sample_order, sample_return
-from raytx.testing import given
+from raytx.actors.shop.quantities import as_records
+from raytx.testing import ServiceBench, given
 
 VARIANTS = [serializable.app, flow.app, flow.serializable_app]
 NAMES = ["serializable", "flow", "serializable flow"]
@@ -68,3 +69,23 @@ def test_an_order_without_its_review_aborts_and_holds_nothing(app):
     scenario = given(app).submitted("place_order", sample_order(1) | {"review_ms": 500})
     ended = scenario.expect("ABORTED", "E_WAIT_TIMEOUT")
     assert ended.totals("inventory")["units_reserved"] == ended.totals("payment")["held_minor"] == 0
+
+
+@pytest.mark.parametrize("name", ["inventory", "payment"])
+def test_the_records_of_earlier_releases_migrate_to_quantities_with_the_same_totals(name):
+    before = ServiceBench(shop.app.by_service[name])
+    lines = [{"sku": "MUG", "quantity": 9}], [{"account": "customer-0", "amount_minor": 9_000}]
+    order = shop.PlaceOrder(**sample_order(0))
+    if name == "inventory":
+        before.done("a", "receive", {"lines": lines[0]})
+        before.done("b", "reserve", shop.reserve_request(order))
+    else:
+        before.done("a", "deposit", {"lines": lines[1]})
+        before.done("b", "authorize", shop.authorize_request(order))
+    after = ServiceBench(serializable.app.by_service[name])
+    after.migrate(dict(before.state))
+    after.rows = before.rows
+    assert dict(as_records(after.state.items())) == dict(before.state) != dict(after.state)
+    assert after.audit() == before.audit()
+    after.state.take("stock/MUG" if name == "inventory" else "balance/customer-0", 1)
+    assert after.audit().violations
