@@ -45,7 +45,7 @@ async def test_a_token_that_may_only_submit_gets_403_on_every_other_route(as_tok
             answer = await http.request(method, url, json={}, headers=KEY)
             statuses[path] = answer.status_code, answer.json()["code"]
     assert statuses.pop(PLACE) == (202, "")
-    assert len(statuses) == 13
+    assert len(statuses) == 14
     assert set(statuses.values()) == {(403, "E_FORBIDDEN")}
 
 
