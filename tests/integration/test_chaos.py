@@ -6,12 +6,15 @@ The longer runs are scripts in tests/chaos.
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from integration.shop import running
+from raytx.testing.disk.sync_shim import can_build
 
 pytestmark = pytest.mark.slow
 
@@ -94,3 +97,21 @@ def test_transactions_lost_in_a_failover_are_reported(postgres_installed):
     told = json.loads(ended.stdout)
     assert ended.returncode == 0, told["failures"]
     assert 0 < told["counted"]["outcomes_lost"] <= told["counted"]["decisions_reported_lost"]
+
+
+@pytest.mark.skipif(not can_build(), reason="no C compiler is installed")
+@pytest.mark.parametrize("options", [["power"], ["wal-writer,backend", "--postgres"]], ids=str)
+def test_unsynced_writes_are_lost_but_no_outcome_is(postgres_installed, options):
+    ended = raytx("chaos", "--minutes", 0.15, "--serializable", "--json", "--faults", *options)
+    told = json.loads(ended.stdout)
+    assert ended.returncode == 0, told["failures"]
+    assert told["kills"] or told["other_faults"]
+
+
+@pytest.mark.skipif(not can_build(), reason="no C compiler is installed")
+def test_a_blackout_exposes_services_that_do_not_sync(monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[1]), prepend=os.pathsep)
+    app = "integration.unsynced_shop:app"
+    ended = raytx("chaos", "--minutes", 0.1, "--faults", "blackout", "--app", app)
+    assert ended.returncode != 0
+    assert "older copy" in " ".join(ended.stderr.split())

@@ -7,7 +7,7 @@ import pytest
 from postgres.owners import Service, Stores
 from raytx.orchestrator.storage.postgres.tables import PostgresTables
 from raytx.orchestrator.storage.tables import ServiceChanges, SupersededError
-from raytx.testing.postgres_server import PostgresServer
+from raytx.testing.postgres_server import PostgresServer, url_of_all
 
 
 @pytest.fixture(scope="module")
@@ -105,3 +105,21 @@ def test_a_superseded_owner_cannot_sync(stores, sync):
     stores.open(Service)
     with pytest.raises(SupersededError, match="successor has taken it over"):
         tables.sync()
+
+
+@pytest.mark.slow
+def test_a_synchronous_standby_lacks_only_unsynced_commits(postgres_installed):
+    with PostgresServer(fsync="off") as primary, PostgresServer(empty=True) as standby:
+        standby.follow(primary, synchronous=True)
+        with Stores(url_of_all(primary, standby)) as stores:
+            tables = stores.open(Service).tables
+            commit(tables, 1, sync=False)
+            tables.sync()
+            primary.hold_replication()
+            commit(tables, 2, sync=False)
+            primary.stop()
+            standby.promote()
+            with pytest.raises(SupersededError, match="restarted or replaced"):
+                number_in(tables)
+            assert number_in(stores.open(Service).tables) == 1
+            assert stores.rows("SELECT lost_turns FROM losses WHERE store = 1") == [(0,)]

@@ -7,11 +7,72 @@ import pytest
 from raytx.actors.shop.serializable import app
 from raytx.orchestrator.storage.memory.tables import Turn
 from raytx.testing import Options
+from raytx.testing.simulation import process
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.schedule import at_rest
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.storage import empty_journals
 from raytx.testing.simulation.world import ViolationError
+from seeded.bugs import BUGS
+from seeded.catch import hunt, simulator
+from seeded.patching import Bug, Edit
+from simulation import generated
+
+BY_NAME = {bug.name: bug for bug in BUGS}
+LOSSES = Options(transactions=4, spread_ms=200, losses=0.15)
+SEEDS = range(12)
+
+
+@pytest.mark.parametrize(
+    ("scope", "name"),
+    [
+        ("service", "a service replies before its sync"),
+        ("machine", "a service replies before its sync"),
+        ("server", "a service replies before its sync"),
+        ("machine", "the log answers before its sync"),
+    ],
+)
+def test_each_kind_of_loss_exposes_a_missing_sync(monkeypatch, scope, name) -> None:
+    monkeypatch.setattr(process, "LOSS_SCOPES", [scope])
+    caught = hunt(BY_NAME[name], SEEDS, LOSSES)
+    assert caught.by
+    assert simulator(caught.bug.workload).run(caught.seed, LOSSES).violation is None
+
+
+@pytest.mark.parametrize("scope", sorted(set(process.LOSS_SCOPES)))
+def test_lost_commits_are_redone(monkeypatch, scope) -> None:
+    monkeypatch.setattr(process, "LOSS_SCOPES", [scope])
+    runs = (simulator("locking order").run(seed, LOSSES) for seed in SEEDS)
+    assert [run.violation for run in runs if run.violation] == []
+    assert hunt(BY_NAME["a service serves before it redoes its commits"], SEEDS, LOSSES).by
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "edits",
+    [
+        [
+            Edit(
+                "raytx.orchestrator.storage.sqlite.checkpoint:WriteAheadLog.sync",
+                "self._file.sync_data()",
+                "pass",
+            )
+        ],
+        [
+            Edit(
+                "raytx.orchestrator.storage.sqlite.database:OwnedDatabase.commit",
+                "self._unsynced += 1",
+                "self._unsynced += 1; self._mark.write(sequence)",
+            )
+        ],
+    ],
+    ids=["the log is not synced", "the mark counts unsynced commits"],
+)
+def test_losses_on_the_simulated_disk_expose_mistakes_of_the_sqlite_engine(edits) -> None:
+    on_disk = generated.simulator(on_disk=True)
+    with Bug("", "", tuple(edits)).applied():
+        seed = next(seed for seed in range(60) if on_disk.run(seed, LOSSES).violation)
+    assert on_disk.run(seed, LOSSES).violation is None
 
 
 def test_a_log_that_cannot_be_replayed_is_a_finding() -> None:

@@ -48,6 +48,8 @@ RESTART_MS = (60, 900)
 BREAKER_SILENT_MS = 500
 RETENTION_MS_MIN = 1_000
 PROVIDER_FAULTS = ("late", "twice", "never", "lost")
+# Who loses unsynced writes; see `Options.losses`.
+LOSS_SCOPES = ("service", "service", "machine", "server")
 _CALL_MS_MAX = round(CALL_S_MAX * 1_000)
 
 
@@ -371,7 +373,7 @@ class Network(World):
 
     def lose_writes(self, service: str) -> None:
         """Lose the unsynced writes of one service, of the machine, or of a database server."""
-        scope = self.rng.pick("lost by", ("service", "service", "machine", "server"))
+        scope = self.rng.pick("lost by", LOSS_SCOPES)
         self.note("loses writes", service if scope == "service" else f"the {scope}")
         if scope == "server":
             self.stores.crash_server()
