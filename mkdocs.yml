@@ -85,6 +85,7 @@ nav:
       - Operate:
           - how-to/run.md
           - how-to/upgrade.md
+          - how-to/roll-back.md
           - how-to/migrate-state.md
           - how-to/find-and-erase.md
           - how-to/back-up.md

@@ -6,6 +6,7 @@ from raytx import old_names
 
 if TYPE_CHECKING:
     from raytx.actors.http_service import HttpService
+    from raytx.actors.runtime.state_migrations import backward_compatible
     from raytx.actors.service import (
         Call,
         NotYet,
@@ -111,6 +112,7 @@ __all__ = [
     "Tx",
     "WaitTimeout",
     "Waiting",
+    "backward_compatible",
     "connect",
 ]
 
@@ -125,6 +127,7 @@ _LATER = {
     ),
     "HttpService": "raytx.actors.http_service",
     "SqlService": "raytx.actors.sql_service",
+    "backward_compatible": "raytx.actors.runtime.state_migrations",
     "Operator": "raytx.orchestrator.admin.operator",
     "TransactionQuery": "raytx.orchestrator.transaction_log.queries",
     "TransactionSummary": "raytx.orchestrator.transaction_log.queries",

@@ -303,7 +303,7 @@ class ServiceActor(Actor):
     async def _migrate_state(self) -> None:
         stored = self._store.tables.meta(STATE_MIGRATIONS)
         pending = pending_migrations(self._service, stored)
-        if stored != migration_record(self._service):
+        if stored != migration_record(self._service, stored):
             # Register first, so that an outdated copy of the database is refused unchanged.
             await self._register()
             report = self._report_migration

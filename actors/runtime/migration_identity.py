@@ -24,6 +24,8 @@ COMPILER: Final = f"{sys.implementation.name} {sys.version.split()[0]} {sys.flag
 # The number of objects that the digest `whole` covers.
 VISITS_MAX: Final = 10_000
 DEPTH_MAX: Final = 20
+# The attribute that `backward_compatible` sets.
+COMPATIBLE: Final = "_raytx_backward_compatible"
 _CONSTANTS: Final = (type(None), int, str, bytes, Decimal)
 # These are often computed when the app starts.
 _OTHER_VALUES: Final = (float, complex, date, time, timedelta, PurePath, range, Pattern)
@@ -39,12 +41,14 @@ class Identity(NamedTuple):
             the name of a factory, and the constants given to a factory or a partial.
         whole: a digest of all code and captured values. It changes with any edit, so it serves only
             to recognize a migration in another position.
+        is_compatible: whether code without the migration can use the migrated state.
     """
 
     name: str
     compiler: str = ""
     essence: str = ""
     whole: str = ""
+    is_compatible: bool = False
 
     @property
     def label(self) -> str:
@@ -57,13 +61,19 @@ def name_of(migration: object) -> str:
 
 def identities_of(migrations: Iterable[object]) -> list[Identity]:
     return [
-        Identity(name_of(one), COMPILER, _digest(one, is_whole=False), _digest(one, is_whole=True))
+        Identity(
+            name_of(one),
+            COMPILER,
+            _digest(one, is_whole=False),
+            _digest(one, is_whole=True),
+            getattr(one, COMPATIBLE, None) is True,
+        )
         for one in migrations
     ]
 
 
 def encode_identities(identities: Sequence[Identity]) -> str:
-    return json.dumps(identities)
+    return json.dumps([one if one.is_compatible else one[:-1] for one in identities])
 
 
 def decode_identities(stored: str | None) -> list[Identity]:

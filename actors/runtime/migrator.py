@@ -7,7 +7,12 @@ from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
-from raytx.actors.runtime.migration_identity import encode_identities, identities_of, name_of
+from raytx.actors.runtime.migration_identity import (
+    decode_identities,
+    encode_identities,
+    identities_of,
+    name_of,
+)
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.state_migrations import PROGRESS_EVERY, StateMigration, migrated_copy
 from raytx.actors.runtime.store import Store
@@ -29,10 +34,14 @@ from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Position, f
 LOG_EVERY_S: Final = 5.0
 
 
-def migration_record(service: Any) -> str | None:
-    """Return the meta value `STATE_MIGRATIONS` of a store that is up to date with a service."""
-    migrations = service.state_migrations
-    return encode_identities(identities_of(migrations)) if migrations else None
+def migration_record(service: Any, stored: str | None = None) -> str | None:
+    """Return the meta value `STATE_MIGRATIONS` of a store once it is up to date with a service.
+
+    After a rollback, the record keeps the later migrations, so that they never run twice.
+    """
+    listed = identities_of(service.state_migrations)
+    applied = [*listed, *decode_identities(stored)[len(listed) :]]
+    return encode_identities(applied) if applied else None
 
 
 class Migrator:
@@ -93,7 +102,10 @@ class Migrator:
 
     def _replace_state(self, pending: Sequence[StateMigration]) -> None:
         store, tables, name = self._store, self._store.tables, self._service.name
-        meta = STATE_MIGRATIONS, encode_identities(identities_of(self._service.state_migrations))
+        meta = (
+            STATE_MIGRATIONS,
+            migration_record(self._service, tables.meta(STATE_MIGRATIONS)) or "[]",
+        )
         try:
             if not pending or not tables.keys_from("", 1):
                 tables.begin()

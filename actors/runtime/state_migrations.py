@@ -8,10 +8,11 @@ that is killed at any point therefore leaves either the old state or the new one
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
-from typing import Any, Final
+from contextlib import closing, contextmanager, suppress
+from typing import Any, Final, TypeVar
 
 from raytx.actors.runtime.migration_identity import (
+    COMPATIBLE,
     Identity,
     decode_identities,
     identities_of,
@@ -20,7 +21,7 @@ from raytx.actors.runtime.migration_identity import (
 from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.state import BatchState, OperationState, decode_value
 from raytx.actors.runtime.store import value_crc
-from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
 from raytx.orchestrator.storage.tables import Columns
@@ -29,6 +30,7 @@ from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.redaction import redact
 
 StateMigration = Callable[[str, Any], Mapping[str, Any]]
+MigrationT = TypeVar("MigrationT", bound=StateMigration)
 # A callback that receives a description of the work so far.
 Progress = Callable[[str], None]
 
@@ -37,6 +39,28 @@ KEY_SHOWN_CHARS_MAX: Final = 200
 _DUPLICATE: Final = (
     "SELECT key, min(source), max(source) FROM draft GROUP BY key HAVING count(*) > 1 LIMIT 1"
 )
+
+
+def backward_compatible(migration: MigrationT) -> MigrationT:
+    """Declare that the code from before a state migration can use the migrated state.
+
+    A rollback to that code is then accepted. The migration is not undone, and never runs again, so
+    the newer code must also accept entries that the older code writes after a rollback.
+
+    Args:
+        migration: a function in a service's `state_migrations`.
+
+    Raises:
+        DefiniteError: E_SERVICE_DEFINITION if `migration` is not such a function.
+    """
+    if _takes_key_and_value(migration):
+        with suppress(AttributeError):
+            setattr(migration, COMPATIBLE, True)
+            return migration
+    raise DefiniteError(
+        ErrorCode.SERVICE_DEFINITION,
+        f"backward_compatible: {name_of(migration)} must be a plain `def migrate(key, value)`",
+    )
 
 
 def check_migrations(service: Any) -> None:
@@ -67,14 +91,14 @@ def pending_migrations(
     """
     migrations: Sequence[StateMigration] = service.state_migrations
     applied, listed = decode_identities(stored), identities_of(migrations)
-    if len(applied) > len(listed):
+    if lacking := [one for one in applied[len(listed) :] if not one.is_compatible]:
         raise config_error(
-            f"service {service.name!r}: its state has had the migration "
-            f"{applied[len(listed)].name}, which this code lacks ({len(listed)} of "
-            f"{len(applied)}): deploy code that has it. To undo a migration, append another that "
-            "reverses it"
+            f"service {service.name!r}: its state has had the migration {lacking[0].name}, which "
+            f"this code lacks ({len(listed)} of {len(applied)}): deploy code that has it. To undo "
+            "a migration, append another that reverses it. If this code can use the migrated "
+            "state, first deploy the migration with @backward_compatible"
         )
-    for position, one in enumerate(applied):
+    for position, one in enumerate(applied[: len(listed)]):
         if problem := _mismatch(position, applied, listed, is_deploy=is_deploy):
             raise config_error(
                 f"service {service.name!r}: its state has had {one.name} as state_migrations"

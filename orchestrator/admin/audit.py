@@ -23,6 +23,7 @@ from raytx.orchestrator.admin.audit_rules import (
     ExpectedRows,
     Found,
     Violation,
+    is_named,
     judge,
     judge_unknown,
     plan_of,
@@ -32,6 +33,7 @@ from raytx.orchestrator.admin.audit_sends import LinkedTransactions, broken_link
 from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.deploy.app_outline import services_with_data
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader
@@ -168,7 +170,7 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
         earlier = stack.enter_context(open_log(place))
         ledgers = {
             name: stack.enter_context(closing(service.reader(place.read_service(name))))
-            for name, service in app.by_service.items()
+            for name, service in services_with_data(place, app).items()
             if name not in absent
         }
         later = stack.enter_context(open_log(place))
@@ -262,6 +264,7 @@ class _Audit:
         # A key that was cancelled before it was submitted has a transaction without steps.
         self._plans["", 0] = ExpectedRows("", ())
         self._ledgers = [_Ledger(name, reader, self.report) for name, reader in ledgers.items()]
+        self._removed = ledgers.keys() - app.by_service.keys()
         self._keys = array("q")
         self._undefined: Counter[tuple[str, int]] = Counter()
         self._moved = 0
@@ -338,6 +341,8 @@ class _Audit:
         for (saga, version), count in sorted(self._undefined.items()):
             reason = f"the app has no saga {saga!r} version {version}"
             yield f"missing rows of {plural(count, 'transaction')}: {reason}"
+        for name in sorted(self._removed):
+            yield f"service {name!r}: the app no longer has it, so only its ledger is checked"
         if count := self.report.stale_locks:
             rows = f"{plural(count, 'lock row')} of transactions that ended recently"
             yield f"{rows}; a running deployment removes them within seconds"
@@ -378,6 +383,8 @@ class _Audit:
             if head is not None and head.row.transaction == summary.transaction:
                 rows.extend(ledger.take(summary.transaction))
         plan = self._plan(summary, stored)
+        if self._removed:
+            rows = [one for one in rows if one.service not in self._removed or is_named(one, plan)]
         has_locks = any(found.row.state == LOCKED for found in rows)
         if has_locks:
             stored = stored or self._later.stored(summary.transaction)

@@ -256,6 +256,16 @@ def plan_of(
     return ExpectedRows(begun.saga, steps, serializable)
 
 
+def is_named(found: Found, plan: ExpectedRows | None) -> bool:
+    """Return whether a plan has a row's step. Only such rows count at a removed service.
+
+    The saga may have been edited when the service was removed, and no actor is left to clean up
+    that service's orphaned lock rows.
+    """
+    planned = plan.steps.get(found.row.step) if plan else None
+    return planned is not None and planned.service == found.service and found.row.state != LOCKED
+
+
 def judge(
     transaction: str,
     state: TransactionState,

@@ -44,6 +44,15 @@ def existing(data: Path) -> Place:
     return place
 
 
+def deployed_versions(place: Place) -> dict[str, list[int]]:
+    """Return each saga's deployed versions, which may differ from those in the app's files."""
+    record, found = place.record(), dict[str, list[int]]()
+    for key in record.definitions.sagas if record and record.definitions else ():
+        name, _, version = key.rpartition(" ")
+        found.setdefault(name, []).append(int(version))
+    return {name: sorted(found[name]) for name in sorted(found)}
+
+
 def import_app(place: Place, path: str) -> App:
     """Import an app with the deployment's module search path, or raise E_CONFIG."""
     record = place.record()

@@ -28,7 +28,7 @@ from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import COMPACTION
-from raytx.orchestrator.wire.records import Pause
+from raytx.orchestrator.wire.records import Pause, Pin
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 FREE_BYTES_MIN = 1 << 30
@@ -77,6 +77,7 @@ class Observed:
     free_bytes: int | None = None
     unauthenticated: str = ""
     paused: Sequence[str] = ()
+    pins: Sequence[Pin] = ()
     losses: Sequence[Loss] = ()
     unreadable: str = ""
     is_inspected: bool = False
@@ -100,6 +101,7 @@ def observe(
         free_bytes=shutil.disk_usage(place.path).free,
         unauthenticated=unauthenticated_address(record, os.environ),
         paused=[describe_pause(pause) for pause in pauses.paused],
+        pins=pauses.pins,
         losses=losses,
         is_inspected=bool(record.all_settings.get("paused")),
     )
@@ -384,6 +386,15 @@ def paused(observed: Observed) -> Iterator[Advice]:
         yield warning(f"paused: {what}", "run `raytx resume` to lift the pause")
 
 
+def pinned(observed: Observed) -> Iterator[Advice]:
+    for pin in observed.pins:
+        yield warning(
+            f"pinned: new transactions of {pin.saga} run version {pin.version} (by "
+            f"{redact(pin.who)} since {iso(pin.at_ms)}: {redact(pin.reason)})",
+            f"run `raytx unpin {pin.saga}` to return to the highest version",
+        )
+
+
 def unauthenticated(observed: Observed) -> Iterator[Advice]:
     if observed.unauthenticated:
         yield warning(
@@ -413,6 +424,7 @@ RULES = (
     unfinished,
     restarting,
     paused,
+    pinned,
     unauthenticated,
 )
 # Remedies for refusals that are not the caller's fault. The refusals may already have stopped when

@@ -7,7 +7,7 @@ from functools import partial
 
 import msgspec
 
-from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.deployed import deployed_versions, open_log
 from raytx.orchestrator.admin.forget import (
     REFUSALS,
     Erasure,
@@ -266,6 +266,50 @@ class Operator:
         """
         return self._change_pause(ActKind.RESUME, saga, service, who, reason)
 
+    def pin(self, saga: str, version: int, *, who: str, reason: str) -> bool:
+        """Send a saga's new transactions to one of its deployed versions, until `unpin`.
+
+        Open transactions keep their version. The pin outlasts restarts and reloads.
+
+        Args:
+            saga: the saga's name.
+            version: the version that new transactions run, instead of the highest.
+            who: the operator's name, stored with the action.
+            reason: stored with the action, and shown by `raytx status`.
+
+        Returns:
+            False if the saga was already pinned to this version. On return, the pin is durable, and
+            every shard has applied it.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+            IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call `pin` again.
+        """
+        _check_author(who, reason)
+        if not reason.strip():
+            raise invalid_input("reason: a pin needs a reason", "reason")
+        if type(version) is not int:
+            raise wrong_type("version", "a whole number", version)
+        if version not in (deployed := self._versions_of(saga)):
+            raise invalid_input(
+                f"version: {saga} is deployed in version {', '.join(map(str, deployed))}, not "
+                f"{version}; `raytx reload --previous` deploys the code that ran before",
+                "version",
+            )
+        now_ms = time.time_ns() // 1_000_000
+        return self._apply(Act("", ActKind.PIN, who, reason, now_ms, saga=saga, version=version))
+
+    def unpin(self, saga: str, *, who: str, reason: str = "") -> bool:
+        """Send a saga's new transactions to its highest version again; False if it was not pinned.
+
+        The arguments and errors are the same as for `pin`.
+        """
+        _check_author(who, reason)
+        if not any(one.saga == saga for one in self.pauses().pins):
+            self._versions_of(saga)
+        now_ms = time.time_ns() // 1_000_000
+        return self._apply(Act("", ActKind.UNPIN, who, reason, now_ms, saga=saga))
+
     def catch_up(
         self,
         schedule: str,
@@ -310,7 +354,7 @@ class Operator:
             )
 
     def pauses(self) -> Pauses:
-        """Return the paused sagas and services, with who paused them and why."""
+        """Return the paused sagas and services and the pinned sagas, with who did so and why."""
         with open_log(self._place) as log:
             return log.pauses()
 
@@ -395,6 +439,18 @@ class Operator:
     ) -> bool:
         self._check_pause(kind, saga, service, who, reason)
         act = Act("", kind, who, reason, time.time_ns() // 1_000_000, "", saga or "", service or "")
+        return self._apply(act)
+
+    def _versions_of(self, saga: str) -> list[int]:
+        """Return the versions that are deployed, which this process's app may not have."""
+        _check_text("saga", saga)
+        versions = deployed_versions(self._place)
+        if saga not in versions:
+            raise unknown_name("saga", saga, versions)
+        return versions[saga]
+
+    def _apply(self, act: Act) -> bool:
+        """Store a change of the pauses or pins, and have every shard read it."""
         answer = self._call(LOG_ACTOR, "pause", msgspec.msgpack.encode(act))
         for index in range(self._client.deployment.settings.shards):
             self._reload_pauses(shard_actor(index))

@@ -22,6 +22,7 @@ from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.deploy.app_outline import services_with_data
 from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
@@ -268,7 +269,7 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
     with ExitStack() as stack:
         # Read the log last, so that it explains every row in the ledgers.
         ledgers = {}
-        for name, service in app.by_service.items():
+        for name, service in services_with_data(place, app).items():
             try:
                 ledgers[name] = stack.enter_context(
                     closing(service.reader(place.read_service(name)))

@@ -13,7 +13,7 @@ from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.labels import Labels
 from raytx.orchestrator.wire import trace_context
 from raytx.orchestrator.wire.messages import SubmitRequest
-from raytx.orchestrator.wire.records import Pause, Pauses
+from raytx.orchestrator.wire.records import Pause, Pauses, Pin
 
 # This retry delay is only a guess, because an operator may end a pause at any time.
 PAUSED_RETRY_MS = 5_000
@@ -44,12 +44,18 @@ def needs_of(saga: Saga) -> Needs:
 
 
 def newest(sagas: Iterable[Saga]) -> dict[str, Saga]:
-    """Return the highest version of each saga by name, which new transactions will run."""
+    """Return the highest version of each saga by name, which new transactions run by default."""
     found: dict[str, Saga] = {}
     for saga in sagas:
         if saga.name not in found or found[saga.name].version < saga.version:
             found[saga.name] = saga
     return found
+
+
+def chosen(sagas: Mapping[tuple[str, int], Saga], pins: Iterable[Pin]) -> dict[str, Saga]:
+    """Like `newest`, but return the pinned version of each pinned saga."""
+    versions = ((pin.saga, pin.version) for pin in pins)
+    return newest(sagas.values()) | {key[0]: sagas[key] for key in versions if key in sagas}
 
 
 def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, BaseModel, str, Labels]:

@@ -78,6 +78,7 @@ from raytx.orchestrator.wire.records import (
     Ended,
     Parked,
     Pauses,
+    Pin,
     Record,
     Resolved,
     Signalled,
@@ -128,8 +129,10 @@ class Coordinator:
         self.drain_until_ms = 0
         self.log_waits_for = ""
         self.is_paused = False
-        self._newest = admission.newest(sagas.values())
-        self._needs = {name: admission.needs_of(saga) for name, saga in self._newest.items()}
+        self._sagas = sagas
+        # The version that each saga's new transactions run. The flows' driver shares this dict.
+        self._chosen: dict[str, Saga] = {}
+        self._choose_versions(())
         self._open_max = open_max
         # How many steps may wait for one service.
         self._waiting_max = max(1, open_max // 2)
@@ -153,7 +156,7 @@ class Coordinator:
             quarantine_after=quarantine_after,
         )
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
-        self._flows = FlowDriver(protocol, self._newest)
+        self._flows = FlowDriver(protocol, self._chosen)
         self._drivers = Drivers(SagaDriver(protocol, deployed), self._flows)
         self._recovery = Recovery(
             *shared, protocol, sagas, drivers=self._drivers, external=external
@@ -355,11 +358,12 @@ class Coordinator:
         return effects
 
     def pause(self, pauses: Pauses, now_ms: int) -> Effects:
-        """Apply the pauses stored in the log, unless the shard already knows a newer list."""
+        """Apply the pauses and pins in the log, unless the shard already knows a newer list."""
         effects = self._start_call(now_ms)
         if pauses.version > self._paused.pauses.version:
             self._paused = admission.Paused(pauses)
             self._delivery.paused = self._paused.services
+            self._choose_versions(pauses.pins)
         return effects
 
     def take_partitions(
@@ -490,6 +494,10 @@ class Coordinator:
             if (overload := self._overload_of(saga)) and not service_limits.is_down(needs.required)
         }
 
+    def _choose_versions(self, pins: Iterable[Pin]) -> None:
+        self._chosen.update(admission.chosen(self._sagas, pins))
+        self._needs = {name: admission.needs_of(saga) for name, saga in self._chosen.items()}
+
     def _start_call(self, now_ms: int) -> Effects:
         return self._call.begin(now_ms, now_ms + self.clock_step_ms)
 
@@ -545,7 +553,7 @@ class Coordinator:
                 service,
             )
         try:
-            saga, data, business_key, labels = admission.check(self._newest, request)
+            saga, data, business_key, labels = admission.check(self._chosen, request)
         except DefiniteError as error:
             return rejection(caller, error.code, error.message, field=error.field)
         txn = self._new_transaction(request, saga, business_key, labels, partition)

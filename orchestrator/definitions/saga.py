@@ -37,6 +37,7 @@ from raytx.orchestrator.user_code import (
 from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
 from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
+from raytx.orchestrator.values.lost_fields import lost_fields
 from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
 from raytx.orchestrator.values.readers import describe, input_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
@@ -293,6 +294,8 @@ class Saga:
     followers: Mapping[str, tuple[Step, ...]] = field(init=False)
     # The preparing steps and their services, stored with every commit; see `steps_of`.
     outline: str = field(init=False)
+    # The input models of the saga's other versions, which an `App` adds.
+    other_inputs: set[type[BaseModel]] = field(init=False, repr=False, default_factory=set)
 
     def __post_init__(self) -> None:
         if not NAME.fullmatch(self.name):
@@ -382,6 +385,8 @@ class Saga:
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
         """
+        if type(data) in self.other_inputs:
+            data = self.adapt_input(data)
         try:
             run = fresh_context().run
             model = run(input_reader(self.input), data)
@@ -408,6 +413,29 @@ class Saga:
         if self.labels is not None:
             self.labels_of(model)
         return payload
+
+    def adapt_input(self, data: Any) -> Any:
+        """Read an instance of another model by its fields, as a stored input would be read.
+
+        Anything else is returned unchanged.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT if a field is invalid, or was set and would be lost.
+        """
+        if not isinstance(data, BaseModel) or isinstance(data, self.input):
+            return data
+        try:
+            payload = encode_plain(data)
+        except (ValueError, TypeError, OverflowError) as error:
+            raise invalid_input(f"{self.name}: {error}") from None
+        model = self.decode_input(payload)
+        if lost := next(lost_fields(data, model), ""):
+            raise invalid_input(
+                f"{self.name}: {type(data).__name__} has the field {lost!r}, which the input of "
+                f"version {self.version} lacks: add the field to {self.input.__name__}",
+                lost,
+            )
+        return model
 
     def business_key_of(self, model: BaseModel) -> str:
         """Return the transaction's searchable business key; empty if the saga defines none.

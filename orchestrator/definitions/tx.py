@@ -311,7 +311,8 @@ class Tx:
 
         Args:
             saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
-            input: the saga's input, as a model or plain data.
+            input: the saga's input, as a model or plain data. The model of another version is
+                accepted if its fields fit.
             key: the new transaction's key. If the key is in use with the same input, nothing new is
                 started. With another input, the step is parked with E_KEY_CONFLICT. If the key's
                 transaction was cancelled or has aborted, the step is parked with E_KEY_ABORTED.
@@ -321,7 +322,7 @@ class Tx:
         asked = self._asked.checked()
         child, key = asked.newest(saga), asked.other_key(key)
         at_ms = 0 if at is None else max(asked.time_ms(at, "at"), 1)
-        payload = asked.payload(child.encode_input, input)
+        payload = asked.payload(lambda given: child.encode_input(child.adapt_input(given)), input)
         asked.send(StartStep(key, child.name, payload, at_ms), caller_site())
 
     def signal(self, event: Event[Any], body: Any, *, key: str, item: str = "") -> None:

@@ -8,7 +8,8 @@ from typing import NoReturn
 
 from raytx.actors.service import Service
 from raytx.orchestrator.runtime.app import App, not_importable
-from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
 
 
 class AppOutline(App):
@@ -24,6 +25,13 @@ class AppOutline(App):
 
     def saga(self, name: str, version: int | None = None) -> NoReturn:  # noqa: ARG002 - see `App`
         raise not_importable()
+
+
+def services_with_data(place: Place, app: App) -> dict[str, Participant]:
+    """Return an app's services, and an outline of each removed one, whose store remains."""
+    manifest = place.manifest()
+    names = [name for name in (manifest.services if manifest else ()) if name not in app.by_service]
+    return {**app.by_service, **{name: _ServiceOutline(name) for name in names}}
 
 
 class _ServiceOutline(Service):

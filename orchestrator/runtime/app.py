@@ -25,6 +25,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.import_path import import_deployed_first, import_error_message
 from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
+from raytx.orchestrator.runtime.input_shape import note_import_of
 from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.runtime.schedule import Schedule
 from raytx.orchestrator.user_code import (
@@ -89,6 +90,10 @@ class App:
             if isinstance(saga, Flow):
                 self._check_flow(saga)
         object.__setattr__(self, "by_saga", newest(self.sagas))
+        for saga in self.sagas:
+            versions = (one.input for one in self.sagas if one.name == saga.name)
+            saga.other_inputs.update(one for one in versions if one is not saga.input)
+            note_import_of(saga.input)
         self._check_schedules()
 
     @property

@@ -5,9 +5,12 @@ model does not have, so a field that only one side knows would be lost silently.
 """
 
 import dataclasses
+import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from pydantic import BaseModel, RootModel
 
@@ -21,6 +24,7 @@ Shape = dict[str, dict[str, list[str]]]
 _ROOT = ""
 # This field name matches every key of a dict.
 _ANY_KEY = "*"
+_FILES: WeakKeyDictionary[type[BaseModel], tuple[int, int] | None] = WeakKeyDictionary()
 
 
 def shape_of(saga: Saga) -> Shape:
@@ -33,6 +37,25 @@ def shape_of(saga: Saga) -> Shape:
     for schema in schemas:
         _add(shape, schema)
     return shape
+
+
+def note_import_of(model: type[BaseModel]) -> None:
+    """Remember the state of a model's file, to tell later whether this process is stale."""
+    _FILES.setdefault(model, _file_of(model))
+
+
+def _is_edited(model: type[BaseModel]) -> bool:
+    now = _file_of(model)
+    return _FILES.get(model, now) != now
+
+
+def _file_of(model: type[BaseModel]) -> tuple[int, int] | None:
+    """Return the size and modification time of the file that defines a model."""
+    with suppress(OSError):
+        if file := getattr(sys.modules.get(model.__module__), "__file__", None):
+            found = Path(file).stat()
+            return found.st_size, found.st_mtime_ns
+    return None
 
 
 class FieldCheck:
@@ -71,16 +94,27 @@ class FieldCheck:
 
     def _refusal(self, field: str, *, is_deployed: bool) -> DefiniteError:
         module = self._saga.input.__module__
-        where = (
-            f"the deployment but not in this process, because this process imported {module} "
-            "before that module was edited: restart the program (in a notebook, the kernel) or "
-            "import the module again (importlib.reload)"
-            if is_deployed
-            else (
-                "this process but not in the deployment, because the app was deployed before "
-                f"{module} was edited: run `raytx reload` to deploy the new code"
-            )
+        restart = (
+            "restart the program (in a notebook, the kernel) or import the module again "
+            "(importlib.reload)"
         )
+        sides = ("the deployment", "this process")
+        has, lacks = sides if is_deployed else reversed(sides)
+        if _is_edited(self._saga.input):
+            remedy = (
+                f"This process is stale, because {module} has changed since its import: {restart}"
+            )
+        elif is_deployed:
+            remedy = (
+                f"If this process has an older {module}, update it and {restart}. If it has the "
+                "newer one, run `raytx reload`"
+            )
+        else:
+            remedy = (
+                f"If {module} has not been deployed yet, run `raytx reload`. If the deployment has "
+                "been rolled back or is newer, restart this program with the deployed code"
+            )
+        where = f"{has} but not in {lacks}. {remedy}"
         return invalid_input(
             f"{self._saga.name}: {field!r} is a field of the input in {where}", field
         )

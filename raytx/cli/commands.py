@@ -12,7 +12,18 @@ from raytx.cli.changes import changes
 from raytx.cli.doctor import doctor
 from raytx.cli.export import export
 from raytx.cli.lifecycle import down, parse_settings, reload, up
-from raytx.cli.operate import acts, cancel, catch_up, forget, pause, resolve, resume, retry
+from raytx.cli.operate import (
+    acts,
+    cancel,
+    catch_up,
+    forget,
+    pause,
+    pin,
+    resolve,
+    resume,
+    retry,
+    unpin,
+)
 from raytx.cli.options import as_command
 from raytx.cli.query import query
 from raytx.cli.reconcile import reconcile
@@ -106,6 +117,8 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "forget": forget,
         "pause": pause,
         "resume": resume,
+        "pin": pin,
+        "unpin": unpin,
         "catch-up": catch_up,
     },
     "Test": {"test": prove},

@@ -1,4 +1,4 @@
-"""`raytx up`, `reload` and `down`: start, restart and stop a deployment."""
+"""`raytx up`, `reload` and `down`: start, update and stop a deployment."""
 
 import time
 from collections.abc import Callable

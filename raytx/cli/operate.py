@@ -68,6 +68,7 @@ DryRun = Annotated[
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
 PausedSaga = Annotated[str | None, option("NAME", "Name of a saga.")]
+SagaName = Annotated[str, typer.Argument(metavar="SAGA", help="Name of a saga.")]
 PausedService = Annotated[str | None, option("NAME", "Name of a service.")]
 
 
@@ -223,6 +224,37 @@ def resume(
     _set_paused(acting, saga, service, reason, paused=False, as_json=as_json)
 
 
+def pin(
+    saga: SagaName,
+    *,
+    version: Annotated[int, option("N", "Version that new transactions run.")],
+    reason: Reason,
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
+    """Send a saga's new transactions to an older version, until `raytx unpin`.
+
+    Open transactions keep their version. The pinned version ignores input fields that it lacks.
+
+    Example: raytx pin withdraw --version 1 --reason "version 2 charges the fee twice"
+    """
+    with acting.operator() as operator:
+        changed = operator.pin(saga, version, who=acting.name, reason=reason)
+    text = f"saga {saga} {'is' if changed else 'was already'} pinned to version {version}"
+    print_result({"saga": saga, "version": version, "changed": changed}, text, as_json=as_json)
+
+
+def unpin(saga: SagaName, *, reason: Reason = "", acting: Acting, as_json: Json = False) -> None:
+    """Send a saga's new transactions to its highest version again.
+
+    Example: raytx unpin withdraw
+    """
+    with acting.operator() as operator:
+        changed = operator.unpin(saga, who=acting.name, reason=reason)
+    text = f"saga {saga} {'is unpinned' if changed else 'was not pinned'}"
+    print_result({"saga": saga, "version": None, "changed": changed}, text, as_json=as_json)
+
+
 def catch_up(
     schedule: Annotated[str, typer.Argument(metavar="SCHEDULE", help="The schedule's name.")],
     *,
@@ -268,6 +300,7 @@ def acts(
     table = make_table("time", "who", "action", "on", "step", "reason")
     for one in plain:
         on = one["transaction"] or _target(one["saga"], one["service"], one.get("schedule"))
+        on += f" version {one['version']}" if "version" in one else ""
         cells = (iso(one["stored_ms"]), one["who"], one["act"], on, one["step"], one["reason"])
         table.add_row(*map(Text, cells))
     print_result(
@@ -360,6 +393,7 @@ def _action_json(stored: StoredAct) -> dict[str, Any]:
             name: getattr(act, name) for name in ("at_ms", "transaction", "step", "saga", "service")
         },
         **({"schedule": act.schedule} if act.schedule else {}),
+        **({"version": act.version} if act.version else {}),
     }
 
 

@@ -45,7 +45,12 @@ def status(
     observed = observe(place, record, actors)
     code = read_code(place.path, record.code) if record.code else None
     changed = code.changed() if code is not None else []
-    advice = [*advise(observed), *code_advice(changed, in_process=record.in_process)]
+    before = read_code(place.path, record.previous_code) if record.previous_code else None
+    is_rolled_back = before is not None and not before.changed()
+    advice = [
+        *advise(observed),
+        *code_advice(changed, in_process=record.in_process, is_rolled_back=is_rolled_back),
+    ]
     version = None if observed.unreadable else data_version(place)
     result: dict[str, Any] = {
         "version": version and version.raytx,
@@ -55,8 +60,13 @@ def status(
         "open": None if observed.unreadable else observed.backlog.open,
         "waiting": [one._asdict() for one in observed.backlog.waiting],
         "paused": _pauses_json(place) if observed.paused else [],
+        "pinned": [
+            {"saga": one.saga, "version": one.version, "at_ms": one.at_ms}
+            | {"who": redact(one.who), "reason": redact(one.reason)}
+            for one in observed.pins
+        ],
         "losses": [one._asdict() for one in observed.losses],
-        "code": {"digest": record.code, "changed": changed},
+        "code": {"digest": record.code, "changed": changed, "previous": record.previous_code},
         "advice": [one._asdict() for one in advice],
         "actors": [_without_keys(one) for one in actors],
         "sleeping": [
@@ -78,9 +88,15 @@ def status(
     print_result(result, text, as_json=as_json)
 
 
-def code_advice(changed: Sequence[str], *, in_process: bool = False) -> list[Advice]:
+def code_advice(
+    changed: Sequence[str], *, in_process: bool = False, is_rolled_back: bool = False
+) -> list[Advice]:
     if not changed:
         return []
+    if is_rolled_back:
+        what = f"the app's files, such as {changed[0]}, have the release that ran before this one"
+        do = "after a rollback, revert or fix them: the next reload or start deploys them again"
+        return [Advice(Severity.WARN, what, do)]
     more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
     what = f"changed since it was deployed: {changed[0]}{more}; the deployed code keeps running"
     how = "restarting the program" if in_process else "`raytx reload`"

@@ -53,10 +53,13 @@ _PAGES = {
     "failing": "/transactions?state=open&sleeping=no",
     "unfinished": "/transactions?state=open&sleeping=no",
     "paused": "/acts",
+    "pinned": "/services",
 }
 # These rules still apply while the deployment is down. The other rules do not, because a stopped
 # deployment is not expected to make progress.
-_RULES_WHILE_DOWN = frozenset({"database_away", "lost_commits", "full_disk", "parked", "paused"})
+_RULES_WHILE_DOWN = frozenset(
+    {"database_away", "lost_commits", "full_disk", "parked", "paused", "pinned"}
+)
 _NUMBERS = re.compile(r"\d+")
 WAITERS_MAX = 50
 
@@ -215,6 +218,7 @@ def services(site: Site, request: Request) -> Response:
         statuses={status["role"]: status for status in site.statuses},
         deployed=deployed,
         pauses=site.queries.pauses(),
+        pins=site.queries.pins(),
         breakers=health.breakers_of(site.statuses),
         rows={
             name: _service_metrics(window, name, has_locks=has_locks) for name in deployed.services

@@ -29,7 +29,7 @@ from raytx.orchestrator.transaction_log.queries import (
 from raytx.orchestrator.values.labels import parse_labels
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.records import Pause, StoredTransaction
+from raytx.orchestrator.wire.records import Pause, Pin, StoredTransaction
 
 LIMIT_DEFAULT = 50
 LIMIT_MAX = 200
@@ -132,6 +132,10 @@ class Queries:
     def pauses(self) -> list[Pause]:
         with open_log(self.place) as log:
             return log.pauses().paused
+
+    def pins(self) -> dict[str, Pin]:
+        with open_log(self.place) as log:
+            return {one.saga: one for one in log.pauses().pins}
 
     def summaries(self, transactions: Sequence[str]) -> dict[str, TransactionSummary]:
         with open_log(self.place) as log:

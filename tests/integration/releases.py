@@ -20,6 +20,7 @@ WAIT_S_MAX = 180.0
 APP = """
 import os
 import time
+from datetime import timedelta
 from pathlib import Path
 
 from pydantic import BaseModel

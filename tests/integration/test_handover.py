@@ -6,10 +6,13 @@ import json
 import os
 import signal
 import sys
+import threading
 import uuid
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import psutil
 import pytest
 
 from integration.releases import (
@@ -28,6 +31,7 @@ from raytx.orchestrator.deploy.reload import wanted_code
 
 pytestmark = pytest.mark.slow
 
+NAPS = "    return (await tx", "    await tx.sleep(timedelta(seconds=0.5))\n    return (await tx"
 FAILS_IN_ACTOR = "assert not in_new_actor(), 'not here'"
 MIGRATION_FAILS_IN_ACTOR = STOPS_IN_MIGRATION.replace('stop_at("migration")', "1 / 0")
 
@@ -62,6 +66,7 @@ def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) 
         second, after = releases.place.running(), pids_of(client)
         assert (second.owner, second.servers) == (first.owner, first.servers)
         assert [name for name in after if after[name] == before[name]] == ["log"]
+        until(lambda: [name for name in before if psutil.pid_exists(before[name])] == ["log"])
 
         # Each actor that restarts finds the run of the reload.
         for pid in after.values():
@@ -70,7 +75,33 @@ def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) 
 
         assert releases.raytx("reload", "--previous")["reloaded"]
         assert release_of(client) == 1
-    assert releases.raytx("status")["healthy"]
+    status = releases.raytx("status")
+    assert status["healthy"]
+    assert any("after a rollback" in one["do"] for one in status["advice"])
+
+
+def test_transactions_that_the_new_code_would_change_are_waited_for(releases: Releases) -> None:
+    releases.write(2, "", NAPS)
+    releases.raytx("reload")
+    with connect(releases.data) as client:
+        done = threading.Event()
+
+        def keep_one_open() -> list[int]:
+            handles = []
+            while not done.wait(0.1):
+                handles.append(client.submit("alone", {}))
+            return [one.outcome(WAIT_S_MAX).value for one in handles]
+
+        with ThreadPoolExecutor(1) as pool:
+            values = pool.submit(keep_one_open)
+            try:
+                releases.write(3)
+                assert releases.raytx("reload")["reloaded"]
+            finally:
+                done.set()
+        assert set(values.result()) <= {2, 3}
+        assert releases.raytx("list", "--parked")["transactions"] == []
+        assert release_of(client) == 3
 
 
 def test_code_that_fails_to_start_leaves_the_old_release(releases: Releases) -> None:

@@ -8,7 +8,7 @@ from decimal import Decimal
 
 import pytest
 
-from raytx import App, DefiniteError, ServiceAudit, SqlService, State, connect
+from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_compatible, connect
 from raytx.actors.runtime import migrator
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store_reader import SnapshotState
@@ -118,6 +118,26 @@ def test_only_new_migrations_run_and_code_that_changes_the_list_is_refused(used)
         with pytest.raises(DefiniteError, match=problem):
             start(used, till_with(*migrations))
     assert state_of(used, "till") == {"cents!": 1_990}
+
+
+def test_a_backward_compatible_migration_allows_a_rollback_and_never_runs_twice(used) -> None:
+    def mark(key, value):
+        return {key: value, f"{key} was migrated": True}
+
+    start(used, till_with(mark)).close()
+    with pytest.raises(DefiniteError, match=r"which this code lacks.*@backward_compatible"):
+        start(used)
+    # The declaration may follow the migration.
+    declared = till_with(backward_compatible(mark))
+    start(used, declared).close()
+    with start(used) as client:
+        assert visit(client, ANN).committed
+    with pytest.raises(DefiniteError, match="has add_suffix there"):
+        start(used, till_with(add_suffix))
+    start(used, declared).close()
+    assert state_of(used, "till") == {"total": 2 * Visit(email=ANN).fee, "total was migrated": True}
+    with pytest.raises(DefiniteError, match="backward_compatible: str must be"):
+        backward_compatible("mark")
 
 
 def times(factor: int):

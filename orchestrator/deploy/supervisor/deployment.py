@@ -60,6 +60,7 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     start_dashboard,
     upload_folder,
 )
+from raytx.orchestrator.deploy.supervisor.worker_setup import RUN
 from raytx.orchestrator.errors import (
     DefiniteError,
     IndefiniteError,
@@ -98,8 +99,6 @@ _RESOURCE_SHARE = 0.001
 # Request some memory, because Ray ignores the strategy and picks a random node for an actor that
 # requests no resources.
 _SPREAD = {"scheduling_strategy": "SPREAD", "memory": 1 << 20}
-# The environment variable with the id of an actor's run.
-RUN = "RAYTX_RUN"
 _T = TypeVar("_T")
 # Receives the names of the actors that are still awaited, after each poll.
 Polled = Callable[[Collection[str]], None]

@@ -44,7 +44,7 @@ from raytx.orchestrator.deploy.child_process import python_path
 from raytx.orchestrator.deploy.leftovers import processes_of_head, remove_head
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.deploy.record import actor_names
-from raytx.orchestrator.deploy.supervisor import ray_worker
+from raytx.orchestrator.deploy.supervisor import ray_worker, worker_setup
 from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
 from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
@@ -151,6 +151,7 @@ class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
             # it.
             resources={"TPU": 0},
             worker_path=ray_worker.__file__,
+            setup_worker_path=worker_setup.__file__,
             object_store_memory=OBJECT_STORE_BYTES,
             temp_dir=str(temp_dir),
             dashboard_port=dashboard_port,

@@ -492,6 +492,20 @@ def test_actions_and_pauses_are_listed(tmp_path):
     assert re.search(r'data-label="Operator">ann</td><td data-label="Action">pause</td>', text)
 
 
+def test_a_pin_is_shown_with_its_saga_and_among_the_actions(tmp_path):
+    directory = DataDirectory(tmp_path / "data")
+    pin = Act("", ActKind.PIN, "ann", HOSTILE, BEGAN_MS, saga="open_books", version=1)
+    write_log(directory, usual_records(), pin)
+    browser = ConsoleSite(directory, Access()).browser()
+    for path, shown in (
+        ("/services", "pinned to 1"),
+        ("/acts", "saga open_books version 1"),
+    ):
+        text = browser.get(path).text
+        assert shown in text
+        assert "<script>alert" not in text
+
+
 def test_a_shards_row_excludes_other_shards_that_share_its_name_prefix(site):
     statuses = []
     for name, count in (("shard-1", 3), ("shard-10", 40)):

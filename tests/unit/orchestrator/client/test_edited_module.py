@@ -165,6 +165,18 @@ def test_a_field_that_this_program_would_drop_is_named(edited, edit: str) -> Non
     assert is_placed(client, {"guest": {"name": "Ida"}})
 
 
+@pytest.mark.parametrize(("here", "deployed"), [(WITH_PETS, MODULE), (MODULE, WITH_PETS)])
+def test_a_program_whose_module_has_changed_is_told_that_it_is_stale(
+    edited, tmp_path: Path, here: str, deployed: str
+) -> None:
+    client, _ = edited(here=here, deployed=deployed)
+    (file := tmp_path / "stays.py").write_text(deployed)
+    sys.modules["stays"].__file__ = str(file)
+    with pytest.raises(DefiniteError, match=r"This process is stale.*restart") as caught:
+        client.submit("stay", {"guest": {"name": "Ida"}, "pets": 1})
+    assert "raytx reload" not in caught.value.message
+
+
 @pytest.mark.parametrize("edit", EDITS)
 def test_a_field_that_the_deployment_would_drop_is_named(edited, edit: str) -> None:
     source, data, field = EDITS[edit]

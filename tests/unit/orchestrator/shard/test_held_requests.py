@@ -1,0 +1,46 @@
+"""A shard holds submits during a reload."""
+
+from __future__ import annotations
+
+import asyncio
+
+from raytx.orchestrator.shard.held_requests import HeldRequests, Hold
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    ClientBatch,
+    LookupRequest,
+    SubmitRequest,
+)
+
+
+def batch(*sagas: str, looks_up: str = "") -> ClientBatch:
+    submits = [SubmitRequest(0, f"key-{saga}", saga, b"", 0) for saga in sagas]
+    lookups = [LookupRequest(0, looks_up, "")] if looks_up else []
+    return ClientBatch(SCHEMA_VERSION, "client", submits, lookups=lookups)
+
+
+def keys_in(batches: list[ClientBatch]) -> list[str]:
+    return [one.key for handled in batches for one in (*handled.submits, *handled.lookups)]
+
+
+async def test_only_the_held_sagas_wait_and_a_lookup_waits_behind_its_submit() -> None:
+    handled: list[ClientBatch] = []
+    requests = HeldRequests(handled.append)
+    requests.hold(Hold(60_000))
+    requests.add(batch("pay", "ship"))
+    requests.add(batch(looks_up="key-pay"))
+    requests.add(batch(looks_up="other"))
+    assert keys_in(handled) == ["other"]
+    requests.hold(Hold(60_000, ["pay"]))
+    assert keys_in(handled) == ["other", "key-ship"]
+    requests.hold(Hold(0, []))
+    assert keys_in(handled) == ["other", "key-ship", "key-pay", "key-pay"]
+
+
+async def test_a_hold_that_is_not_renewed_ends() -> None:
+    handled: asyncio.Queue[ClientBatch] = asyncio.Queue()
+    requests = HeldRequests(handled.put_nowait)
+    requests.hold(Hold(1))
+    requests.add(batch("pay"))
+    assert handled.get_nowait().empty
+    assert keys_in([await handled.get()]) == ["key-pay"]
