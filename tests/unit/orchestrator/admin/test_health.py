@@ -22,7 +22,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.transaction_log.queries import Backlog
-from raytx.orchestrator.wire.records import Pause
+from raytx.orchestrator.wire.records import Pause, Pin
 
 NOW_MS = 1_000_000
 LOCK_WAIT = {"transaction": "a", "step": "pay", "key": "ann", "holder": "b", "since_ms": 988_000}
@@ -209,6 +209,7 @@ def test_without_problems_there_is_no_advice() -> None:
             "raytx list --parked",
         ),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
+        ({"pins": [Pin("pay", 1, "ann", "a bug", 0)]}, "warn", "pay run version 1", "unpin pay"),
         (
             {"unreadable": "no server"},
             "bad",
