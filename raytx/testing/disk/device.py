@@ -180,11 +180,11 @@ class Device:
 
     def write(self, handle: FileHandle, data: bytes, offset: int) -> None:
         """Write to the page cache."""
-        self._change(handle, "write", Change(offset, data), offset + len(data))
+        self._change(handle, "write", DiskChange(offset, data), offset + len(data))
 
     def truncate(self, handle: FileHandle, size: int) -> None:
         """Truncate or extend a file."""
-        self._change(handle, "truncate", Change(size, None), size)
+        self._change(handle, "truncate", DiskChange(size, None), size)
 
     def allocate(self, handle: FileHandle, size: int) -> None:
         """Reserve space for a file."""
@@ -237,7 +237,9 @@ class Device:
         self._number += 1
         return self._number
 
-    def _change(self, handle: FileHandle, operation: Operation, change: Change, size: int) -> None:
+    def _change(
+        self, handle: FileHandle, operation: Operation, change: DiskChange, size: int
+    ) -> None:
         self._point(handle, operation)
         fault = self._due(operation, handle.path) if self._faults else None
         if fault is None or (
@@ -341,7 +343,7 @@ def _belongs(path: str, database: str) -> bool:
     return path == database or path.startswith((f"{database}-", f"{database}."))
 
 
-class Change(NamedTuple):
+class DiskChange(NamedTuple):
     """An unsynced write, or, if there is no data, a resize of the file to `offset` bytes."""
 
     offset: int
@@ -357,7 +359,7 @@ class Inode:
         self.cached: bytes | bytearray = content
         # The durable contents are shared with forks of the disk until they change.
         self.durable: bytes | bytearray = content
-        self.unsynced: list[Change] = []
+        self.unsynced: list[DiskChange] = []
         self.reserved = 0
 
     @property
@@ -365,7 +367,7 @@ class Inode:
         """The space that the file occupies, in bytes."""
         return max(len(self.cached), self.reserved)
 
-    def change(self, change: Change) -> None:
+    def change(self, change: DiskChange) -> None:
         self.cached = applied(self.cached, change)
         self.unsynced.append(change)
 
@@ -396,7 +398,7 @@ class Inode:
                 # Only the last write may be cut within a sector.
                 if index < len(kept) - 1:
                     cut = max((change.offset + cut) // SECTOR * SECTOR - change.offset, 0)
-                kept[index] = Change(change.offset, change.data[:cut])
+                kept[index] = DiskChange(change.offset, change.data[:cut])
         for change in kept:
             self.durable = applied(self.durable, change)
         self.unsynced.clear()
@@ -416,7 +418,7 @@ class FileHandle:
         self.alive = False
 
 
-def applied(content: bytes | bytearray, change: Change) -> bytearray:
+def applied(content: bytes | bytearray, change: DiskChange) -> bytearray:
     """Return the content after a change; a bytearray is changed in place."""
     changed = content if isinstance(content, bytearray) else bytearray(content)
     changed.extend(bytes(max(change.offset - len(changed), 0)))

@@ -497,10 +497,7 @@ def test_a_pin_is_shown_with_its_saga_and_among_the_actions(tmp_path):
     pin = Act("", ActKind.PIN, "ann", HOSTILE, BEGAN_MS, saga="open_books", version=1)
     write_log(directory, usual_records(), pin)
     browser = ConsoleSite(directory, Access()).browser()
-    for path, shown in (
-        ("/services", "pinned to 1"),
-        ("/acts", "saga open_books version 1"),
-    ):
+    for path, shown in (("/services", "pinned to 1"), ("/acts", "saga open_books version 1")):
         text = browser.get(path).text
         assert shown in text
         assert "<script>alert" not in text
