@@ -50,6 +50,10 @@ class FaultKind(StrEnum):
     ALL = "all"
     # The same, and every database loses its unsynced writes.
     BLACKOUT = "blackout"
+    # `raytx reload` of changed code. It runs in the background, during the following faults.
+    RELOAD = "reload"
+    # The same with `--previous`.
+    ROLLBACK = "rollback"
     # SIGKILL of every process on a machine, which also loses its disk. Used only by --nodes.
     NODE = "node"
     # SIGSTOP of a node's raylet. The node's actors keep running alongside their successors. Used
@@ -79,6 +83,7 @@ SERVER_KINDS = frozenset({FaultKind.WAL_WRITER, FaultKind.BACKEND})
 LOSS_KINDS = SERVER_KINDS | {FaultKind.POWER, FaultKind.BLACKOUT}
 # Faults that kill the whole deployment.
 TOTAL = (FaultKind.BLACKOUT, FaultKind.ALL)
+DEPLOYS = (FaultKind.RELOAD, FaultKind.ROLLBACK)
 HEAD = (FaultKind.RAYLET, FaultKind.GCS, FaultKind.KEEPER)
 # The faults that a load driver survives when it runs in the injector's own process.
 ON_ACTORS = (ONE_ACTOR - LOSS_KINDS) | {FaultKind.TOGETHER}
@@ -123,6 +128,7 @@ _COST_S |= {FaultKind.DRIVER: 4.0} | dict.fromkeys((*HEAD, *TOTAL), 12.0)
 _ALL_EVERY_S = 90.0
 _HEAD_EVERY_S = 100.0
 _DRIVER_EVERY_S = 60.0
+_DEPLOY_EVERY_S = 45.0
 _PAUSE_MS = (100, 1_500)
 _STOP_MS = (200, 4_000)
 # These stops last long enough for a participant to ask for the decision.
@@ -186,10 +192,18 @@ def make_plan(
     left_s = budget_s - sum(_cost_s(kind) for kind in rare)
     frequent = list(_frequent(draw, left_s, sorted(set(_FREQUENT) & set(kinds))))
     order = _spread(draw, frequent, rare)
+    # Deploys take none of the budget. They are drawn separately, which keeps the other faults of a
+    # seed the same with and without them.
+    order = _spread(random.Random(f"{seed}/deploys"), order, _deploys(budget_s, kinds))
     if not order:
         raise invalid_input(f"no fault fits into {budget_s:.0f} s: allow more time")
     victims = _victims(draw, actors)
-    steps = (_step(draw, number, kind, actors, victims) for number, kind in enumerate(order, 1))
+    steps = (
+        PlannedFault(number, kind, 0)
+        if kind in DEPLOYS
+        else _step(draw, number, kind, actors, victims)
+        for number, kind in enumerate(order, 1)
+    )
     return FaultPlan(seed, tuple(steps))
 
 
@@ -204,6 +218,11 @@ def _rare(draw: random.Random, budget_s: float, kinds: Collection[FaultKind]) ->
         found += islice(cycle(heads), max(least, round(budget_s / _HEAD_EVERY_S)))
     draw.shuffle(found)
     return found
+
+
+def _deploys(budget_s: float, kinds: Collection[FaultKind]) -> list[FaultKind]:
+    chosen = [kind for kind in DEPLOYS if kind in kinds]
+    return list(islice(cycle(chosen), max(len(chosen), round(budget_s / _DEPLOY_EVERY_S))))
 
 
 def _frequent(

@@ -12,13 +12,16 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
 
 import ray.util
 
 from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault
+from raytx.loadgen.chaos.deploys import Deploys, Releases
 from raytx.loadgen.chaos.fault_plan import (
+    DEPLOYS,
     DISK_KINDS,
     LOSS_KINDS,
     PLANNED,
@@ -26,6 +29,7 @@ from raytx.loadgen.chaos.fault_plan import (
     TOTAL,
     USUAL,
     FaultKind,
+    PlannedFault,
     make_plan,
     parse_kinds,
     refuse_file_faults,
@@ -120,13 +124,14 @@ class PlannedFaults(Fault):
         super().__init__(options, len(self._plan.steps))
         self.seconds = minutes * 60
         self._losses: LostWrites | None = None
+        self._deploys: Deploys | None = None
         self._environment: Mapping[str, str] = os.environ
         commits = few = max(1, round(self.RARE_PER_MINUTE * minutes))
         # When --faults restricts the kinds of fault, the head may be down most of the time, so
         # require less of the run.
         totals = sum(step.kind in TOTAL for step in self._plan.steps)
         self.required = RequiredFaults(deployments=totals // 2)
-        if kinds >= USUAL - DISK_KINDS:
+        if kinds >= USUAL - DISK_KINDS - {*DEPLOYS}:
             commits = round(self.COMMITS_PER_MINUTE * minutes)
             self.required = RequiredFaults(
                 round(self.KILLS_PER_MINUTE * minutes), int(self.DEPLOYMENTS_PER_MINUTE * minutes)
@@ -155,13 +160,37 @@ class PlannedFaults(Fault):
             self._environment = os.environ | shim.environment(tracks=True)
             self._losses = PowerCuts(shim, data, self.counts)
         app, settings = self.options.app_path, self.settings()
+        releases = None
+        if any(kind in self._plan.kinds() for kind in DEPLOYS):
+            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raytx-releases-"))
+            releases = Releases(Path(folder), app)
+            app, self._environment = releases.app_path, releases.environment(self._environment)
         deployed = CliDeployment(data, app, settings, environment=self.environment())
-        return stack.enter_context(deployed)
+        stack.enter_context(deployed)
+        if releases is not None:
+            self._deploys = stack.enter_context(closing(Deploys(deployed, releases, self.counts)))
+        return deployed
 
     def inject(self, number: int) -> None:
         step = self._plan.steps[number - 1]
         self.campaign.view.begin(number, str(step))
-        self._injector.inject(step)
+        deploys = self._deploys
+        if deploys is not None and step.kind in DEPLOYS:
+            deploys.ask(step.kind)
+        elif deploys is not None and isinstance(self._losses, PowerCuts):
+            self._inject_beside(deploys, step)
+        else:
+            self._injector.inject(step)
+
+    def _inject_beside(self, deploys: Deploys, step: PlannedFault) -> None:
+        """Keep power cuts away from a deploy, whose check would survive with a database open."""
+        if step.kind not in LOSS_KINDS:
+            self._injector.inject(step)
+        elif step.kind is FaultKind.POWER and deploys.running.locked():
+            self._injector.inject(replace(step, kind=FaultKind.KILL))
+        else:
+            with deploys.running:
+                self._injector.inject(step)
 
     def is_over(self) -> bool:
         return time.monotonic() > self.campaign.began_s + self.seconds
@@ -174,9 +203,11 @@ class PlannedFaults(Fault):
             load, deployed = self.campaign.load, self.campaign.deployed
             load.kill()
             deployed.down()
-            deployed.environment = load.environment = os.environ
+            deployed.environment = load.environment = self._environment
             deployed.up()
             load.start()
+        if self._deploys is not None and sys.exception() is None:
+            self._deploys.finish()
 
     def verify(self) -> Iterator[str]:
         if self.options.rpc_percent:
@@ -186,6 +217,8 @@ class PlannedFaults(Fault):
             )
             if not self.counts["calls_lost"]:
                 yield "no lost call was noticed"
+        if self._deploys is not None:
+            yield from self._deploys.problems()
         if self._losses is not None:
             yield from self._losses.problems()
         if self.options.postgres and self.campaign.deployed.place.losses():

@@ -23,6 +23,7 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_erro
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId, identify, is_alive
+from raytx.orchestrator.wire.runs import of_start
 
 POLL_S = 0.005
 _LOG_FILE = re.compile(r"(.+)-(\d+)\.jsonl")
@@ -97,11 +98,12 @@ class Targets:
         return path.is_file() and f'"event":"{event}"' in path.read_text(errors="replace")
 
     def wait_serving(self, other_than: str, limit_s: float) -> bool:
-        """Wait until a run other than `other_than` is serving; return False on a timeout."""
+        """Wait until the deployment of a run has started again; return False on a timeout."""
         end_s = time.monotonic() + limit_s
         while time.monotonic() < end_s:
             record = self.place.running()
-            if record is not None and record.state == "serving" and record.run != other_than:
+            is_serving = record is not None and record.state == "serving"
+            if record and is_serving and of_start(record.run) != of_start(other_than):
                 return True
             time.sleep(POLL_S * 10)
         return False

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from raytx.loadgen.chaos.fault_plan import (
+    DEPLOYS,
     DISK_KINDS,
     HEAD,
     ON_ACTORS,
@@ -80,6 +81,13 @@ def test_a_plan_has_only_the_requested_faults():
     }
     assert {step.kind for step in make_plan(1, 30, ACTORS, HEAD).steps} == set(HEAD)
     assert not {step.kind for step in make_plan(1, 60, ACTORS, ON_ACTORS).steps} - ON_ACTORS
+
+
+def test_deploys_alternate_and_leave_the_other_faults_as_they_were():
+    steps = make_plan(2, 300, ACTORS).steps
+    assert [step.kind for step in steps if step.kind in DEPLOYS] == [*DEPLOYS * 4][:7]
+    others = [str(step) for step in steps if step.kind not in DEPLOYS]
+    assert others == [*map(str, make_plan(2, 300, ACTORS, USUAL - {*DEPLOYS}).steps)]
 
 
 def test_a_run_too_short_for_any_fault_is_refused():
