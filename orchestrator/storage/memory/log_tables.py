@@ -120,7 +120,7 @@ class LogContents(Contents):
             del self.acts[number]
 
     def write(self, changes: LogChanges) -> None:
-        if changes.records:
+        if changes.records or changes.flow_states:
             self._write_records(changes)
         for recoveries, taken_sequence, txn in changes.recovered:
             self._update(txn, recoveries=recoveries)
