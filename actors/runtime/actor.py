@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from msgspec.structs import replace
 
 from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, AsyncCalls, Report, working
 from raytx.actors.runtime.batch import UNASKED, BatchRunner, Handled, Work, finish_first, run_batch
@@ -181,7 +182,8 @@ class ServiceActor(Actor):
 
     async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
         if self._state != "serving" and not await self._serves():
-            return refuse_all(batch.queries, *self._why_not_serving())
+            refusals = refuse_all(batch.queries, *self._why_not_serving())
+            return [replace(one, is_migrating=self._is_migrating) for one in refusals]
         if self._query_server is None:
             found = queries_of(self._service, self._store.tables)
             self._query_server = QueryServer(

@@ -43,6 +43,10 @@ from raytx.orchestrator.wire.records import encode
 # The maximum number of unanswered queries per client.
 WAITING_MAX = 10_000
 RETRY_AFTER_MS = 100
+# This timeout starts again whenever a service reports that it is migrating its state, so that a
+# query waits through a deploy as a submit does. It is compared by identity, because a caller's own
+# timeout is always kept.
+QUERY_S_DEFAULT = 30.0
 
 _REPLIES = msgspec.msgpack.Decoder(QueryReplyBatch)
 _POSITIONS = msgspec.msgpack.Decoder(Position)
@@ -73,6 +77,7 @@ class _Attempt:
 
     replies: dict[int, QueryReply] = field(default_factory=dict)
     silent: set[str] = field(default_factory=set)
+    is_migrating: bool = False
 
 
 class QuerySender:
@@ -155,6 +160,8 @@ class QuerySender:
             if reply.code == ErrorCode.NOT_READY:
                 self._problems[service] = reply.message
                 again.append(reply.number)
+                if reply.is_migrating:
+                    self._restart_default_timeout(reply.number)
                 continue
             if (timer := self._timers.pop(reply.number, None)) is not None:
                 timer.cancel()
@@ -165,6 +172,12 @@ class QuerySender:
             self._clients[service].resend(again)
         else:
             self._problems.pop(service, None)
+
+    def _restart_default_timeout(self, number: int) -> None:
+        waiting = self._waiting.get(number)
+        if waiting is not None and waiting.timeout_s is QUERY_S_DEFAULT:
+            self._timers[number].cancel()
+            self._timers[number] = self._loop.call_later(QUERY_S_DEFAULT, self._give_up, number)
 
     def _give_up(self, number: int) -> None:
         self._timers.pop(number, None)
@@ -190,11 +203,13 @@ class SnapshotReader:
         # routine and needs no delay.
         delays = itertools.chain([0.0], backoff(RETRY_S_MIN, RETRY_S_MAX))
         with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(timeout_s) as timeout:
                 while True:
                     try:
                         return await self._attempt(queries, attempt)
                     except IndefiniteError as error:
+                        if attempt.is_migrating and timeout_s is QUERY_S_DEFAULT:
+                            timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
                         problem, attempt = error.message, _Attempt()
                     await asyncio.sleep(next(delays))
         if attempt.replies and not attempt.silent:
@@ -240,6 +255,7 @@ class SnapshotReader:
             ready = {reply.number: reply for reply in found if reply.code != ErrorCode.NOT_READY}
             for reply in found:
                 if reply.code == ErrorCode.EXPIRED or not ready:
+                    attempt.is_migrating = reply.is_migrating
                     raise unreachable_error(reply.message)
             attempt.replies.update(ready)
             attempt.silent.discard(service)

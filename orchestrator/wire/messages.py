@@ -368,6 +368,8 @@ class QueryReply(Wire, frozen=True):
     # See `RaytxError`.
     field: str = ""
     is_missing: bool = False
+    # Set with E_NOT_READY while the service migrates its state.
+    is_migrating: bool = False
 
 
 class QueryReplyBatch(Wire, frozen=True):
