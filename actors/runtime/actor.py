@@ -99,7 +99,7 @@ class ServiceActor(Actor):
             process.port_maker(spec.deployment, self._settings.transport, self._endpoint.refused)
         )
         self._server: BatchingServer[Reply] = BatchingServer(
-            lambda reply: len(reply.result), process.new_id
+            lambda reply: len(reply.result) + len(reply.carried or b""), process.new_id
         )
         self._in_doubt = InDoubtTracker(self._settings.in_doubt_after_ms)
         self._retention = Retention()
@@ -343,12 +343,16 @@ class ServiceActor(Actor):
         return first_open_steps(self._store, runner)
 
     async def _redo_commits(self, held: list[Key]) -> None:
-        """Apply the decided lock rows, whose commits may have been reported and then lost."""
-        if self._locking is None or not held:
+        """Apply the commits that may have been reported and then lost; see `unsynced`."""
+        if self._locking is None:
             return
-        position = await call_until_answered(self._owner.position)
-        commits = commits_to_redo(self._runner.still_open(held).values(), position)
-        if works := [Work(command, "") for command in commits]:
+        votes = await self._owner.redo(self._spec.name, self._store.tables.epoch)
+        works = []
+        if held:
+            position = await call_until_answered(self._owner.position)
+            commits = commits_to_redo(self._runner.still_open(held).values(), position)
+            works = [Work(command, "") for command in commits]
+        if works := works + self._locking.commits_of(votes):
             await self._writer.result(partial(self._run, works, self._retention, None, 0))
             for work in works:
                 self._in_doubt.remove((work.command.transaction, work.command.step))

@@ -65,6 +65,8 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     result: bytes | None = None
     # Whether this call is the only one that was ever made for the step.
     is_only: bool = False
+    # For a commit that is redone from the log, the lock rows of its entry.
+    votes: list[LockRow] | None = None
 
 
 class Handled(msgspec.Struct, frozen=True, gc=False):
@@ -188,15 +190,18 @@ class BatchRunner:
         except BaseException:
             self._store.rollback()
             raise
-        if retained or batch.changed or epochs or batch.locks:
-            # A lock row that changes without a ledger row belongs to a vote, which must be durable.
-            skips_sync = skips_sync and not epochs and batch.locks.keys() <= batch.changed.keys()
+        if retained or batch.changed or epochs or batch.stored_locks:
+            # A stored lock row that changes without a ledger row belongs to a vote or a hold.
+            is_finishing = batch.stored_locks.keys() <= batch.changed.keys()
+            skips_sync = skips_sync and not epochs and is_finishing
             self._store.commit(batch.changed, batch.state.writes, sync=not skips_sync)
         else:
             self._store.rollback()
             # The replies are based on caches, which are valid only while this process owns the
-            # store. A ledger row that is found there may not be durable yet.
-            (tables.confirm if skips_sync else tables.sync)()
+            # store. A ledger row that is found there may not be durable yet. The log itself
+            # refuses the carried votes of a process that has been replaced.
+            if not (skips_sync and all(one.reply and one.reply.carried for one in outcomes)):
+                (tables.confirm if skips_sync else tables.sync)()
         if self.quarantine is not None:
             self.quarantine.note_replies(outcome.reply for outcome in outcomes)
         if tables.is_synced:
@@ -624,16 +629,26 @@ class ServiceBatch:
 
     `waiting` maps a step to the message that is waiting for the step's external call. `locks` has
     an entry for each step whose lock row has changed. The entry is the step's lock row from before
-    the batch.
+    the batch. `stored_locks` has the lock rows to write, or None for one to delete.
     """
 
-    __slots__ = ("changed", "loaded", "locks", "new_context", "now_ms", "state", "waiting")
+    __slots__ = (
+        "changed",
+        "loaded",
+        "locks",
+        "new_context",
+        "now_ms",
+        "state",
+        "stored_locks",
+        "waiting",
+    )
 
     def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
         self.loaded = store.load(keys)
         self.changed: dict[Key, Row] = {}
         self.waiting: dict[Key, Work] = {}
         self.locks: Mapping[Key, LockRow | None] = {}
+        self.stored_locks: dict[Key, LockRow | None] = {}
         self.state = BatchState(
             store.value, store.sorted_keys, store.tables.key_length_max, store.scan
         )

@@ -186,6 +186,7 @@ def vote(
     after: Sequence[tuple[str, int]] = (),
     *,
     is_read_only: bool = False,
+    carried: bytes | None = None,
 ) -> Reply:
     """Make the vote for a row. Only a locking step has the further arguments; see `Reply`."""
     status = _NO if row.state is _REFUSED else _YES
@@ -209,6 +210,7 @@ def vote(
         after,
         is_read_only,
         ticket > 0,
+        carried,
     )
 
 

@@ -20,8 +20,8 @@ from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
 from raytx.actors.runtime.state import QueryState, State, paged
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.store_reader import ledger_row, locked_step
+from raytx.actors.runtime.store import Retention, Store, lock_of
+from raytx.actors.runtime.store_reader import ledger_row, locked_steps
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import (
@@ -42,6 +42,7 @@ from raytx.orchestrator.storage.memory.service_tables import (
 from raytx.orchestrator.storage.tables import PURGED
 from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error
 from raytx.orchestrator.wire.messages import (
+    BUILT_IN,
     SCHEMA_VERSION,
     Command,
     CommandBatch,
@@ -172,7 +173,8 @@ class JournalReader:
         for columns in self._contents.rows(transaction):
             row = ledger_row(columns)
             assert row is not None, f"the checksum of ledger row {columns[:2]} does not match"
-            yield row
+            if row.operation not in BUILT_IN:
+                yield row
 
     def states(self) -> Iterator[StepState]:
         for transaction, step, operation, state, *_ in self._contents.rows():
@@ -180,9 +182,9 @@ class JournalReader:
 
     def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
         for columns in self._contents.lock_rows(None if transaction is None else [transaction]):
-            step = locked_step(columns)
-            assert step is not None, f"the checksum of lock row {columns[:2]} does not match"
-            yield step
+            lock = lock_of(columns)
+            assert lock is not None, f"the checksum of lock row {columns[:2]} does not match"
+            yield from locked_steps(lock)
 
     def audit(self) -> ServiceAudit:
         values = {key: value for key, value, _ in sorted(self._contents.state.values())}

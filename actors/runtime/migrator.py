@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
+from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migration_identity import (
     decode_identities,
     encode_identities,
@@ -75,8 +76,10 @@ class Migrator:
         # Lock rows from when the service was serializable would otherwise outlast the migration,
         # and later write their old form into the new state.
         await self._writer.result(runner.check_kind)
-        if self._service.is_serializable:
+        if isinstance(runner, SerializableRunner):
+            votes = await self._owner.redo(self._service.name, self._store.tables.epoch)
             await self._finish_locking_steps(runner, now_ms)
+            await self._run(runner, runner.commits_of(votes), now_ms)
 
     async def _finish_locking_steps(self, runner: BatchRunner, now_ms: int) -> None:
         """Apply the decided lock rows and drop the others, since their writes have the old form."""
@@ -86,6 +89,9 @@ class Migrator:
         await self._await_new_owners(inquiries)
         position = await call_until_answered(self._owner.position)
         works = [Work(command, "") for command in _decisions(inquiries, position)]
+        await self._run(runner, works, now_ms)
+
+    async def _run(self, runner: BatchRunner, works: list[Work], now_ms: int) -> None:
         store = self._store
         await self._writer.result(partial(run_batch, runner, store, works, store.retention, now_ms))
 

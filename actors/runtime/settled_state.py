@@ -2,20 +2,22 @@
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
 from raytx.actors.runtime.ledger import Row, RowState
 from raytx.actors.runtime.locking.changes import decided_writes
+from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.state import BatchState, paged
-from raytx.actors.runtime.store import lock_of, row_of
+from raytx.actors.runtime.store import decode_lock, lock_of, row_of
 from raytx.actors.runtime.store_reader import checked_items
 from raytx.actors.runtime.views import finish_hold, is_committed
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
 from raytx.orchestrator.storage.tables import ANY_LENGTH, LEDGER_COLUMNS, Columns, StoreSnapshot
+from raytx.orchestrator.storage.vote_rows import StoredVotes
 from raytx.orchestrator.user_code import context_maker
 from raytx.orchestrator.wire.messages import Command, Committing, Kind
 
@@ -25,12 +27,16 @@ _ORDERS = {Kind.ROLLBACK: "prepared_ms DESC, number DESC", Kind.COMMIT: "prepare
 
 
 def settle_copy(
-    service: Any, store: StoreSnapshot, committing: Mapping[str, Committing], copy: ScratchStore
+    service: Any,
+    store: StoreSnapshot,
+    committing: Mapping[str, Committing],
+    votes: Sequence[StoredVotes],
+    copy: ScratchStore,
 ) -> None:
     """Fill `copy` with a state in which each transaction is applied completely or not at all.
 
-    `committing` must come from the log at the moment that `store` shows. The store is closed as
-    soon as it has been read.
+    `committing` and `votes` must come from the log at the moment that `store` shows. The store is
+    closed as soon as it has been read.
 
     Raises:
         DefiniteError: E_SERVICE_ERROR if a handler fails; E_STORE_REFUSED; E_DATA_DIR.
@@ -41,8 +47,11 @@ def settle_copy(
     locks = [lock_of(columns) for columns in load_lock_rows(store, list(committing))]
     if None in locks:
         raise store.damaged("a lock row is damaged")
+    carried = _unapplied(service.name, store, votes)
     store.close()
     _apply(copy, decided_writes(filter(None, locks), committing, _layer(copy).value))
+    for rows in carried:
+        _apply(copy, decided_writes(rows, committing, _layer(copy).value))
     new_context, operations = context_maker(), service.bound
     for kind, order in _ORDERS.items():
         for (data,) in copy.stream(
@@ -52,6 +61,18 @@ def settle_copy(
             command = Command(row.transaction, row.step, kind, 0, 0, row.operation)
             new_context().run(finish_hold, operations, layer, command, row)
             _apply(copy, layer.writes)
+
+
+def _unapplied(
+    service: str, store: StoreSnapshot, votes: Sequence[StoredVotes]
+) -> list[list[LockRow]]:
+    """Return the lock rows of each carried commit that has no ledger row yet, in log order."""
+    entries = [list(map(decode_lock, rows)) for one in votes if (rows := one.rows_at(service))]
+    query = f"SELECT txn, step FROM {store.prefix}ledger WHERE txn IN"
+    applied = set(map(tuple, store.rows_in(query, [rows[-1].row.transaction for rows in entries])))
+    return [
+        rows for rows in entries if (rows[-1].row.transaction, rows[-1].row.step) not in applied
+    ]
 
 
 def _holds(store: StoreSnapshot, committing: Mapping[str, Committing]) -> Iterator[Columns]:

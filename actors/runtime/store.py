@@ -45,7 +45,7 @@ _ASKED, _PREPARED = RowState.ASKED, RowState.PREPARED
 _MISS: Final = b"\xc1"
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode_lock = msgspec.msgpack.Decoder(LockRow).decode
+decode_lock = msgspec.msgpack.Decoder(LockRow).decode
 
 
 class Retention(msgspec.Struct, frozen=True):
@@ -94,7 +94,7 @@ def row_of(columns: tuple[object, ...]) -> Row | None:
 def lock_of(columns: Columns) -> LockRow | None:
     """Decode the columns of a lock row, or return None if they are damaged."""
     try:
-        return _decode_lock(columns[4]) if is_whole_lock(columns) else None
+        return decode_lock(columns[4]) if is_whole_lock(columns) else None
     except msgspec.MsgspecError:
         return None
 

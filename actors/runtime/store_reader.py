@@ -3,13 +3,15 @@
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
 from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence
+from itertools import chain
 from operator import attrgetter
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.locking.locks import EXCLUSIVE, INSERT, SHARED
+from raytx.actors.runtime.locking.locks import EXCLUSIVE, INSERT, SHARED, LockRow
 from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import lock_of, row_of, value_crc
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -26,6 +28,7 @@ from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.value_types import has_notes
 from raytx.orchestrator.wire.erasure import ERASED
+from raytx.orchestrator.wire.messages import BUILT_IN
 
 _STATE_NAMES: Mapping[object, str] = {state.value: state.name for state in RowState}
 _REQUEST = LEDGER_COLUMNS.split(", ").index("request")
@@ -46,7 +49,7 @@ class StoreReader:
         self._select = f"SELECT {LEDGER_COLUMNS} FROM {snapshot.prefix}ledger"
 
     def rows(self, transaction: str | None = None) -> Iterator[LedgerRow]:
-        """Yield all ledger rows, or the rows of one transaction, in id order.
+        """Yield the ledger rows of the app's steps, or those of one transaction, in id order.
 
         Damaged rows are reported by `audit`.
         """
@@ -55,7 +58,8 @@ class StoreReader:
     def rows_of(self, transactions: Sequence[str]) -> Iterator[LedgerRow]:
         """Return the rows of several transactions in id order, in a single round trip."""
         found = map(ledger_row, self._sql.rows_in(f"{self._select} WHERE txn IN", transactions))
-        return iter(sorted(filter(None, found), key=attrgetter("transaction", "step")))
+        rows = (row for row in found if row is not None and row.operation not in BUILT_IN)
+        return iter(sorted(rows, key=attrgetter("transaction", "step")))
 
     def states(self) -> Iterator[StepState]:
         """Yield every step's state in id order. Only `audit` verifies the checksums.
@@ -86,7 +90,7 @@ class StoreReader:
         Damaged rows are reported by `audit`.
         """
         rows = load_lock_rows(self._sql, None if transaction is None else [transaction])
-        return filter(None, map(locked_step, rows))
+        return chain.from_iterable(map(locked_steps, filter(None, map(lock_of, rows))))
 
     def state(self) -> State:
         """The service's state. It is read on demand, so use it before closing the reader."""
@@ -143,7 +147,7 @@ class StoreReader:
                     f"the ledger row of {columns[0]} {columns[1]} is damaged: its checksum does "
                     "not match"
                 )
-            elif with_erased or columns[_REQUEST] != ERASED:
+            elif row.operation not in BUILT_IN and (with_erased or columns[_REQUEST] != ERASED):
                 yield row
 
     def _damaged_values(self) -> Iterator[str]:
@@ -214,16 +218,21 @@ def ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
     return None if row is None else _plain_row(row)
 
 
-def locked_step(columns: tuple[object, ...]) -> LockedStep | None:
-    """Decode the columns of a lock row, or return None if they are damaged."""
-    lock = lock_of(columns)
-    if lock is None:
-        return None
-    modes = {key: _MODE_NAMES[mode] for key, mode in lock.modes.items()}
+def locked_steps(lock: LockRow) -> list[LockedStep]:
+    """Return the step of a lock row or, for a hold, each of its steps."""
+    if not lock.is_hold:
+        return [_locked_step(lock)]
+    return [replace(_locked_step(one), locks={}, is_held=True) for one in lock.earlier]
+
+
+def _locked_step(lock: LockRow) -> LockedStep:
+    modes: dict[str | None, str] = dict.fromkeys(lock.taken, "quantity")
+    modes |= {key: _MODE_NAMES[mode] for key, mode in lock.modes.items()}
     modes |= dict.fromkeys(lock.writes, _MODE_NAMES[EXCLUSIVE])
     if lock.ranges:
         modes[None] = _MODE_NAMES[SHARED]
-    return LockedStep(_plain_row(lock.row), lock.execution, lock.position, modes, list(lock.writes))
+    row = _plain_row(lock.row)
+    return LockedStep(row, lock.execution, lock.position, modes, list(lock.writes), lock.deltas)
 
 
 def _plain_row(row: Row) -> LedgerRow:

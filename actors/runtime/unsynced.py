@@ -1,28 +1,40 @@
 """Which batches of a serializable service skip their sync, and how their loss is repaired.
 
-The log has the decision, and a synced lock row has the writes, so a commit can be applied before it
-is durable. Its reply is then APPLIED instead of ACK, and the shard repeats the message later. If a
-crash loses the commit, its lock rows return, and the service commits them again before it serves.
+A carried vote needs no sync, because the log stores it with the decision. The log or a stored lock
+row thus has the writes of every commit, so a commit can be applied before it is durable. Its reply
+is then APPLIED instead of ACK, and the shard repeats the message later.
 
-A store loses only its latest commits. Every vote is synced, so no vote rests on a lost commit.
+A store loses only its latest commits. Before it serves, a restarted service therefore commits its
+decided lock rows again, and then the carried votes in the order of the log. A stored vote is synced
+together with everything before it, so none rests on a lost commit.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
 from raytx.actors.runtime.locking.locks import LockTable
-from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Position, Reply, Status
+from raytx.orchestrator.wire.messages import (
+    ALL_EXECUTIONS,
+    Command,
+    Inquiry,
+    Kind,
+    Position,
+    Reply,
+    Status,
+)
 
 # A larger batch is synced at once, because repeating its messages would cost more than the sync.
 UNSYNCED_MESSAGES_MAX: Final = 16
+_PREPARE = Kind.PREPARE
 
 
-def may_skip_sync(commands: Collection[Command], locks: LockTable) -> bool:
-    """Whether a batch consists of a few commits and rollbacks whose senders will repeat them."""
-    return len(commands) <= UNSYNCED_MESSAGES_MAX and all(
-        command.may_skip_sync and not _frees_successors(command, locks) for command in commands
+def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
+    """Whether a batch has only a few commits and final rollbacks, which will all be repeated."""
+    finishing = [one for one in commands if one.kind is not _PREPARE and not _is_release(one)]
+    return len(finishing) <= UNSYNCED_MESSAGES_MAX and all(
+        command.may_skip_sync and not _frees_successors(command, locks) for command in finishing
     )
 
 
@@ -42,10 +54,15 @@ def commits_to_redo(held: Iterable[Inquiry], position: Position) -> Iterator[Com
             )
 
 
+def _is_release(command: Command) -> bool:
+    return command.kind is Kind.ROLLBACK and 0 < command.execution < ALL_EXECUTIONS
+
+
 def _frees_successors(command: Command, locks: LockTable) -> bool:
-    """Whether this is a rollback with entries behind it.
+    """Whether this is the rollback of a stored entry with entries behind it.
 
     Such a rollback must not be lost. Only commits are redone, and they would wait for its entry.
     """
     entry = locks.entries.get(command.transaction)
-    return command.kind is Kind.ROLLBACK and entry is not None and bool(entry.behind)
+    is_stored = entry is not None and not entry.is_carried and bool(entry.behind)
+    return command.kind is Kind.ROLLBACK and is_stored

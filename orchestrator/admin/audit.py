@@ -28,6 +28,7 @@ from raytx.orchestrator.admin.audit_rules import (
     judge_unknown,
     plan_of,
     rows_of,
+    with_votes,
 )
 from raytx.orchestrator.admin.audit_sends import LinkedTransactions, broken_links
 from raytx.orchestrator.admin.deployed import existing, open_log
@@ -246,6 +247,7 @@ class _Audit:
         self._earlier, self._later = earlier, later
         before, now = earlier.resolved(), later.resolved()
         self._list_resolved(now)
+        self._votes = {votes.transaction: votes for votes in earlier.votes()}
         # A ledger may have caught up between the two readings of the log, so use the resolved steps
         # from both readings.
         self._resolved_steps = {
@@ -382,6 +384,8 @@ class _Audit:
             head = ledger.head
             if head is not None and head.row.transaction == summary.transaction:
                 rows.extend(ledger.take(summary.transaction))
+        if (votes := self._votes.get(summary.transaction)) is not None:
+            rows = with_votes(rows, votes)
         plan = self._plan(summary, stored)
         if self._removed:
             rows = [one for one in rows if one.service not in self._removed or is_named(one, plan)]

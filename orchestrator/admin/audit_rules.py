@@ -11,10 +11,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from raytx.actors.runtime.ledger import Row
+from raytx.actors.runtime.store import decode_lock
+from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader, StepState
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, StepState
+from raytx.orchestrator.storage.vote_rows import StoredVotes
 from raytx.orchestrator.wire.records import (
     Decision,
     FlowEnd,
@@ -70,6 +74,7 @@ class Violation(msgspec.Struct, frozen=True):
 
 class _LockState(StepState, frozen=True):
     execution: int
+    is_held: bool = False
 
 
 class Found(NamedTuple):
@@ -145,10 +150,10 @@ _ROWS: Final[Mapping[Role, Mapping[TransactionState, frozenset[str]]]] = {
     Role.PREPARED: _PREPARED_STEP,
     Role.HELD: {
         **_PREPARED_STEP,
-        TransactionState.PREPARING: frozenset({"PREPARED"}),
+        TransactionState.PREPARING: frozenset({"PREPARED", LOCKED}),
         # A row of a sleeping flow that was cancelled may be missing. Before the flow wakes, an
         # inquiry can roll the row back, and a purge can then delete the row.
-        TransactionState.ABORTING: _NO_ROW | {"PREPARED", "ROLLED_BACK"},
+        TransactionState.ABORTING: _NO_ROW | {"PREPARED", LOCKED, "ROLLED_BACK"},
         TransactionState.ABORTED: frozenset({"ROLLED_BACK"}),
     },
     Role.ABANDONED: {
@@ -220,13 +225,22 @@ _CLEAN: Final = Verdict(())
 def rows_of(service: str, reader: LedgerReader) -> Iterator[Found]:
     rows = (Found(service, row) for row in reader.states())
     locks = [
-        Found(
-            service,
-            _LockState(one.row.transaction, one.row.step, one.row.operation, LOCKED, one.execution),
-        )
-        for one in reader.locks()
+        _locked(service, one.row, one.execution, is_held=one.is_held) for one in reader.locks()
     ]
     return merge(rows, locks, key=lambda found: found.row.transaction) if locks else rows
+
+
+def with_votes(rows: Sequence[Found], votes: StoredVotes) -> list[Found]:
+    """Add the log's carried votes as lock rows, for the steps that have no ledger row yet."""
+    applied = {(service, row.step) for service, row in rows if row.state != LOCKED}
+    locks = ((one.service, decode_lock(row)) for one in votes.entries for row in one.rows)
+    carried = [_locked(service, lock.row, lock.execution) for service, lock in locks]
+    return [*rows, *(one for one in carried if (one.service, one.row.step) not in applied)]
+
+
+def _locked(service: str, row: Row | LedgerRow, execution: int, *, is_held: bool = False) -> Found:
+    state = _LockState(row.transaction, row.step, row.operation, LOCKED, execution, is_held)
+    return Found(service, state)
 
 
 def plan_of(
@@ -421,9 +435,11 @@ def _cases(
 def _is_superseded(found: Found, plan: ExpectedRows | None, execution: int) -> bool:
     """Return whether a row belongs to an execution that the log does not describe.
 
-    A flow's locking steps are logged only with its decision, and may differ between executions.
+    A flow's locking steps are logged only when their part ends, and may differ between executions.
     """
     service, row = found
+    if isinstance(row, _LockState) and row.is_held:
+        return False
     if isinstance(row, _LockState) and execution not in (0, row.execution):
         return True
     if plan is None or not plan.is_flow or service not in plan.serializable:
@@ -477,9 +493,9 @@ def _flow_steps(
 ) -> dict[str, Planned]:
     decided = stored.decided
     end = (decided and decided.flow) or FlowEnd()
-    steps = _logged(
-        [step for stage in records.stages for step in stage.steps] + end.locking, Role.PREPARED
-    )
+    held = [one.step for part in records.parts for one in part.steps]
+    staged = [step for stage in records.stages for step in stage.steps]
+    steps = _logged([*staged, *held, *end.locking], Role.PREPARED)
     commits = set((decided and decided.commits) or ())
     if decided and decided.decision is Decision.COMMIT:
         roles = dict.fromkeys(steps.keys() - commits, Role.ABANDONED)
@@ -487,7 +503,7 @@ def _flow_steps(
         performs = [step for step in end.performs if step.service != OWN_SERVICE]
         steps |= _logged(performs, Role.AFTER_COMMIT)
     else:
-        answers = (answer for stage in voted.stages for answer in stage.answers)
+        answers = logged_answers(voted)
         roles = {answer.step: Role.HELD for answer in answers if not answer.code}
     roles |= dict.fromkeys(records.abandoned().keys() - commits, Role.ABANDONED_EARLY)
     return {name: one._replace(role=roles.get(name, one.role)) for name, one in steps.items()}

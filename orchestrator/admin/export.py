@@ -24,7 +24,7 @@ from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import as_decided
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.sql_tables import UNSETTLED
+from raytx.orchestrator.storage.sql_tables import UNSETTLED, load_vote_rows
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
 from raytx.orchestrator.storage.tables import (
     LOG_KIND,
@@ -33,6 +33,7 @@ from raytx.orchestrator.storage.tables import (
     service_kind,
     service_of,
 )
+from raytx.orchestrator.storage.vote_rows import read_votes
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.names import unknown_name
 from raytx.orchestrator.transaction_log.positions import Positions
@@ -99,6 +100,7 @@ def export(
         taken, log = iso(time.time_ns() // 1_000_000), stores[LOG_KIND]
         chosen, left_out = _choose(app, stores, services)
         committing, position = _committing(log), log.meta["last_record"]
+        votes = read_votes(load_vote_rows(log), log.damaged)
         changes_after = str(Positions(log).at(position))
         # A snapshot makes its database's write-ahead log grow, so release each one early.
         for kind in stores.keys() - map(service_kind, chosen):
@@ -109,7 +111,7 @@ def export(
                 progress(f"reading {name}", 0, 0)
                 with closing(stores[service_kind(name)]) as store:
                     _check_migrations(app.by_service[name], store)
-                    settle_copy(app.by_service[name], store, committing, copy)
+                    settle_copy(app.by_service[name], store, committing, votes, copy)
                 values = JsonValues(reveal_secrets=reveal_secrets)
                 files[name] = _write(copy, draft / f"{name}.jsonl", values, progress)
         made = Export(place.data, taken, position, files, left_out, changes_after)

@@ -12,7 +12,7 @@ runs the later steps again, and sends new votes under new tickets.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
@@ -21,8 +21,9 @@ from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Execution, Transaction
-from raytx.orchestrator.wire.messages import Caution, Reply
-from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.orchestrator.limits import CARRIED_BYTES_MAX
+from raytx.orchestrator.wire.messages import Caution, Reply, epoch_of_ticket
+from raytx.orchestrator.wire.records import CarriedVotes, Decided, Decision
 
 # How soon to look at a vote again if the shard does not expect to pass one of its conditions soon.
 RECHECK_MS = 50
@@ -65,6 +66,10 @@ class Chains:
         execution, service = txn.execution, progress.step.service
         assert execution is not None
         progress.vote.ticket, progress.vote.is_read_only = reply.ticket, reply.is_read_only
+        if (carried := reply.carried) is not None:
+            size = len(carried) or CARRIED_BYTES_MAX + 1
+            execution.carried_bytes += size - len(progress.vote.carried or b"")
+            progress.vote.carried = carried
         if not (reply.after or execution.unsettled):
             progress.stop_timer()
             return
@@ -91,9 +96,11 @@ class Chains:
             del execution.unsettled[progress]
 
     def guarded(self, execution: Execution, decided: Decided) -> Decided:
-        """Return a decision that the log stores only after the decisions that it relies on."""
-        if decided.decision is not _COMMIT:
-            decided = replace(decided, execution=execution.number)
+        """Return a decision that the log stores only if the votes that it rests on still hold."""
+        commits = decided.decision is _COMMIT
+        if execution.carried_bytes or not commits:
+            votes = tuple(_carried_votes(execution, with_rows=commits))
+            decided = replace(decided, execution=execution.number, votes=votes)
         if not execution.relies_on:
             return decided
         ahead = [(one.transaction, one.number) for one in execution.relies_on if not one.is_durable]
@@ -231,10 +238,21 @@ def is_conclusive(execution: Execution) -> bool:
 
 
 def may_be_misled(execution: Execution) -> bool:
-    """Whether code that reads the results may see only a part of another transaction."""
-    return execution.caution is not Caution.STRICT and bool(execution.unsettled)
+    """Whether code that reads the results may see only a part of another transaction.
+
+    That can happen in a chain, or if a service has crashed and lost the locks of a carried vote.
+    """
+    may_have_lost = execution.carried_bytes > 0 and len(execution.sent) > 1
+    return may_have_lost or (execution.caution is not Caution.STRICT and bool(execution.unsettled))
 
 
 def rests_on_others(execution: Execution) -> bool:
     """Whether a vote rests on a transaction whose decision is not durable yet."""
     return bool(execution.unsettled) or not all(one.is_durable for one in execution.relies_on)
+
+
+def _carried_votes(execution: Execution, *, with_rows: bool) -> Iterator[CarriedVotes]:
+    for service, steps in execution.entries.items():
+        if rows := [one.vote.carried for one in steps if one.vote.carried is not None]:
+            epoch = epoch_of_ticket(steps[0].vote.ticket)
+            yield CarriedVotes(service, epoch, rows if with_rows else [])

@@ -42,6 +42,7 @@ from raytx.orchestrator.core.recovery import Recovery
 from raytx.orchestrator.core.sagas import SagaDriver
 from raytx.orchestrator.core.service_limits import BreakerReport, Overload, ServiceLimits
 from raytx.orchestrator.core.states import RunState, Trust
+from raytx.orchestrator.core.step_progress import NEVER_MS
 from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
@@ -90,6 +91,9 @@ from raytx.orchestrator.wire.records import (
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, RunState.NEW
+# After a key was submitted again, Begun goes first for this long, so that a storm of retries runs
+# no handlers.
+REUSED_KEY_MS = 1_000
 _SHARD_IS_FULL = "the shard has reached its limit of open transactions"
 _PAUSED = "the deployment was started with --paused, for inspection only"
 
@@ -106,6 +110,7 @@ class Coordinator:
         watermark_ms: the log's retention watermark.
         clock_step_ms: how far the wall clock has been adjusted since the process started.
         drain_until_ms: no transaction begins, and no sleeper wakes, before this time.
+        early_from_ms: from this time on, a transaction may start before its Begun is durable.
         log_waits_for: why the log cannot reach its database, or "".
         is_paused: whether the deployment runs for inspection only. The shell must then pass no
             open transactions and not poll for sleepers.
@@ -127,6 +132,7 @@ class Coordinator:
         self.watermark_ms = 0
         self.clock_step_ms = 0
         self.drain_until_ms = 0
+        self.early_from_ms = NEVER_MS
         self.log_waits_for = ""
         self.is_paused = False
         self._sagas = sagas
@@ -138,8 +144,7 @@ class Coordinator:
         self._waiting_max = max(1, open_max // 2)
         # How many steps may wait for the external calls of one operation.
         self._outside_max = max(1, open_max // 4)
-        # Caches the result of `_overload_of` for each saga during one call of `submit`. The results
-        # cannot change meanwhile, because `submit` sends nothing.
+        # Caches the result of `_overload_of` for each saga during one call of `submit`.
         self._overloads: dict[str, Overload | None] = {}
         self._counter = 0
         # The callers waiting for a CancelledKey record to be appended, by the record's id.
@@ -270,6 +275,7 @@ class Coordinator:
         elif txn is None:
             self._signals.look_up(caller, request, is_brief=True)
         elif txn.run_state is RunState.NEW:
+            effects.needs_append = True
             self._call.ask_to_retry(caller, "the transaction is not durable yet")
         else:
             self._signals.signal_open(caller, request, txn)
@@ -516,6 +522,10 @@ class Coordinator:
                     Subscriber(caller, fingerprint, until_accepted=True, origin=request.origin)
                 )
             self._call.append(admitted.begun)
+            is_plain = request.origin is None and not request.start_ms
+            is_allowed = is_plain and self._call.now_ms >= self.early_from_ms
+            if is_allowed and admitted.driver.may_start_early(admitted):
+                self._protocol.start_early(admitted)
         elif admitted.status is OutcomeStatus.RETRY or admitted.code == ErrorCode.INVALID_KEY:
             self._call.answer(caller, admitted)
         else:
@@ -649,6 +659,7 @@ class Coordinator:
         if txn.run_state is RunState.NEW:
             # The log may still bind the key to another transaction.
             txn.subscribers.append(subscriber)
+            self._call.effects.needs_append = True
         elif self._recovery.fits(subscriber, txn.begun):
             self._recovery.join(txn, [subscriber])
         else:
@@ -716,7 +727,8 @@ class Coordinator:
         self, txn: Transaction, result: AppendResult, subscribers: list[Subscriber]
     ) -> None:
         """Forget a transaction that is delayed or was not stored, and answer its callers."""
-        self._open.forget(txn)
+        self._protocol.executions.release_idle(txn)
+        self._protocol.finishing.forget(txn)
         record = txn.begun
         if result.status is _STORED:
             self._sleepers.on_delayed(record, subscribers)
@@ -732,6 +744,7 @@ class Coordinator:
         else:
             # The key is bound to another transaction.
             assert result.stored is not None, result.status
+            self.early_from_ms = max(self.early_from_ms, self._call.now_ms + REUSED_KEY_MS)
             mine = [Subscriber(caller, record.fingerprint) for caller in txn.callers]
             self._answer(result.stored, [*mine, *subscribers])
 
@@ -761,7 +774,11 @@ class Coordinator:
             self._signals.release(record.transaction)
         if txn is None:
             return
-        if result.decided is None and isinstance(record, Decided) and record.relies_on:
+        if (
+            result.decided is None
+            and isinstance(record, Decided)
+            and (record.relies_on or record.votes)
+        ):
             self._protocol.locking_votes.on_refused_decision(txn, record)
             return
         if result.decided is None:

@@ -57,6 +57,8 @@ class Delivery:
             if kind is _PREPARE and (execution := txn.execution) is not None:
                 caution, restarts = execution.caution, execution.restarts
                 is_speculative = bool(execution.unsettled) or execution.has_changed
+                # A service may have lost the locks of the carried votes behind this request.
+                is_speculative |= execution.carried_bytes > 0
                 if caution is Caution.STRICT and restarts < DOUBTED_RESTARTS_MAX:
                     # While this step waits, another service may void the votes behind its request.
                     is_speculative |= len(execution.entries) > 1

@@ -90,6 +90,10 @@ class Driver(ABC, Generic[Txn]):
         """Whether a compensating step is expected to follow the locking steps."""
 
     @abstractmethod
+    def may_start_early(self, txn: Txn) -> bool:
+        """Whether the first votes will be carried, so that they need not wait for Begun."""
+
+    @abstractmethod
     def reset_locking_step(self, txn: Txn, progress: StepProgress) -> None:
         """Forget a locking step of an execution that has ended."""
 

@@ -40,6 +40,8 @@ class Effects:
 
     Attributes:
         records: to append in this order; each result goes to `Coordinator.appended`.
+        early: the transactions whose Begun may wait, to share the append of a later record.
+        needs_append: whether somebody waits for such a Begun, so that it must be appended now.
         commands: by service; they may be lost, duplicated and reordered.
         urgent: services whose commits and rollbacks must not be deferred.
         outcomes: replies to clients, all of which are already durable.
@@ -57,10 +59,14 @@ class Effects:
     fenced: set[int] = field(default_factory=set)
     withdrawn: list[tuple[str, str, str]] = field(default_factory=list)
     due: DueRequest | None = None
+    early: list[str] = field(default_factory=list)
+    needs_append: bool = False
 
     def include(self, other: Effects) -> None:
         """Add the effects of another call, so that the shell handles both at once."""
         self.records += other.records
+        self.early += other.early
+        self.needs_append |= other.needs_append
         self.outcomes += other.outcomes
         self.lookups += other.lookups
         self.log_events += other.log_events

@@ -51,6 +51,7 @@ CHAIN_WAIT_MS = 1_000
 # A sleeping flow loses its execution counter, so each wake raises the first execution number by
 # this amount.
 EXECUTIONS_PER_WAKE = 1 << 15
+_NEW = RunState.NEW
 
 
 class LockPlan(NamedTuple):
@@ -102,7 +103,8 @@ class Executions:
     def add_step(self, txn: Transaction, progress: StepProgress) -> None:
         """Add a locking step to its service's entry, before the step's first prepare is sent."""
         execution, step = txn.execution or execution_of(txn), progress.step
-        if not execution.sent and not execution.caution and txn.driver.will_freeze(txn):
+        may_store = not (execution.sent or execution.caution) and txn.run_state is not _NEW
+        if may_store and txn.driver.will_freeze(txn):
             execution.caution = Caution.ALONE
         entry = execution.entries.setdefault(step.service, [])
         progress.join_entry(execution.number, len(entry))

@@ -27,7 +27,7 @@ from raytx.orchestrator.core.trials import Trials
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.orchestrator.wire.records import Ended, Sent, TransactionState
+from raytx.orchestrator.wire.records import Acknowledged, Ended, Sent, TransactionState
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 # Applied messages are repeated at multiples of this time, so that they share one sync. It is a
@@ -111,9 +111,8 @@ class Finishing:
             return
         if progress.result is None:
             txn.set_result(progress, reply.result)
-        if progress.step.service == OWN_SERVICE and reply.result:
-            # The log lacks this record if the step has joined an existing transaction or event.
-            self._call.append(Sent(txn.id, reply.step, reply.result.decode(), self._call.wall_ms))
+        if progress.execution or progress.step.service == OWN_SERVICE:
+            self._tell_log(txn, progress, reply)
         if progress.parked and (progress.resolved or not txn.ended):
             self._parking.unpark_step(txn, progress)
         # After recovery, the outcome may also have been waiting for this step's result.
@@ -232,6 +231,17 @@ class Finishing:
             for one in txn.steps.values()
         )
 
+    def _tell_log(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Record the acknowledgement of a start, a signal, or the last locking commit."""
+        if not progress.execution and reply.result:
+            # The log lacks this record if the step has joined an existing transaction or event.
+            self._call.append(Sent(txn.id, reply.step, reply.result.decode(), self._call.wall_ms))
+        elif progress.kind is _COMMIT:
+            txn.votes_in_log -= 1
+            # An Ended record deletes the carried votes too.
+            if not (txn.votes_in_log or txn.is_finished or txn.ended):
+                self._call.append(Acknowledged(txn.id))
+
     def _on_applied(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         now_ms = self._call.now_ms
         self._service_limits.on_answer(progress, reply.attempt, now_ms)
@@ -347,6 +357,7 @@ class Finishing:
         execution = progress.execution
         if step.service in self._serializable and txn.decided is not None:
             execution = finishing_execution(txn.decided, kind)
+            txn.votes_in_log += execution > 0 and kind is _COMMIT
         progress.begin_finish(kind, request, execution)
         if txn.callers and self.apply_wait_ms and not step.is_performed:
             self._call.effects.urgent.add(step.service)

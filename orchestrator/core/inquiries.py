@@ -51,10 +51,12 @@ def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command |
     """Answer an inquiry about a transaction that the log does not know.
 
     A transaction below the watermark has ended and been purged, so its lock row must come from a
-    late prepare. Any other row may belong to a decision that the log has lost, and is never rolled
-    back.
+    late prepare. A carried row may belong to a transaction whose Begun was never stored. Any other
+    row may belong to a decision that the log has lost, and is never rolled back.
     """
-    if inquiry.execution and began_ms_of(inquiry.transaction) < watermark_ms:
+    if inquiry.is_carried or (
+        inquiry.execution and began_ms_of(inquiry.transaction) < watermark_ms
+    ):
         return _release(inquiry, epoch)
     return None
 

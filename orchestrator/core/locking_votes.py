@@ -18,6 +18,7 @@ from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Execution, Transaction
 from raytx.orchestrator.core.votes import REFUSALS, Votes
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import CARRIED_BYTES_MAX
 from raytx.orchestrator.wire.messages import Caution, Reply, Status
 from raytx.orchestrator.wire.records import Decided
 
@@ -46,13 +47,16 @@ class LockingVotes:
     def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply to the prepare of a locking step, which may have voted before."""
         execution, status = txn.execution, reply.status
-        if execution is None or execution.number != reply.execution or not txn.is_undecided:
+        if execution is None or execution.number != reply.execution:
             return
-        if execution.is_frozen:
+        if execution.is_frozen or not txn.is_undecided:
             return
         if reply.ticket and not self._chains.note_ticket(txn, progress, reply.ticket):
             return
-        if status is _YES or status in REFUSALS:
+        if status is not _YES and reply.code == ErrorCode.EXPIRED and not execution.caution:
+            # If the shard's clock is behind, only its Begun exempts a transaction from retention.
+            self._executions.restart(txn, Caution.ALONE)
+        elif status is _YES or status in REFUSALS:
             self._on_vote(txn, execution, progress, reply)
         elif status is Status.DOUBTED or (reply.ticket and status is _ERROR and progress.has_voted):
             self._executions.restart(txn, Caution.STRICT)
@@ -60,12 +64,10 @@ class LockingVotes:
             if reply.ticket > progress.vote.ticket:
                 self._executions.on_wait(txn, progress, reply.lock)
         elif not progress.has_voted:
-            self._votes.on_transient(txn, progress, reply)
-            if txn.execution is execution and txn.is_undecided:
-                advance(txn)
+            self._on_transient(txn, execution, progress, reply)
 
     def on_refused_decision(self, txn: Transaction, refused: Decided) -> None:
-        """Run a transaction again, because a decision that it relied on was not stored."""
+        """Run a transaction again, because the log has found that its votes no longer hold."""
         if txn.deciding is None or txn.execution_number != refused.execution:
             return
         txn.deciding = None
@@ -78,6 +80,13 @@ class LockingVotes:
                 self._delivery.retry_at(txn, progress, 0)
         self._delivery.arm(txn, txn.deadline_ms)
         self._executions.restart(txn, Caution.ALONE)
+
+    def _on_transient(
+        self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
+    ) -> None:
+        self._votes.on_transient(txn, progress, reply)
+        if txn.execution is execution and txn.is_undecided:
+            advance(txn)
 
     def _on_vote(
         self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
@@ -105,6 +114,9 @@ class LockingVotes:
             self._executions.restart(txn)
             return
         self._chains.note_vote(txn, progress, reply)
+        if execution.carried_bytes > CARRIED_BYTES_MAX:
+            self._executions.restart(txn, Caution.ALONE)
+            return
         self._executions.on_vote(txn, execution, progress)
         if not is_first or execution.has_changed:
             advance(txn)

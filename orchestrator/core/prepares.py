@@ -16,7 +16,7 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.parking import OUTAGES, Parking
 from raytx.orchestrator.core.requests import MisledError, build_request
-from raytx.orchestrator.core.states import StepEvent
+from raytx.orchestrator.core.states import RunState, StepEvent
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError
@@ -27,7 +27,7 @@ from raytx.orchestrator.wire.messages import Caution
 # rejected it.
 _MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_SEND_PREPARE = StepEvent.SEND_PREPARE
+_SEND_PREPARE, _NEW = StepEvent.SEND_PREPARE, RunState.NEW
 
 
 class Prepares:
@@ -53,6 +53,10 @@ class Prepares:
         is_locking = step.service in self._serializable
         if is_locking and txn.execution is not None and txn.execution.stalled is progress:
             self._executions.resume(txn)
+            return
+        if txn.run_state is _NEW and txn.execution is not None and txn.execution.caution:
+            # The service would store this vote. `TwoPhaseCommit.start` continues after Begun.
+            self._call.effects.needs_append = True
             return
         if self._service_limits.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.

@@ -133,6 +133,10 @@ class SagaDriver(Driver[Transaction]):
     def will_freeze(self, txn: Transaction) -> bool:
         return bool(self._plan_of(_saga_of(txn)).gated)
 
+    def may_start_early(self, txn: Transaction) -> bool:
+        saga = _saga_of(txn)
+        return 0 < len(self._plan_of(saga).locking) == len(saga.prepares)
+
     def reset_locking_step(self, txn: Transaction, progress: StepProgress) -> None:
         # The old number records that a final rollback is needed.
         txn.add_step(progress.step).join_entry(progress.execution)

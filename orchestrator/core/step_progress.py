@@ -39,6 +39,8 @@ class LockingVote(msgspec.Struct, eq=False):
     refusal: tuple[str, str] | None = None
     # Whether the service has run the step, and keeps its locks.
     has_locks: bool = False
+    # See `Reply.carried`.
+    carried: bytes | None = None
 
 
 # All steps that are in no entry share this vote, which never changes.

@@ -107,6 +107,10 @@ class Transaction(msgspec.Struct, eq=False):
     unfinished: int = 0
     # The number of steps whose commit or rollback has been neither applied nor acknowledged.
     unapplied: int = 0
+    # The number of locking steps that have not acknowledged a commit.
+    votes_in_log: int = 0
+    # Whether the transaction has begun to run before its Begun record was durable.
+    is_early: bool = False
     # Whether serializable services may apply the decision before they make it durable.
     may_skip_sync: bool = False
     # The outcome waits for unapplied steps until this time, on the shard's clock.
@@ -223,7 +227,13 @@ class Transaction(msgspec.Struct, eq=False):
         decided = self.decided
         yield decided is None or self.deciding is None, "no proposal remains after the decision"
         yield decided is not None or self.state is _PREPARING, "only a decision changes the state"
-        yield self.run_state is not RunState.NEW or not any(phases), "nothing is sent before Begun"
+        is_carried = self.is_early and not (
+            self.execution and self.execution.caution and self.execution.sent
+        )
+        yield (
+            self.run_state is not RunState.NEW or not any(phases) or is_carried,
+            "nothing is stored before Begun",
+        )
         yield (
             self.run_state is not RunState.PARKED or decided is None,
             "a decided transaction is not parked",
@@ -493,6 +503,8 @@ class Execution(msgspec.Struct, eq=False):
     conclusion: Callable[[], None] | None = None
     is_concluding: bool = False
     is_frozen: bool = False
+    # The size of the latest carried votes; 0 if the services have stored all votes.
+    carried_bytes: int = 0
     has_stalled: bool = False
     # Whether any transaction needs one of this execution's locks, and whether an older one does.
     is_contested: bool = False

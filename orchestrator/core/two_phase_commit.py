@@ -79,12 +79,21 @@ class TwoPhaseCommit:
 
     def start(self, txn: Transaction) -> None:
         """Send the first prepares once Begun is durable, or abort if a caller has cancelled."""
+        is_early, txn.is_early = txn.is_early, False
         if txn.run_state is _NEW:
             txn.move_run(RunEvent.BEGIN)
         if txn.cancelled:
             self.decisions.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
-        else:
+        elif not is_early:
             txn.driver.start(txn)
+        elif txn.is_undecided and (execution := txn.execution) and execution.caution:
+            txn.driver.proceed(txn)
+
+    def start_early(self, txn: Transaction) -> None:
+        """Send the first prepares at once, and let Begun wait for the transaction's next record."""
+        txn.is_early = True
+        self.call.effects.early.append(txn.id)
+        txn.driver.start(txn)
 
     def on_reply(self, txn: Transaction, reply: Reply) -> None:
         progress = txn.steps.get(reply.step)

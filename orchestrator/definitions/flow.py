@@ -64,6 +64,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
     steps: Sequence[Step] = ()
     # The callable operations, keyed by both "service.operation" and "service.method".
     targets: Mapping[str, Target] = field(init=False, repr=False)
+    has_locking_steps: bool = field(init=False, repr=False)
     by_event: Mapping[str, Event[Any]] = field(init=False, repr=False)
     value_type: Any = field(init=False, repr=False)
     # None if `run` has no return annotation, in which case callers get plain data.
@@ -73,6 +74,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
         Saga.__post_init__(self)
         self._check_run()
         self._set(targets=self._index_services(), by_event=self._index_events())
+        self._set(has_locking_steps=any(one.part == "transact" for one in self.targets.values()))
         self._set(value_type=self._return_annotation())
         self._set(value_codec=self._value_codec())
 

@@ -6,6 +6,7 @@ and the caller retries.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
@@ -22,6 +23,8 @@ from raytx.orchestrator.wire.records import (
     DueSleeper,
     LoadRequest,
     Pauses,
+    Redo,
+    RedoRequest,
     ScheduleMove,
     ScheduleState,
     StoredTransaction,
@@ -179,6 +182,7 @@ class RemoteOwners:
         self._owner = make_port(LOG_ACTOR, "owner")
         self._position = make_port(LOG_ACTOR, "position")
         self._register = make_port(LOG_ACTOR, "register_store")
+        self._redo = make_port(LOG_ACTOR, "redo")
         self._shards: dict[int, ActorPort] = {}
         # Each partition's owning shard and its epoch, as last reported by the log.
         self._owners: dict[int, tuple[int, int]] = {}
@@ -221,6 +225,19 @@ class RemoteOwners:
     async def epoch_of(self, partition: int) -> int:
         """Return a partition's current epoch; raise `IndefiniteError` like `position`."""
         return int(msgspec.msgpack.decode(await self._owner.call(partition))["epoch"])
+
+    async def redo(self, service: str, epoch: int) -> list[Redo]:
+        """Announce a store's new epoch, and return the carried votes that the log has for it.
+
+        This waits until the log answers.
+        """
+        found: list[Redo] = []
+        while True:
+            request = encode(RedoRequest(service, epoch, found[-1].sequence if found else 0))
+            reply = await call_until_answered(partial(self._redo.call, request))
+            if not (page := msgspec.msgpack.decode(reply, type=list[Redo])):
+                return found
+            found += page
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Register a service's database with the log; return the reason for a refusal, or ""."""

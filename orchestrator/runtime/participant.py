@@ -79,10 +79,15 @@ class LockedStep(msgspec.Struct, frozen=True):
     execution: int
     # The position of this step among the steps that the transaction ran at this service.
     position: int
-    # Maps each key to "shared", "exclusive" or, in old rows, "insert". None stands for ranges.
+    # Maps each key to "shared", "exclusive", "quantity" or, in old rows, "insert". None stands for
+    # ranges.
     locks: dict[str | None, str]
     # The keys that the step's commit will write or delete.
     writes: list[str]
+    # The amount by which the commit will change each quantity.
+    amounts: dict[str, int] = {}
+    # Whether the step's part has ended. Its changes are then held, and it has no locks.
+    is_held: bool = False
 
 
 class ServiceAudit(msgspec.Struct):

@@ -96,6 +96,9 @@ _CLIENT_BATCH = msgspec.msgpack.Decoder(ClientBatch)
 _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 # Bound to a global for speed, because it is compared with every outcome.
 _REJECTED = OutcomeStatus.REJECTED
+# After a crash, Begun is durable before any code runs for this long. A transaction that crashes its
+# shard would otherwise leave no record, and escape the quarantine.
+BEGUN_FIRST_MS = 60_000
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 # Bound to globals for speed, because they are compared with every command.
 _PREPARE, _WORKING = Kind.PREPARE, Status.WORKING
@@ -318,6 +321,7 @@ class Shard(Actor):
         self._core.watermark_ms = taken.watermark_ms
         self._exempt, self._stamp, self._history = taken.exempt, taken.stamp, taken.history
         self._restarts = taken.restarts
+        self._core.early_from_ms = self._now_ms() + BEGUN_FIRST_MS if taken.restarts else 0
         self._core.pause(taken.pauses, self._now_ms())
         self._appender = Appender(
             self._log,
@@ -411,7 +415,9 @@ class Shard(Actor):
         if self._spans is not None:
             self._spans.applied(effects)
         if effects.records:
-            self._appender.add(effects.records)
+            self._appender.add(effects.records, set(effects.early))
+        if effects.needs_append:
+            self._appender.hurry()
         self._send_commands(effects)
         if effects.outcomes:
             self._send_outcomes(effects.outcomes)

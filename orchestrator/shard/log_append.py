@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Protocol
 
 from raytx.orchestrator.core.counters import Histogram
@@ -12,6 +12,7 @@ from raytx.orchestrator.rpc.batching import BATCH_MAX, count_that_fits
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.records import (
     RECORD_SCHEMA,
+    Acknowledged,
     AppendReply,
     AppendRequest,
     AppendResult,
@@ -25,8 +26,8 @@ from raytx.orchestrator.wire.records import (
     Staged,
 )
 
-# How long Ended records wait to be batched with other records. The delay is safe, because losing an
-# Ended record only causes idempotent messages to be resent.
+# How long a record that nobody waits for is held back, to be batched with other records. Losing an
+# Ended only causes idempotent messages to be resent, and an early Begun has had no effect yet.
 DELAY_S = 0.05
 RETRY_S_MIN = 0.02
 RETRY_S_MAX = 0.5
@@ -82,6 +83,8 @@ class Appender:
         self.appended, self.took_ms = Histogram(), Histogram()
         self._sequence = 0
         self._queue: list[Record] = []
+        # Whether somebody waits for a queued record.
+        self._is_urgent = False
         self._running: asyncio.Task[None] | None = None
         self._delayed: asyncio.TimerHandle | None = None
 
@@ -90,16 +93,20 @@ class Appender:
         """The number of records queued behind the append in flight."""
         return len(self._queue)
 
-    def add(self, records: Sequence[Record]) -> None:
-        """Queue records.
+    def add(self, records: Sequence[Record], early: Collection[str] = ()) -> None:
+        """Queue records; see `Effects.early`.
 
-        An append is sent at once, unless one is in flight or only `Ended` records are queued.
+        An append is sent at once, unless one is in flight or nobody waits for any queued record.
         """
-        if not records:
-            return
         self._queue.extend(records)
-        if self._running is None:
-            self._start(urgent=not all(isinstance(record, Ended) for record in records))
+        self._is_urgent = self._is_urgent or not all(_may_wait(one, early) for one in records)
+        if self._running is None and self._queue:
+            self._start(urgent=self._is_urgent)
+
+    def hurry(self) -> None:
+        """Append the queued records without further delay."""
+        self._is_urgent = bool(self._queue)
+        self.add(())
 
     def _start(self, *, urgent: bool) -> None:
         loop = asyncio.get_running_loop()
@@ -120,15 +127,12 @@ class Appender:
         if not task.cancelled() and (error := task.exception()) is not None:
             raise error
         if self._queue:
-            self._start(urgent=not all(isinstance(record, Ended) for record in self._queue))
+            self._start(urgent=self._is_urgent)
 
     async def _append(self) -> None:
         count = _count_that_fits(self._queue)
-        # Send records that end work before records that begin work, and otherwise keep their order.
-        if count < len(self._queue):
-            self._queue.sort(key=_begins)
-            count = _count_that_fits(self._queue)
         batch, self._queue = self._queue[:count], self._queue[count:]
+        self._is_urgent = bool(self._queue)
         records: list[EpochRecord] = []
         fenced: list[tuple[Record, AppendResult]] = []
         for record in batch:
@@ -142,6 +146,7 @@ class Appender:
         # Requeue the unanswered records. The log answers only the first records of a batch if a
         # full reply would be too large.
         self._queue[:0] = sent[len(reply.results) :]
+        self._is_urgent |= len(reply.results) < len(sent)
         answered = zip(sent[: len(reply.results)], reply.results, strict=True)
         self._deliver([*answered, *fenced], reply)
 
@@ -166,8 +171,9 @@ class Appender:
                 return reply
 
 
-def _begins(record: Record) -> bool:
-    return isinstance(record, Begun)
+def _may_wait(record: Record, early: Collection[str]) -> bool:
+    kind = type(record)
+    return kind is Ended or kind is Acknowledged or (kind is Begun and record.transaction in early)
 
 
 def _count_that_fits(queue: list[Record]) -> int:
@@ -178,11 +184,11 @@ def _length(record: Record) -> int:
     if isinstance(record, Begun):
         return len(record.input)
     if isinstance(record, Decided):
-        end = record.flow
+        end, votes = record.flow, sum(len(row) for one in record.votes for row in one.rows)
         if end is None:
-            return 0
+            return votes
         requests = sum(len(step.request) for step in end.performs)
-        return len(end.value) + requests + sum(len(answer.result) for answer in end.answers)
+        return votes + len(end.value) + requests + sum(len(answer.result) for answer in end.answers)
     if isinstance(record, Staged):
         return sum(len(answer.result) for answer in record.answers)
     return len(record.body) if isinstance(record, Signalled) else 0

@@ -24,6 +24,7 @@ from raytx.orchestrator.storage.tables import (
     PURGED,
     SLEEPER_COLUMNS,
     STATE_MIGRATIONS,
+    VOTE_COLUMNS,
     Columns,
     StoreSnapshot,
 )
@@ -55,6 +56,7 @@ _LOG: Final = (
     Table("parkings", "txn, sequence", "txn, sequence"),
     Table("flow_records", FLOW_RECORD_COLUMNS, "txn, sequence"),
     Table("sleepers", SLEEPER_COLUMNS, "txn"),
+    Table("raytx_votes", VOTE_COLUMNS, "txn"),
     Table("resolutions", "txn, step, sequence, awaited", "txn, step"),
     Table("acts", "number, txn, at_ms, crc, data", "number"),
     Table("pauses", "saga, service, data", "saga, service"),

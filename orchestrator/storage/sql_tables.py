@@ -29,6 +29,7 @@ from raytx.orchestrator.storage.tables import (
     LEDGER_COLUMNS,
     LOCK_COLUMNS,
     OPEN_STATES,
+    VOTE_COLUMNS,
     Columns,
     LogMemory,
     LogTables,
@@ -91,6 +92,10 @@ def load_lock_rows(sql: Sql, transactions: Sequence[str] | None = None) -> list[
     if transactions is None:
         return sql.rows(f"{query} ORDER BY txn, step")
     return sorted(sql.rows_in(f"{query} WHERE txn IN", transactions), key=lambda row: row[:2])
+
+
+def load_vote_rows(sql: Sql) -> list[Columns]:
+    return sql.rows(f"SELECT {VOTE_COLUMNS} FROM raytx_votes")
 
 
 class SqlServiceTables(ServiceTables):
@@ -199,6 +204,9 @@ class SqlLogTables(LogTables):
 
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         return count_sleepers(self.sql)
+
+    def vote_rows(self) -> list[Columns]:
+        return load_vote_rows(self.sql)
 
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         rows = self.sql.rows_in("SELECT number, data FROM acts WHERE txn IN", transactions)

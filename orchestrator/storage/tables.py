@@ -39,6 +39,7 @@ LEDGER_COLUMNS: Final = (
 LOCK_COLUMNS: Final = "txn, step, execution, position, data, crc"
 FLOW_RECORD_COLUMNS: Final = "txn, sequence, kind"
 LABEL_COLUMNS: Final = "txn, name, label"
+VOTE_COLUMNS: Final = "txn, data"
 SLEEPER_COLUMNS: Final = "txn, partition, saga, version, stage, sequence, wake_ms"
 _BEGUN: Final = (
     "txn, key, saga, version, business_key, partition, began_ms, deadline_ms, begun_sequence"
@@ -56,6 +57,7 @@ ADDED_TABLES: Final = {
     "flow_records": FLOW_RECORD_COLUMNS,
     "sleepers": SLEEPER_COLUMNS,
     "raytx_labels": LABEL_COLUMNS,
+    "raytx_votes": VOTE_COLUMNS,
 }
 # The states in which a ledger row may hold something: PREPARED and ASKED.
 OPEN_STATES: Final = (0, 5)
@@ -344,6 +346,9 @@ class LogChanges(msgspec.Struct):
     # A commit changes no indexed column, so only the table itself has to be written.
     committed: Annotated[Rows, _update("transactions", _DECIDED)] = []
     aborted: Annotated[Rows, _update("transactions", _ABORTED)] = []
+    # Rows built by `vote_row`.
+    voted: Annotated[Rows, Write("insert", "raytx_votes", VOTE_COLUMNS)] = []
+    acknowledged: Annotated[Rows, _delete("raytx_votes", "txn")] = []
     # The number of parked steps.
     parked: Annotated[Rows, _update("transactions", "parked")] = []
     flow_records: Annotated[Rows, Write("insert", "flow_records", FLOW_RECORD_COLUMNS)] = []
@@ -499,6 +504,10 @@ class LogTables(Tables):
     @abstractmethod
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         """Count the sleepers by saga and version, which requires reading every sleeper."""
+
+    @abstractmethod
+    def vote_rows(self) -> list[Columns]:
+        """All rows of `VOTE_COLUMNS`, in any order."""
 
     @abstractmethod
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:

@@ -34,6 +34,7 @@ from raytx.orchestrator.wire.records import (
     AppendRequest,
     DueRequest,
     LoadRequest,
+    RedoRequest,
     ScheduleMove,
     StoredTransaction,
     TakeRequest,
@@ -153,6 +154,7 @@ class TransactionLog(Actor):
                 "position": self.position,
                 "owner": self.owner,
                 "register_store": self.register_store,
+                "redo": self.redo,
                 "pauses": self.pauses,
                 "forget": self.forget,
                 "erasure": self.erasure,
@@ -269,6 +271,12 @@ class TransactionLog(Actor):
                 message=reason,
             )
         return reason.encode()
+
+    async def redo(self, payload: bytes) -> bytes:
+        """Store the epoch of a `RedoRequest`, and reply with a list of `Redo`."""
+        request = msgspec.msgpack.decode(payload, type=RedoRequest)
+        found = await (await self._serving()).call(lambda store: store.redo(request))
+        return msgspec.msgpack.encode(found)
 
     async def pause(self, payload: bytes) -> bytes:
         """Store an `Act` that pauses, resumes, pins or unpins, and reply whether it did."""

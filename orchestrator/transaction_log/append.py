@@ -6,6 +6,7 @@ The rules are applied in memory, without accessing the store:
 - A key is bound once.
 - The first decision wins.
 - A decision is stored only if the decisions that it relies on are stored.
+- A decision on carried votes is stored only if no service has been replaced since it voted.
 - A flow's stages are stored once, in order, and before its decision.
 - Only a Woken record ends a wait. When the log stores that record, it chooses between the event and
   the timeout.
@@ -44,6 +45,7 @@ from raytx.orchestrator.storage.tables import (
     LogMemory,
     OpenTransaction,
 )
+from raytx.orchestrator.storage.vote_rows import StoredVotes, vote_row
 from raytx.orchestrator.transaction_log.lost_work import LastLoss, due_ms_of_child
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.values.notes import same_content
@@ -54,6 +56,7 @@ from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     WAKE_DEADLINE_MS,
     WAKE_SIGNALLED,
+    Acknowledged,
     Act,
     AppendRequest,
     AppendResult,
@@ -133,6 +136,7 @@ class AppendBatch:
         last_record: int,
         now_ms: int,
         watermark_ms: int,
+        service_epochs: Mapping[str, int],
         loss: LastLoss,
         parents: Mapping[str, int],
     ) -> None:
@@ -143,7 +147,7 @@ class AppendBatch:
         self.last_record = last_record
         self._now_ms, self._watermark_ms, self._loss = now_ms, watermark_ms, loss
         self._parents = parents
-        self._admitting = True
+        self._admitting, self._service_epochs = True, service_epochs
         self._new: dict[str, Begun] = {}
         # Transactions that ended or were settled in this batch, and when they ended.
         self._ended: dict[str, tuple[OpenTransaction, int]] = {}
@@ -309,11 +313,16 @@ class AppendBatch:
             stored = self._ended_decision(record.transaction)
             return UNKNOWN if stored is None else AppendResult(AppendStatus.STORED, decided=stored)
         if transaction.decided is None:
-            if record.relies_on:
-                if not self._are_decided(record.relies_on):
+            if (votes := record.votes) or record.relies_on:
+                epochs = self._service_epochs
+                is_stale = any(epochs.get(one.service) != one.epoch for one in votes)
+                if is_stale or not self._are_decided(record.relies_on):
                     return REFUSED
-                record = replace(record, relies_on=())
+                record = replace(record, relies_on=(), votes=())
             self._store_decided(transaction, record)
+            if votes and record.decision is Decision.COMMIT:
+                row = vote_row(StoredVotes(record.transaction, self.last_record, votes))
+                self._changes.voted.append(row)
             if record.transaction in self._flows:
                 self._make_due(record.transaction, WAKE_CANCELLED)
         return AppendResult(AppendStatus.STORED, decided=transaction.decided)
@@ -324,6 +333,10 @@ class AppendBatch:
             if decided is None or decided.execution != execution:
                 return False
         return True
+
+    def _acknowledged(self, record: Acknowledged) -> AppendResult:
+        self._changes.acknowledged.append((record.transaction,))
+        return STORED
 
     def _end(self, record: Ended) -> AppendResult:
         transaction = self._open.get(record.transaction)
@@ -346,6 +359,8 @@ class AppendBatch:
         del self._open[record.transaction]
         if transaction.unsettled:
             self._unsettled[record.transaction] = transaction
+        elif committed and transaction.decided.execution:
+            self._changes.acknowledged.append((record.transaction,))
         return STORED
 
     def _park(self, record: Parked) -> AppendResult:
@@ -434,6 +449,7 @@ class AppendBatch:
                 self._ended[txn] = transaction, self._stored[txn].ended_ms
             if not transaction.unsettled:
                 del self._unsettled[txn]
+                self._changes.acknowledged.append((txn,))
         return STORED
 
     def _act(self, record: Act) -> AppendResult:
@@ -684,6 +700,7 @@ class AppendBatch:
 _HANDLERS: Final[Mapping[type, Callable[[AppendBatch, Any], AppendResult]]] = {
     Begun: AppendBatch._begun,  # noqa: SLF001
     Decided: AppendBatch._decided,  # noqa: SLF001
+    Acknowledged: AppendBatch._acknowledged,  # noqa: SLF001
     Ended: AppendBatch._end,  # noqa: SLF001
     Parked: AppendBatch._park,  # noqa: SLF001
     CancelledKey: AppendBatch._cancel_key,  # noqa: SLF001

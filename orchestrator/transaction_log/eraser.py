@@ -25,6 +25,8 @@ from raytx.orchestrator.wire.records import encode
 RETRY_S_MIN: Final = 0.1
 # An attempt to compact can delay transactions, so a lasting obstacle must not be tried often.
 RETRY_S_MAX: Final = 10.0
+# Votes normally leave the log within a fraction of a second, which is no obstacle.
+VOTES_CHECKS: Final = 20
 _LOG: Final = "the transaction log"
 
 T = TypeVar("T")
@@ -53,6 +55,8 @@ class Eraser:
                 await self._complete(part)
 
     async def _complete(self, part: Remaining) -> None:
+        if not part.last_act:
+            await self._await_votes()
         if part.transactions:
             await self._at_all_services("erasing", EraseRequest(part.transactions))
         elif part.compacts and not part.last_act:
@@ -61,6 +65,21 @@ class Eraser:
         if not part.last_act:
             self.progress = ErasureProgress(part.number)
             log_event("erased", message=f"erasure {part.number} is complete")
+
+    async def _await_votes(self) -> None:
+        """Wait until the carried votes so far are gone, since they can contain anybody's data."""
+        last = await self._in_log(lambda store: store.last_record)
+
+        async def attempt() -> str:
+            for _ in range(VOTES_CHECKS):
+                votes = await self._writer.call(lambda store: store.votes())
+                older = [one for one in votes if one.sequence <= last]
+                if not older:
+                    return ""
+                await asyncio.sleep(RETRY_S_MIN)
+            return f"a service has not acknowledged the commit of {older[0].transaction} yet"
+
+        await self._repeat("erasing", _LOG, attempt)
 
     async def _compact(self, number: int) -> None:
         retention = await self._in_log(lambda store: store.retention)

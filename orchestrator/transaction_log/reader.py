@@ -32,7 +32,9 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.sql_tables import load_vote_rows
 from raytx.orchestrator.storage.tables import CUTS, StoreSnapshot
+from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
 from raytx.orchestrator.transaction_log.queries import (
     COLUMNS,
     LIMIT_MAX,
@@ -227,6 +229,10 @@ class LogReader:
         grown = bool(last != self.last_record)
         self.last_record = last
         return grown
+
+    def votes(self) -> list[StoredVotes]:
+        """The carried votes of the commits that some service may not have applied, in log order."""
+        return read_votes(load_vote_rows(self._sql), self._sql.damaged)
 
     def epochs(self) -> dict[int, int]:
         """The epoch of every partition that a shard has ever taken."""

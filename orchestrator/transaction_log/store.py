@@ -34,6 +34,7 @@ from raytx.orchestrator.storage.tables import (
     StoreFullError,
     SupersededError,
 )
+from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
 from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_row
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasures
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
@@ -59,6 +60,8 @@ from raytx.orchestrator.wire.records import (
     Pause,
     Pauses,
     Pin,
+    Redo,
+    RedoRequest,
     ScheduleMove,
     ScheduleState,
     Signalled,
@@ -71,6 +74,9 @@ from raytx.orchestrator.wire.records import (
 
 T = TypeVar("T")
 
+# This meta value has the newest epoch of each serializable service's store. A copy of the data does
+# not take it along, because the copied stores count their epochs from the start.
+SERVICE_EPOCHS = "service_epochs"
 # Operator actions are kept for more than a year.
 ACTS_KEPT_MS = 400 * 24 * 3_600_000
 # The maximum number of cancelled sleepers per reply. The shard gets the rest when it asks again.
@@ -268,6 +274,27 @@ class LogStore:
         self._on_reserved_space(lambda: self._save_store(name, uuid, sequence))
         return ""
 
+    def redo(self, request: RedoRequest) -> list[Redo]:
+        """Refuse the carried votes of a service's earlier epochs, and return those in the log.
+
+        The service repeats the request until the reply is empty, because a reply has a size limit.
+        """
+        service = request.service
+        if request.epoch > self._service_epochs.get(service, 0):
+            epochs = self._service_epochs | {service: request.epoch}
+            self._on_reserved_space(lambda: self._save_service_epochs(epochs))
+        else:
+            self.tables.confirm()
+        found = [
+            Redo(votes.sequence, rows)
+            for votes in self.votes()
+            if votes.sequence > request.after and (rows := votes.rows_at(service))
+        ]
+        return found[: count_that_fits(found, lambda one: sum(map(len, one.rows)), REPLY_BYTES_MAX)]
+
+    def votes(self) -> list[StoredVotes]:
+        return read_votes(self.tables.vote_rows(), self.tables.damaged)
+
     def pause(self, act: Act, now_ms: int) -> bool:
         """Durably pause, resume, pin or unpin; returns whether anything changed."""
         change = (
@@ -331,6 +358,7 @@ class LogStore:
                 last_record=self.last_record,
                 now_ms=now_ms,
                 watermark_ms=self._watermark.ms,
+                service_epochs=self._service_epochs,
                 loss=loss,
                 parents=self._date_parents(requests, loss) if loss.at_ms else {},
             )
@@ -484,6 +512,8 @@ class LogStore:
         self._schedules = ScheduleStates(self.tables, self.undone)
         self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
         self._index = TimeIndex()
+        stored = self.tables.meta(SERVICE_EPOCHS)
+        self._service_epochs: dict[str, int] = msgspec.msgpack.decode(stored) if stored else {}
         self._restores = decode_restores(self.tables.meta(RESTORES), self.tables.damaged)
 
     def _save_restore(self, taken_ms: int, now_ms: int) -> None:
@@ -557,6 +587,11 @@ class LogStore:
             if move.act is not None:
                 changes.acts.append(act_row(self._memory.last_act + 1, move.act, now_ms))
 
+    def _save_service_epochs(self, epochs: dict[str, int]) -> None:
+        with self._writing() as changes:
+            changes.meta.append((SERVICE_EPOCHS, msgspec.msgpack.encode(epochs)))
+        self._service_epochs = epochs
+
     def _save_store(self, name: str, uuid: str, sequence: int) -> None:
         with self._writing() as changes:
             changes.stores.append((name, uuid, sequence))
@@ -584,10 +619,11 @@ class LogStore:
 
     def _look_up(self, requests: list[AppendRequest]) -> tuple[list[AppendRequest], Known]:
         """Shorten the requests as needed, and read the data that the rules need (mostly keys)."""
-        keys, named, acted_on = [], set(), set()
+        keys, begun, named, acted_on = [], set(), set(), set()
         for record in [item.record for request in requests for item in request.records]:
             if isinstance(record, (Begun, CancelledKey)):
                 keys.append(record.key)
+                begun.add(record.transaction)
                 continue
             if record.transaction not in self._open:
                 named.add(record.transaction)
@@ -598,7 +634,8 @@ class LogStore:
             elif not isinstance(record, Staged) or record.wait is not None:
                 named.add(record.transaction)
         bound = self.tables.bound_to(keys) if keys else {}
-        wanted = sorted(named.union(bound.values()))
+        # A transaction that begins in this batch is stored only if its key is bound to it.
+        wanted = sorted((named - begun).union(bound.values()))
         if len(wanted) > 1:
             sizes = self.tables.sizes(wanted)
             if (fitting := [_fitting(one, bound, sizes) for one in requests]) != requests:

@@ -20,6 +20,7 @@ SCHEMA_VERSION = 1
 # and a counter, so that a later execution always has a larger number. Compensating steps use 0.
 ALL_EXECUTIONS = 1 << 62
 _EXECUTION_COUNTER_BITS = 24
+_TICKET_BITS = 40
 
 # The operations of the steps that raytx adds to a flow. A resume locks the flow's held changes
 # again. An undo discards the changes of the steps that its request lists.
@@ -33,6 +34,15 @@ NO_FIELDS = b"\x80"
 
 def first_execution(epoch: int) -> int:
     return epoch << _EXECUTION_COUNTER_BITS | 1
+
+
+def first_ticket(store_epoch: int) -> int:
+    """A ticket includes the epoch of its service's store, so that no later process reuses it."""
+    return store_epoch << _TICKET_BITS | 1
+
+
+def epoch_of_ticket(ticket: int) -> int:
+    return ticket >> _TICKET_BITS
 
 
 def epoch_of_execution(execution: int) -> int:
@@ -53,7 +63,7 @@ class Kind(IntEnum):
 class Status(IntEnum):
     """A participant's answer to a command."""
 
-    # A prepare is done and durable.
+    # A prepare is done, and is durable unless its vote is carried.
     YES = 0
     # A prepare or perform was refused for a business reason. A prepare's refusal is durable.
     NO = 1
@@ -84,7 +94,7 @@ class Caution(IntEnum):
     """How far a transaction's locking steps keep away from the pending writes of others."""
 
     NONE = 0
-    # The steps join no chain, and no chain forms behind them.
+    # The steps join no chain, and no chain forms behind them. The services store their votes.
     ALONE = 1
     # In addition, a handler never sees a pending write, and its reads take exclusive locks.
     STRICT = 2
@@ -167,6 +177,9 @@ class Reply(Wire, frozen=True):
     is_read_only: bool = False
     # With a vote, whether the step has a lock row. A request that cannot run is refused without.
     has_locks: bool = False
+    # If the service has not stored the vote, its encoded lock row, which must be logged with the
+    # COMMIT. The row is empty if it is too large for that.
+    carried: bytes | None = None
 
 
 class CommandBatch(Wire, frozen=True):
@@ -214,6 +227,8 @@ class Inquiry(Wire, frozen=True):
     key: str | None = None
     # Whether any other transaction needs one of the row's locks.
     is_contested: bool = False
+    # Whether the row is only in memory. Its transaction may then never have reached the log.
+    is_carried: bool = False
 
 
 class Parent(Wire, frozen=True, tag="parent"):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import IntEnum
-from typing import NamedTuple
 
 import msgspec
 
@@ -54,7 +53,10 @@ class LoggedStep(Wire, frozen=True):
 
 
 class Begun(Wire, frozen=True, tag="begun"):
-    """Binds a key to a transaction. This record is durable before the first prepare is sent."""
+    """Binds a key to a transaction.
+
+    This record is durable before any service stores anything for the transaction.
+    """
 
     transaction: str
     key: str
@@ -110,7 +112,7 @@ class StepAnswer(Wire, frozen=True):
     is_left_out: bool = False
 
 
-class AnsweredStep(NamedTuple):
+class AnsweredStep(Wire, frozen=True):
     step: LoggedStep
     answer: StepAnswer
 
@@ -127,7 +129,7 @@ class Part(Wire, frozen=True):
     @property
     def services(self) -> list[str]:
         """The services at which this part has begun or extended a hold."""
-        return [step.service for step, answer in self.steps if not answer.is_left_out]
+        return [one.step.service for one in self.steps if not one.answer.is_left_out]
 
 
 def resume_step(service: str) -> LoggedStep:
@@ -228,6 +230,16 @@ class FlowEnd(Wire, frozen=True):
     taken: list[tuple[str, str]] = []  # noqa: RUF012
 
 
+class CarriedVotes(Wire, frozen=True):
+    """The votes of one entry, which its service has only in memory."""
+
+    service: str
+    # The epoch of the service's store when it voted.
+    epoch: int
+    # The encoded lock rows, by position; none for an abort.
+    rows: list[bytes]
+
+
 class Decided(Wire, frozen=True, tag="decided"):
     """A transaction's decision, which is durable before any caller or participant learns of it."""
 
@@ -251,6 +263,9 @@ class Decided(Wire, frozen=True, tag="decided"):
     # This field is never stored. The log stores the decision only if each of these transactions has
     # a stored decision of the given execution.
     relies_on: tuple[tuple[str, int], ...] = ()
+    # This field is not stored in the record either. The log stores the decision only if none of
+    # these services has been replaced, and keeps the rows until they are acknowledged.
+    votes: tuple[CarriedVotes, ...] = ()
 
     @property
     def has_results(self) -> bool:
@@ -263,6 +278,12 @@ class Ended(Wire, frozen=True, tag="ended"):
 
     transaction: str
     at_ms: int
+
+
+class Acknowledged(Wire, frozen=True, tag="acknowledged"):
+    """Lets the log delete the carried votes of a commit that will not end yet; never stored."""
+
+    transaction: str
 
 
 class Parked(Wire, frozen=True, tag="parked"):
@@ -358,7 +379,9 @@ class Act(Wire, frozen=True, tag="act"):
 
 
 FlowRecord = Staged | Woken | Signalled | Sent
-Record = Begun | Decided | Ended | Parked | CancelledKey | Resolved | Act | FlowRecord
+Record = (
+    Begun | Decided | Acknowledged | Ended | Parked | CancelledKey | Resolved | Act | FlowRecord
+)
 
 
 class FlowRecords(Wire, frozen=True):
@@ -589,6 +612,22 @@ class AppendReply(Wire, frozen=True):
     pauses: int = 0
     # The log's sequence after this append: see `Position`.
     stamp: int = 0
+
+
+class RedoRequest(Wire, frozen=True):
+    """A serializable service's announcement that it has opened its store under a new epoch."""
+
+    service: str
+    epoch: int
+    # The reply has the commits whose decisions follow this sequence.
+    after: int = 0
+
+
+class Redo(Wire, frozen=True):
+    """The carried votes of one commit at one service, which may not have been applied."""
+
+    sequence: int
+    rows: list[bytes]
 
 
 class DueRequest(Wire, frozen=True):

@@ -407,9 +407,9 @@ SERVICES: Final = (
         "an earlier step's write replaces a later one's",
         (
             Edit(
-                f"{_SERIALIZABLE_RUNNER}._apply",
-                "batch.state.writes.update(applied(entry.held, batch.state.value))",
-                "[batch.state.writes.update(one.writes) for one in reversed(entry.rows.values())]",
+                f"{_SERIALIZABLE_RUNNER}._write_commit",
+                "batch.state.writes.update(applied(changes, batch.state.value))",
+                "[batch.state.writes.update(one.writes) for one in reversed(rows)]",
             ),
         ),
         "generated",

@@ -50,7 +50,13 @@ SYNCS: Final = (
     Bug(
         "a service serves before it redoes its commits",
         "after a crash, queries miss a commit that was reported as applied",
-        (Edit("raytx.actors.runtime.actor:ServiceActor._redo_commits", "not held", "True"),),
+        (
+            Edit(
+                "raytx.actors.runtime.actor:ServiceActor._redo_commits",
+                "self._locking is None",
+                "True",
+            ),
+        ),
         "locking order",
     ),
     Bug(
@@ -62,7 +68,7 @@ SYNCS: Final = (
                 "command.may_skip_sync",
                 "(command.may_skip_sync or command.kind is Kind.PREPARE)",
             ),
-            Edit(_RUN, " and batch.locks.keys() <= batch.changed.keys()", ""),
+            Edit(_RUN, " and is_finishing", ""),
         ),
         "locking order",
     ),

@@ -93,6 +93,7 @@ class Contests:
             wounds,
             None if named is None else shown(named),
             key is not None,
+            holder.is_carried,
         )
 
     def _younger_holders(self, waiter: Entry, blocker: Blocker) -> Iterator[Entry]:

@@ -46,7 +46,7 @@ from raytx.actors.runtime.state import (
 )
 from raytx.orchestrator.cpu_limit import CpuLimit
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
+from raytx.orchestrator.limits import CARRIED_BYTES_MAX, LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import key_range
 from raytx.orchestrator.time_limit import SPECULATION_S_MAX, TookTooLongError
 from raytx.orchestrator.user_code import is_app_error
@@ -384,6 +384,12 @@ def modes_of(needs: LockSet) -> dict[Any, int]:
     if needs.exclusive is needs.writes:
         return needs.shared  # type: ignore[return-value]  # `KeysUsed.needs` has made this dict
     return {key: EXCLUSIVE for key in needs.exclusive if key not in needs.writes}
+
+
+def carried_form(lock: LockRow) -> bytes:
+    """Return the value of `Reply.carried`."""
+    encoded = _encode(lock)
+    return encoded if len(encoded) <= CARRIED_BYTES_MAX else b""
 
 
 def check_size(lock: LockRow) -> None:

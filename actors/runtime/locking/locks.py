@@ -1,7 +1,8 @@
 """The lock table of a serializable service, without I/O.
 
 An *entry* is all of one transaction's steps at this service. Either all of its steps hold their
-locks and are stored as lock rows, or the entry holds nothing and is a *waiter*.
+locks and have lock rows, or the entry holds nothing and is a *waiter*. The rows of an entry that
+runs alone are *stored*. All other rows are *carried*: they travel to the log with the decision.
 
 Entries may hold conflicting locks if they form a *chain*: the younger entry has run on the pending
 writes of the older one, and can commit only after the older one. An entry is *behind* the entries
@@ -74,6 +75,8 @@ class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     undone: tuple[str, ...] = ()
     # For a hold or a resume, the rows of all steps of the flow's earlier parts.
     earlier: tuple[LockRow, ...] = ()
+    # Whether the row is kept only in memory, and travels to the log with the decision.
+    is_carried: bool = False
 
     @property
     def is_hold(self) -> bool:
@@ -154,6 +157,7 @@ class Entry(msgspec.Struct, eq=False):
     peer: str
     caution: Caution
     ticket: int
+    is_carried: bool = False
     # The prepares of `execution`, by position. The first `placed` of them have lock rows.
     works: list[Any] = []
     placed: int = 0
@@ -278,7 +282,7 @@ class LockTable:
                 continue
             age, first = age_of(transaction, locks[-1].shard), locks[0]
             entry = Entry(transaction, first.execution, age[2], age, "", Caution.ALONE, 0)
-            self.entries[transaction] = entry
+            self.entries[transaction], entry.is_carried = entry, first.is_carried
             lock_sets = [LockSet.of(lock) for lock in locks]
             ahead = self.conflicts(entry, reduce(LockSet.joined, lock_sets))
             for lock, needs in zip(locks, lock_sets, strict=True):
@@ -454,6 +458,11 @@ class LockTable:
             entry.unanswered = dict.fromkeys(range(len(entry.works)))
             self.waiters[entry.transaction] = entry
             self.voided.append(entry)
+
+    def carried_before(self) -> list[LockRow]:
+        """Return the carried rows as they were at the last `settle`."""
+        rows = {(lock.row.transaction, lock.row.step): lock for lock in self.rows()} | self.changed
+        return [lock for lock in rows.values() if lock is not None and lock.is_carried]
 
     def settle(self) -> None:
         """Clear the record of changes, once the changes are durable."""

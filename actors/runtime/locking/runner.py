@@ -1,12 +1,13 @@
 """Runs the batches of a serializable service: a step runs first, and then takes its locks.
 
 A batch applies its commits and rollbacks, adds its prepares to their entries, and then tries all
-waiters, oldest first. A vote is stored as a lock row that contains the step's buffered writes. A
+waiters, oldest first. A vote is a lock row that contains the step's buffered writes. A
 commit applies the entry's writes without calling the app's code, and only then does a step get a
 ledger row. See `locks` and `holds` for the terms.
 """
 
 from collections.abc import Iterable, Mapping
+from functools import reduce
 from heapq import heapify, heappop, heappush
 from math import inf
 from typing import ClassVar, Final
@@ -28,12 +29,18 @@ from raytx.actors.runtime.locking.built_in_steps import StoredHolds, run_undo
 from raytx.actors.runtime.locking.changes import applied, steps_of
 from raytx.actors.runtime.locking.claims import Claims
 from raytx.actors.runtime.locking.contests import Contests
-from raytx.actors.runtime.locking.keys_used import KeyIsChanging, KeysUsed, check_size, modes_of
+from raytx.actors.runtime.locking.keys_used import (
+    KeyIsChanging,
+    KeysUsed,
+    carried_form,
+    check_size,
+    modes_of,
+)
 from raytx.actors.runtime.locking.locks import NOTHING, Blocker, Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quantities import shown
-from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.store import Retention, Store, decode_lock
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.errors import ErrorCode
@@ -51,13 +58,13 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     Status,
     epoch_of_execution,
+    first_ticket,
 )
+from raytx.orchestrator.wire.records import Redo
 
 # Within this period, all transactions of one shard count as older than those of the next shard.
 # Shards therefore take turns at a contended key with whole chains, not with single transactions.
 SLICE_MS: Final = 100
-# A ticket has the store's epoch above this many bits, so that no later process reuses the ticket.
-_TICKET_BITS: Final = 40
 # `_transact` returns this placeholder for a step that it has added to the trial.
 _HAS_RUN: Final = Reply("", "", Kind.PREPARE, 0, Status.YES)
 # These members are cached, because looking up an enum member costs as much as a function call.
@@ -109,7 +116,7 @@ class SerializableRunner(BatchRunner):
         self._touched: dict[Entry, None] = {}
         # The flows that have ended a part in this batch.
         self._continuing: list[str]
-        self._load_locks(store.tables.epoch << _TICKET_BITS | 1)
+        self._load_locks(first_ticket(store.tables.epoch), [])
 
     @property
     def handled(self) -> int:
@@ -126,7 +133,18 @@ class SerializableRunner(BatchRunner):
     def reload(self) -> None:
         """Also reload the lock rows. The waiters are lost, and the shards will resend them."""
         super().reload()
-        self._load_locks(next(self.locks.tickets))
+        self._load_locks(next(self.locks.tickets), self.locks.carried_before())
+
+    def commits_of(self, votes: Iterable[Redo]) -> list[Work]:
+        """Return the messages that redo commits from the carried votes in the log."""
+        works = []
+        for one in votes:
+            rows = list(map(decode_lock, one.rows))
+            row, execution = rows[-1].row, rows[-1].execution
+            epoch = self.fence.epochs.get(partition_of(row.transaction), 0)
+            command = Command(row.transaction, row.step, _COMMIT, 0, epoch, "", execution=execution)
+            works.append(Work(command, "", votes=rows))
+        return works
 
     def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
         rows_of = self.locks.rows_of
@@ -142,9 +160,9 @@ class SerializableRunner(BatchRunner):
     def check_kind(self) -> None:
         self._refuse_other_kind(self._store.open_keys(limit=1), "Service", "SerializableService")
 
-    def _load_locks(self, first_ticket: int) -> None:
-        self.locks = LockTable(self._store.value, first_ticket)
-        self.locks.load(self._store.lock_rows(), age_of)
+    def _load_locks(self, ticket: int, carried: list[LockRow]) -> None:
+        self.locks = LockTable(self._store.value, ticket)
+        self.locks.load([*self._store.lock_rows(), *carried], age_of)
         self.contests, self._touched = Contests(self.locks), {}
         self._holds, self._continuing = StoredHolds(self.locks, self._store), []
         for entry in self.locks.entries.values():
@@ -170,19 +188,17 @@ class SerializableRunner(BatchRunner):
             self._run_waiters(batch, runs)
         self._answer_touched()
         locks.committed, batch.locks = self._store.value, locks.changed
-        rows = {
-            key: now
-            for key, before in locks.changed.items()
-            if (now := locks.rows_of(key[0]).get(key[1])) is not before
-        }
-        if holds := self._holds.take_changed():
-            batch.locks, rows = locks.changed | dict.fromkeys(holds), rows | holds
-        self._store.change_locks(rows)
+        stored = batch.stored_locks = self._holds.take_changed()
+        for key, before in locks.changed.items():
+            was, now = _if_stored(before), _if_stored(locks.rows_of(key[0]).get(key[1]))
+            if now is not was:
+                stored[key] = now
+        self._store.change_locks(stored)
 
     def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         kind = work.command.kind
         if kind is _COMMIT:
-            return self._commit(work, batch)
+            return self._commit(work, batch) if work.votes is None else self._redo(work, batch)
         if kind is _ROLLBACK:
             return self._rollback(work.command, batch)
         return super()._handle(work, batch, runs)
@@ -233,7 +249,11 @@ class SerializableRunner(BatchRunner):
             return
         if command.attempt >= before.command.attempt:
             entry.works[command.position] = replace(work, answer=before.answer)
-        if not entry.peer and len(entry.rows) == entry.placed:
+        if (
+            not entry.peer
+            and len(entry.rows) == entry.placed
+            and (command.caution or entry.is_carried)
+        ):
             entry.caution = command.caution
         entry.peer = work.peer
         entry.unanswered[command.position] = self._touched[entry] = None
@@ -244,7 +264,7 @@ class SerializableRunner(BatchRunner):
         age = age_of(command.transaction, work.peer.partition("/")[0])
         if earlier is not None:
             epochs = map(epoch_of_execution, (earlier.execution, command.execution))
-            if earlier.rows and len(set(epochs)) > 1:
+            if earlier.rows and not earlier.is_carried and len(set(epochs)) > 1:
                 # The shard has restarted, and may already have sent a compensating step whose
                 # request rests on these locks. Keep them, so that the steps read the same values.
                 earlier.replaced_writes = (earlier.replaced_writes or {}) | earlier.held.writes
@@ -260,6 +280,7 @@ class SerializableRunner(BatchRunner):
             work.peer,
             command.caution,
             next(locks.tickets),
+            is_carried=not command.caution,
             reruns=command.restarts,
         )
         return entry
@@ -379,8 +400,9 @@ class SerializableRunner(BatchRunner):
         if lock is None:
             message = "the service has lost the changes that the flow was holding"
             return ledger.answer(command, Status.NO, ErrorCode.VIOLATION, message)
+        lock = replace(lock, ticket=entry.ticket, shard=entry.age[1], is_carried=entry.is_carried)
         needs = LockSet.of(lock)
-        trial.steps.append((replace(lock, ticket=entry.ticket, shard=entry.age[1]), needs))
+        trial.steps.append((lock, needs))
         trial.needs = trial.needs.joined(needs)
         return _HAS_RUN
 
@@ -472,6 +494,24 @@ class SerializableRunner(BatchRunner):
         self._apply([entry], batch)
         return _HAS_RUN
 
+    def _redo(self, work: Work, batch: ServiceBatch) -> Reply:
+        """Apply a commit from the votes in the log, unless the ledger shows that it is applied."""
+        command, rows = work.command, work.votes or []
+        if self._ledger_action(command, batch)[0] is None:
+            changes = reduce(LockSet.joined, map(LockSet.of, rows))
+            self._write_commit(changes, rows, command, batch)
+            if (stale := self.locks.entries.get(command.transaction)) is not None:
+                self.locks.drop(stale)
+        return _ack(command, batch)
+
+    def _write_commit(
+        self, changes: LockSet, rows: list[LockRow], command: Command, batch: ServiceBatch
+    ) -> None:
+        batch.state.writes.update(applied(changes, batch.state.value))
+        has_hold = self._holds.end(command.transaction)
+        for lock in steps_of(rows) if has_hold or changes.is_undo else rows:
+            batch.put(_finished(lock.row, command, batch.now_ms))
+
     def _apply(self, entries: Iterable[Entry], batch: ServiceBatch) -> None:
         """Apply those entries that are ready to commit, and then the entries behind them."""
         stack = list(entries)
@@ -480,10 +520,7 @@ class SerializableRunner(BatchRunner):
             if entry.ahead or not entry.commits:
                 continue
             commits, entry.commits = entry.commits, []
-            batch.state.writes.update(applied(entry.held, batch.state.value))
-            rows, has_hold = entry.current_rows(), self._holds.end(entry.transaction)
-            for lock in steps_of(rows) if has_hold or entry.held.is_undo else rows:
-                batch.put(_finished(lock.row, commits[0].command, batch.now_ms))
+            self._write_commit(entry.held, entry.current_rows(), commits[0].command, batch)
             stack += self.locks.remove(entry)
             for work in commits:
                 self._outcomes.append(Handled(work, _ack(work.command, batch)))
@@ -568,6 +605,10 @@ def _may_be_outdated(trial: _Trial, command: Command) -> bool:
     )
 
 
+def _if_stored(lock: LockRow | None) -> LockRow | None:
+    return None if lock is None or lock.is_carried else lock
+
+
 def _identity(command: Command) -> tuple[str, str, bytes]:
     return command.step, command.operation, command.request
 
@@ -598,6 +639,9 @@ def lock_row(
         needs.taken,
         needs.deltas,
         tuple(own_reads),
+        (),
+        (),
+        entry.is_carried,
     )
     check_size(lock)
     return lock
@@ -624,11 +668,14 @@ def _reply_to(command: Command, entry: Entry) -> Reply:
     """Return a step's vote with its conditions, or report what the step is waiting for."""
     if command.position < entry.placed:
         after = [(one.transaction, one.ticket) for one in entry.ahead] if entry.ahead else ()
-        row = entry.rows[command.step].row
-        return ledger.vote(command, row, entry.ticket, after, is_read_only=not entry.held.exclusive)
+        lock, is_read_only = entry.rows[command.step], not entry.held.exclusive
+        carried = carried_form(lock) if entry.is_carried else None
+        return ledger.vote(
+            command, lock.row, entry.ticket, after, is_read_only=is_read_only, carried=carried
+        )
     blocker = entry.blocker
-    lock = None if blocker is None else LockWait(shown(blocker.key), blocker.entry.transaction)
-    return ledger.answer(command, Status.WORKING, lock=lock, ticket=entry.ticket)
+    wait = None if blocker is None else LockWait(shown(blocker.key), blocker.entry.transaction)
+    return ledger.answer(command, Status.WORKING, lock=wait, ticket=entry.ticket)
 
 
 def _ack(command: Command, batch: ServiceBatch) -> Reply:

@@ -252,7 +252,14 @@ class FlowDriver(Driver[Transaction]):
         return cast("bytes", step.request) if is_logged else None
 
     def will_freeze(self, txn: Transaction) -> bool:
+        run = _flow_of(txn).run
+        if run is not None and run.is_replaying:
+            return True
         return txn.begun.saga in self._freezing and not txn.held_execution
+
+    def may_start_early(self, txn: Transaction) -> bool:
+        assert isinstance(txn.saga, Flow)
+        return txn.saga.has_locking_steps and not self.will_freeze(txn)
 
     def reset_locking_step(self, txn: Transaction, progress: StepProgress) -> None:
         # The next execution may ask for different steps.
@@ -436,7 +443,7 @@ class FlowDriver(Driver[Transaction]):
             conclude(txn, partial(self._obey, txn, following))
         elif execution.is_frozen or _is_locking(following):
             self._obey(txn, following)
-        elif rests_on_others(execution):
+        elif execution.carried_bytes or rests_on_others(execution):
             self._remember_pattern(txn, freezes=True)
             executions.restart(txn, Caution.ALONE)
         else:

@@ -52,8 +52,8 @@ class Parts:
         self._services: dict[str, None] = {}
         self._undone: dict[str, None] = {}
         for stage in stages:
-            for step, answer in stage.left_out:
-                left_out[identity_of(step)] = answer
+            for one in stage.left_out:
+                left_out[identity_of(one.step)] = one.answer
             if stage.part is not None:
                 self._note(stage.number, stage.part)
                 self.logged.update((one.step.name, one) for one in stage.part.steps)

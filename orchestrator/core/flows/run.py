@@ -322,7 +322,7 @@ class FlowRun:
         """
         function, asked, stages = self._function, self._asked, self.stages
         assert function is not None
-        asked.is_running, asked.is_replaying = True, self._is_replaying
+        asked.is_running, asked.is_replaying = True, self.is_replaying
         asked.parks_on_fault = self.has_slept or self._begun.origin is not None
         asked.has_branch_contexts = (
             self._position == len(stages) or stages[self._position].has_branch_contexts
@@ -347,10 +347,11 @@ class FlowRun:
         asked = self._asked
         if asked.fatal:
             return self._failure(asked.fatal)
-        return self._pass_abandoned() if asked.abandoned or self._is_replaying else None
+        return self._pass_abandoned() if asked.abandoned or self.is_replaying else None
 
     @property
-    def _is_replaying(self) -> bool:
+    def is_replaying(self) -> bool:
+        """Whether the log has stages that the function has not reached yet."""
         return self._position < len(self.stages)
 
     def _pass_abandoned(self) -> Fail | None:
@@ -359,7 +360,7 @@ class FlowRun:
             if name not in self._abandoned:
                 self._unlogged[name] = None
         self._asked.abandoned.clear()
-        while self._is_replaying:
+        while self.is_replaying:
             stage = self.stages[self._position]
             known = self._unlogged.keys() | self._abandoned if stage.abandoned else ()
             if kept := next((name for name in stage.abandoned if name not in known), None):
@@ -416,7 +417,7 @@ class FlowRun:
     def _begin_part(self, wall_ms: int) -> Next:
         """End a part that compensating steps have followed, or else send the built-in steps."""
         parts = self._parts
-        if parts.has_called and self._is_replaying:
+        if parts.has_called and self.is_replaying:
             return self._mismatch("asked for a further locking step", None)
         if parts.has_called:
             return self._log_only(wall_ms)
@@ -601,7 +602,7 @@ class FlowRun:
         asked, parts = self._asked, self._parts
         if site := asked.never_awaited():
             return _fault("this call was never awaited: write await before it", site)
-        if self._is_replaying or (self._inbox and self._inbox.logged_before(self._position)):
+        if self.is_replaying or (self._inbox and self._inbox.logged_before(self._position)):
             return self._mismatch("returned", None)
         if parts.last_stage >= 0 and (name := parts.wrongly_undone(asked.undone)):
             return self._mismatch(f"kept the step {name}", None, "has undone it")
@@ -663,7 +664,7 @@ class FlowRun:
             return Fail(ErrorCode.FLOW_FAILED, clipped(message), is_fault=True)
         if fault := self._pass_abandoned():
             return fault
-        if self._is_replaying:
+        if self.is_replaying:
             return self._mismatch(f"aborted with {checked.code}", None)
         if isinstance(error, StepError):
             return Fail(checked.code, checked.message, error.service, error.step)

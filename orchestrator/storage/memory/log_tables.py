@@ -51,6 +51,7 @@ class LogContents(Contents):
         self.owners: dict[int, Columns] = {}
         self.shards: dict[int, Columns] = {}
         self.stores: dict[str, Columns] = {}
+        self.votes: dict[str, Columns] = {}
         # The sequence of each transaction's last record; see `OpenTransaction`.
         self._last_sequences: dict[str, int] = {}
         self._taken_sequences: dict[str, int] = {}
@@ -137,6 +138,9 @@ class LogContents(Contents):
             self.shards[row[0]] = row
         for row in changes.stores:
             self.stores[row[0]] = row
+        self.votes.update((txn, (txn, bytes(data))) for txn, data in changes.voted)
+        for (txn,) in changes.acknowledged:
+            self.votes.pop(txn, None)
 
     def _write_records(self, changes: LogChanges) -> None:
         records: dict[int, Any] = {}
@@ -249,6 +253,9 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
 
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         return dict(Counter((row[2], row[3]) for row in self.contents.sleepers.values()))
+
+    def vote_rows(self) -> list[Columns]:
+        return list(self.contents.votes.values())
 
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         return [

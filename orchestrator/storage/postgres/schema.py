@@ -213,6 +213,9 @@ CREATE INDEX raytx_labels_by_value ON raytx_labels (name, label, txn);
     ),
     # Format 11 changes no table, but earlier releases would ignore its new fields.
     Migration(log="", service=""),
+    Migration(
+        log=f"CREATE TABLE raytx_votes (txn {_TEXT} PRIMARY KEY, data bytea NOT NULL);", service=""
+    ),
 )
 SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)
 

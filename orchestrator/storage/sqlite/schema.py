@@ -145,6 +145,12 @@ _LABELS = statements(
 ) WITHOUT ROWID""",
     "CREATE INDEX raytx_labels_by_value ON raytx_labels (name, label, txn)",
 )
+_VOTES = statements(
+    """CREATE TABLE raytx_votes (  -- the carried votes of commits that are not acknowledged yet
+    txn TEXT PRIMARY KEY,
+    data BLOB NOT NULL  -- CRC-32, then msgpack
+)"""
+)
 LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     _OPERATOR_TABLES,
     TIME_INDEX,
@@ -153,6 +159,7 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     _LABELS,
     # Format 10 changes no table, but earlier releases would ignore its new fields.
     statements(),
+    _VOTES,
 )
 # The oldest schema that readers accept: later migrations only added tables and indexes.
 READABLE_LOG_SCHEMA: Final = 3
@@ -187,7 +194,8 @@ STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
     PRIMARY KEY (txn, step)
 ) WITHOUT ROWID"""
     ),
-    # Formats 8 and 10 change no table of a service, but earlier releases would misread its data.
+    # Formats 8 to 12 change no table of a service, but earlier releases would misread its data.
+    statements(),
     statements(),
     statements(),
 )

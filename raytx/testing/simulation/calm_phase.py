@@ -30,6 +30,7 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import (
     AppendReply,
     AppendRequest,
+    Begun,
     Decided,
     Ended,
     Record,
@@ -79,6 +80,9 @@ class CalmPhase:
         # Callers without an answer, and decided transactions that have not ended.
         self._callers = 0
         self._open: set[str] = set()
+        # The first transaction of each key, and the later ones, which the log never stores.
+        self._bound: dict[str, str] = {}
+        self._repeats: set[str] = set()
         # The steps that are waiting for their service or its provider now, and all steps that have
         # ever waited.
         self._waiting: set[Step] = set()
@@ -148,7 +152,12 @@ class CalmPhase:
         for item in APPEND.decode(body).records:
             record = item.record
             self._once(repr(record))
-            if isinstance(record, Decided):
+            if (
+                isinstance(record, Begun)
+                and self._bound.setdefault(record.key, record.transaction) != record.transaction
+            ):
+                self._repeats.add(record.transaction)
+            if isinstance(record, Decided) and record.transaction not in self._repeats:
                 self._open.add(record.transaction)
                 if record.code in _CONFLICTS and not self._slow:
                     self._needless(f"{record.transaction} is aborted with {record.code}")

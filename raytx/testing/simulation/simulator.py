@@ -38,6 +38,7 @@ _ARRIVALS = frozenset(
         "poll",
         "nothing",
         "register_store",
+        "redo",
         "due",
         "position",
         "query",

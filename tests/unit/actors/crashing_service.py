@@ -118,6 +118,9 @@ app = App([Labels()], [])
 
 
 class Owner:
+    async def redo(self, *_):
+        return []
+
     async def register(self, *_):
         return ""
 

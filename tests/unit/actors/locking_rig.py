@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.locking.runner import SerializableRunner
@@ -26,6 +27,15 @@ class Rig:
     def restart(self) -> None:
         self.store.close()
         self.open()
+
+    def upgrade(self) -> None:
+        """Restart on the data of a release that stored every vote, including those of chains."""
+        rows = [replace(lock, is_carried=False) for lock in self.runner.locks.rows()]
+        self.store.begin()
+        self.store.change_locks({(lock.row.transaction, lock.row.step): lock for lock in rows})
+        self.store.write({}, {}, {}, {})
+        self.store.commit({}, {})
+        self.restart()
 
     def replies(self, *commands):
         works = [Work(command, "shard") for command in commands]

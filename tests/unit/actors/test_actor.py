@@ -110,6 +110,9 @@ class Owner:
         self.asked: list[str] = []
         self.answered = asyncio.Event()
 
+    async def redo(self, *_):
+        return []
+
     async def register(self, name, uuid, sequence):
         assert name == "purse"
         if self.silent:

@@ -83,6 +83,9 @@ class Rig(ServiceProcess):
     def open_store(self, *_):
         return Store(MemoryServiceTables(self.journal))
 
+    async def redo(self, *_):
+        return []
+
     async def register(self, *_):
         return ""
 

@@ -13,6 +13,7 @@ from unit.actors.test_chains import chained, rig_with
 def test_a_voided_entry_without_steps_does_not_become_a_waiter() -> None:
     rig, before, after = rig_with("put a 0"), first_execution(1), first_execution(2)
     rig.send(chained(1, "get a", execution=before), chained(2, "put a 1", execution=before))
+    rig.upgrade()
     # The second entry keeps the locks of its old execution, but its new step fails.
     assert rig.send(chained(2, "add b x", execution=after, epoch=2)) == [(2, "E_SERVICE_ERROR")]
     assert rig.send(chained(1, "get a", execution=after, epoch=2)) == [(1, "yes", 0)]
@@ -25,7 +26,7 @@ def test_a_restart_does_not_chain_an_entry_by_a_write_that_its_next_step_has_und
     rig.send(chained(1, "len"))
     steps = chained(2, "del a"), chained(2, "put a 2", step="t", position=1)
     assert not any(vote.after for vote in rig.replies(*steps))
-    rig.restart()
+    rig.upgrade()
     # The votes had no conditions, so the shard may already have decided to commit.
     rig.send(chained(1, "put a 1", step="t", position=1))
     assert rig.send(commit(2), commit(2, "t"))[:2] == [(2, "ack"), (2, "ack")]
@@ -34,13 +35,13 @@ def test_a_restart_does_not_chain_an_entry_by_a_write_that_its_next_step_has_und
 
 def test_a_restart_does_not_chain_an_entry_behind_the_writes_of_a_replaced_execution() -> None:
     rig, before, after = rig_with("put z 0"), first_execution(1), first_execution(2)
-    rig.send(chained(1, "put a 1", execution=before))
+    rig.send(prepare(1, "put a 1", execution=before))
     assert rig.send(chained(1, "add a x", execution=after, epoch=2)) == [(1, "E_SERVICE_ERROR")]
     # A scan waits for the replaced insert until a restart forgets that insert.
-    rig.restart()
+    rig.upgrade()
     (vote,) = rig.replies(chained(2, "len", "put b 2", execution=after, epoch=2))
     assert (brief(vote), list(vote.after)) == ((2, "yes", 1), [])
-    rig.restart()
+    rig.upgrade()
     # The vote had no conditions, so nothing that happens to the first entry may replace it.
     assert rig.send(replace(rollback(1), epoch=2)) == [(1, "ack")]
     assert rig.send(replace(commit(2, execution=after), epoch=2)) == [(2, "ack")]
@@ -56,7 +57,7 @@ def test_a_scan_waits_for_the_insert_or_deletion_of_a_replaced_execution(
 ) -> None:
     rig, after = rig_with("put a/1 0", "put n 0"), {"execution": first_execution(2), "epoch": 2}
     second = {"step": "t", "position": 1}
-    rig.send(chained(2, "get n"), chained(2, change, **second))
+    rig.send(prepare(2, "get n"), prepare(2, change, **second))
     assert rig.send(chained(2, "get n", **after)) == [(2, "yes", 0)]
     assert rig.send(chained(scanner, scan, **after)) == [(scanner, "waits", change.split()[1], 2)]
     # If the entry had to give up its locks, this write would change the result of its first step.

@@ -6,6 +6,7 @@ import random
 from itertools import count, cycle, islice
 
 import pytest
+from msgspec.structs import replace
 
 from conformance.engines import MemoryEngine
 from raytx.actors.runtime import batch
@@ -129,8 +130,8 @@ def test_a_commit_drops_the_entry_of_another_execution() -> None:
 def test_a_restarted_service_rebuilds_its_chains_and_reuses_no_ticket() -> None:
     rig, steps = rig_with("put a 0"), [chained(n, "add a 1", "get a") for n in (1, 2)]
     before = rig.replies(*steps)
-    rig.restart()
-    assert rig.replies(*steps) == before
+    rig.upgrade()
+    assert rig.replies(*steps) == [replace(one, carried=None) for one in before]
     _, renewed = rig.replies(rollback(1))
     assert brief(renewed) == (2, "yes", 1)
     assert renewed.ticket > before[1].ticket
@@ -290,7 +291,7 @@ def test_a_restarted_service_reruns_the_stored_steps_of_a_voided_entry() -> None
     rig, second = rig_with("put a 0"), {"step": "t", "position": 1, "execution": number}
     steps = chained(2, "add a 10", execution=number), chained(2, "add a 100", "get a", **second)
     rig.send(chained(1, "add a 1"), *steps)
-    rig.restart()
+    rig.upgrade()
     rig.send(rollback(1))
     rows = [(one.row.step, one.execution, one.position) for one in rig.store.lock_rows()]
     assert rows == [("s", number, 0), ("t", number, 1)]

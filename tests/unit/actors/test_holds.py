@@ -141,7 +141,7 @@ def test_a_key_passes_to_a_hold_that_was_chained_behind_a_resumed_one(rig):
     hold(rig, 1, "put a 1")
     rig.replies(resume(1, caution=Caution.NONE), prepare(2, "add a 1", caution=Caution.NONE))
     rig.send(release(2))
-    rig.restart()
+    rig.upgrade()
     rig.send(commit(1, "(resume)", 2))
     (reply,) = rig.replies(prepare(3, "get a"))
     assert reply.message.endswith(txn(2))

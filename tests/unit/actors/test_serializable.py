@@ -114,7 +114,7 @@ def test_a_migration_keeps_the_decided_part_of_a_chain(rig) -> None:
     lines = ["get a", "add a 1", "add a 10", "add a 100", "add a 1000"]
     for number, line in enumerate(lines, 1):
         assert rig.send(prepare(number, line, caution=Caution.NONE))[0][1] == "yes"
-    rig.restart()
+    rig.upgrade()
     inquiries = list(rig.runner.still_open(rig.runner.open_keys(10)).values())
     position = Position(1, "", [Committing(txn(3), 1), Committing(txn(2), 1)])
     rig.replies(*_decisions(inquiries, position))

@@ -61,6 +61,7 @@ def test_a_new_epoch_is_synced(rig):
 
 def test_a_rollback_with_an_entry_behind_it_is_synced(rig):
     rig.send(prepare(1, "get a", caution=Caution.NONE), prepare(2, "put a 1", caution=Caution.NONE))
+    rig.upgrade()
     assert rig.send(first(rollback(1)))[0] == (1, "ack")
 
 
@@ -82,6 +83,7 @@ def test_a_replaced_service_cannot_acknowledge(rig):
 
 def test_a_lost_chain_is_redone_in_order_and_an_undecided_entry_keeps_its_locks(rig):
     rig.send(*(prepare(number, "add a 1", caution=Caution.NONE) for number in (1, 2, 3)))
+    rig.upgrade()
     assert rig.send(first(commit(1)), first(commit(2))) == [(1, "applied"), (2, "applied")]
     lose_power(rig)
     assert rig.state == {}

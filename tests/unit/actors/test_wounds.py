@@ -6,6 +6,7 @@ import asyncio
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.locking.wounds import WoundSender
@@ -30,7 +31,9 @@ def about(number: int, key: str, *, wound: bool) -> Inquiry:
 def test_the_first_of_a_chain_is_asked_about_with_the_contested_key(first, second, key) -> None:
     rig = rig_with("put a 0")
     rig.send(chained(1, *first), chained(2, *second), chained(3, "put y 2"), chained(4, "get z"))
-    assert rig.runner.contests.repeated({3: 1}) == [about(1, key, wound=False)]
+    assert rig.runner.contests.repeated({3: 1}) == [
+        replace(about(1, key, wound=False), is_carried=True)
+    ]
 
 
 @pytest.mark.parametrize(("line", "wounded"), [("put a 1", [3, 4]), ("get a", [])])

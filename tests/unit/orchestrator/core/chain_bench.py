@@ -21,7 +21,13 @@ from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
 from raytx.orchestrator.wire.messages import Command, OutcomeStatus, Reply, SubmitRequest
-from raytx.orchestrator.wire.records import AppendRequest, Decided, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import (
+    AppendRequest,
+    Decided,
+    EpochRecord,
+    RedoRequest,
+    TakeRequest,
+)
 from unit.actors.scripted_services import NOW_MS, Script, Seen, Vault
 
 
@@ -96,6 +102,8 @@ class ChainBench:
         holds: returns whether a command is delayed until `release`.
         loses: returns whether a reply is lost.
         stale: the keys of the transactions whose partition another shard has taken.
+        on_command: is called before a command is delivered.
+        unappended: the Begun records that wait for a later record.
         appends: the decisions of each append that had any.
     """
 
@@ -107,15 +115,13 @@ class ChainBench:
             open_max=4_096,
             serializable={"left", "right"},
         )
-        self.stores = {name: Store(MemoryEngine().open_service()) for name in self.services}
-        self.runners = {
-            name: (SerializableRunner if one.is_serializable else BatchRunner)(
-                name, one.bound, self.stores[name]
-            )
-            for name, one in self.services.items()
-        }
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 10**9)
         self.now_ms, self._sequence = NOW_MS, 0
+        self._engines = {name: MemoryEngine() for name in self.services}
+        self.stores, self.runners, self.unappended = {}, {}, []
+        self.on_command: Callable[[Command], None] = lambda _: None
+        for name in self.services:
+            self.restart(name)
         partitions = list(range(PARTITIONS))
         taken = self.log.take(TakeRequest(1, 0, "first", partitions, 1, "run"), self.now_ms)
         self.core.take_partitions(dict(zip(partitions, taken.epochs, strict=True)), [], NOW_MS)
@@ -127,6 +133,19 @@ class ChainBench:
         self.appends: list[list[Decided]] = []
         self.outcomes, self.events = {}, []
         self._held: list[tuple[str, Command]] = []
+
+    @property
+    def append_count(self) -> int:
+        return self._sequence
+
+    def restart(self, name: str) -> None:
+        """Start a service afresh, which loses its carried votes."""
+        service, store = self.services[name], Store(self._engines[name].open_service())
+        kind = SerializableRunner if service.is_serializable else BatchRunner
+        self.stores[name], self.runners[name] = store, kind(name, service.bound, store)
+        if service.is_serializable:
+            votes = self.log.redo(RedoRequest(name, store.tables.epoch))
+            self.runners[name].run(self.runners[name].commits_of(votes), Retention(), self.now_ms)
 
     def submit(self, saga: str = "flow", **programs: list[str]) -> None:
         """Submit programs by key, in one batch."""
@@ -172,17 +191,25 @@ class ChainBench:
         return dict(QueryState(self.stores[service].value, self.stores[service].sorted_keys))
 
     def run(self, effects: Effects) -> None:
-        while effects.commands or effects.records or effects.outcomes or effects.log_events:
+        while effects != Effects():
             self.core.check()
             self.outcomes |= {caller.peer: outcome for caller, outcome in effects.outcomes}
             self.events += [one.event for one in effects.log_events if one.level != "DEBUG"]
-            following = self._append(effects.records) if effects.records else Effects()
+            self.unappended += effects.records
+            following = Effects()
+            if self.unappended and (
+                effects.needs_append or len(effects.records) > len(effects.early)
+            ):
+                records, self.unappended = self.unappended, []
+                following = self._append(records)
             for service, commands in effects.commands.items():
                 following.include(self._serve(service, commands))
             effects = following
 
     def _serve(self, service: str, commands: list[Command]) -> Effects:
         self.sent += [(service, one) for one in commands]
+        for command in commands:
+            self.on_command(command)
         self._held += [(service, one) for one in commands if self.holds(one)]
         works = [Work(one, "shard") for one in commands if not self.holds(one)]
         runner, found = self.runners[service], Effects()

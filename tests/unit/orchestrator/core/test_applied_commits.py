@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.wire.messages import Kind, Status
+from raytx.orchestrator.wire.messages import Status
 from unit.orchestrator.core.chain_bench import ChainBench, saga_of
 
 # A shard repeats an applied message within this time.
@@ -13,7 +13,7 @@ ORDER = ["left: put a 1", "right: put b 2"]
 
 
 def finishes(bench: ChainBench) -> list[tuple[str, bool]]:
-    sent = [(service, one) for service, one in bench.sent if one.kind is not Kind.PREPARE]
+    sent = [(service, one) for service, one in bench.sent if one.kind and one.attempt]
     return sorted((service, one.may_skip_sync) for service, one in sent)
 
 

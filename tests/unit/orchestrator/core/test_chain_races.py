@@ -91,7 +91,7 @@ def test_the_deploy_check_accepts_a_saga_that_was_stopped_before_its_replay() ->
     bench.cancel("first")
     # The first step has now read None, but the second step's request still contains 1.
     rows = [
-        (name, lock.row) for name in ("left", "right") for lock in bench.stores[name].lock_rows()
+        (name, lock.row) for name in ("left", "right") for lock in bench.runners[name].locks.rows()
     ]
     txn = bench.core._open.by_id[bench.ids["second"]]
     app = App(services=[Left(), Right()], sagas=[saga])

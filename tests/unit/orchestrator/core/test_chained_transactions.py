@@ -216,7 +216,8 @@ def test_a_transaction_never_gives_way_after_it_has_called_a_provider() -> None:
 def test_a_chain_continues_at_once_behind_a_flow_that_has_called_a_quick_provider() -> None:
     bench = ChainBench()
     bench.submit(first=["left: add a 1", "provider: book"], second=[COUNT[0]])
-    assert (bench.said("second"), restarts(bench)) == ([2], 0)
+    # The first flow of its kind restarts, so that its votes are stored before the call.
+    assert (bench.said("second"), restarts(bench)) == ([2], 1)
 
 
 def test_a_transaction_leaves_the_chain_soon_after_the_one_ahead_calls_a_provider() -> None:
@@ -230,14 +231,16 @@ def test_a_transaction_leaves_the_chain_soon_after_the_one_ahead_calls_a_provide
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_prepare_says_whether_it_rests_on_pending_writes_and_how_often_it_restarted(kind) -> None:
+def test_a_prepare_says_whether_its_request_may_be_outdated_and_how_often_it_restarted(
+    kind,
+) -> None:
     bench = behind_an_undecided(COUNT, kind, second=[COUNT[0], "right: put copy {0}"])
     bench.cancel("first")
     assert [
         (one.step, one.is_speculative, one.restarts)
         for _, one in bench.sent
         if (one.transaction, one.kind) == (bench.ids["second"], Kind.PREPARE)
-    ] == [("s0", False, 0), ("s1", True, 0), ("s0", False, 1), ("s1", False, 1)]
+    ] == [("s0", False, 0), ("s1", True, 0), ("s0", False, 1), ("s1", True, 1)]
 
 
 def test_a_decision_relies_only_on_decisions_that_are_not_durable_yet() -> None:

@@ -68,20 +68,19 @@ async def until(condition) -> None:
             await asyncio.sleep(0.001)
 
 
-async def test_decisions_are_sent_before_new_transactions_if_not_all_fit(monkeypatch) -> None:
-    monkeypatch.setattr(log_append, "BATCH_MAX", 3)
+async def test_an_early_begun_waits_for_the_next_record_or_for_a_caller() -> None:
     log, told = Log(), []
-    log.gate.clear()
     writer = appender_of(log, told)
-    writer.add([begun(1)])
-    await until(lambda: log.requests)
-    writer.add([begun(2), begun(3), decided(8), begun(4), decided(9)])
-    log.gate.set()
-    await until(lambda: len(told) == 6)
+    writer.add([begun(1)], {begun(1).transaction})
+    await asyncio.sleep(0)
+    writer.add([decided(1)])
+    await until(lambda: len(told) == 2)
+    writer.add([begun(2)], {begun(2).transaction})
+    writer.hurry()
+    await asyncio.sleep(0)
     assert [[item.record for item in request.records] for request in log.requests] == [
-        [begun(1)],
-        [decided(8), decided(9), begun(2)],
-        [begun(3), begun(4)],
+        [begun(1), decided(1)],
+        [begun(2)],
     ]
 
 
@@ -148,11 +147,9 @@ async def test_long_inputs_are_appended_a_few_at_a_time(monkeypatch) -> None:
     ]
     appender_of(log, told).add(records)
     await until(lambda: len(told) == len(records))
-    # Records that finish work are sent before records that begin new work.
-    first = [records[1], records[0], records[2]]
     assert [[item.record for item in request.records] for request in log.requests] == [
-        first,
+        records[:3],
         records[3:4],
         records[4:],
     ]
-    assert [record for record, _ in told] == first + records[3:]
+    assert [record for record, _ in told] == records

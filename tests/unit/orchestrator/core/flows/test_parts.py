@@ -39,6 +39,7 @@ def run(function, *lines):
 
 
 def assert_clean(bench):
+    bench.wait(300)
     assert (bench.events.count("parked"), bench.core.open_count) == (0, 0)
     assert [bench.stores[name].lock_rows() for name in ("left", "right")] == [[], []]
 
