@@ -8,6 +8,9 @@ handlers. The run must reproduce what really happened:
 - every refusal, at some position between the start and the decision of its transaction;
 - the final state of each service.
 
+A flow with several parts runs each part at the record that ends it. The part must respect what
+other flows hold at that position, and its changes take effect at the flow's commit.
+
 Steps at the services that are not replayed return their recorded results.
 """
 
@@ -15,13 +18,16 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
-from raytx.actors.runtime.state import BatchState, Items, OperationState, QueryState, decode_value
+from raytx.actors.runtime.quantities import TooLittle
+from raytx.actors.runtime.state import BatchState, Items, QueryState, decode_value
 from raytx.actors.service import NotYet, Refused, Service
+from raytx.checkers.serial_holds import Change, SerialHolds, SerialState
+from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.core.flows.run import (
     Commit,
     Fail,
@@ -43,6 +49,8 @@ from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.values.plain import to_plain
+from raytx.orchestrator.wire.erasure import ERASED_TEXT
+from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS, UNDO
 from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
@@ -150,9 +158,10 @@ class _StopError(Exception):
 class _Logged:
     begun: Begun
     flow_records: list[Staged | Woken | Signalled] = field(default_factory=list)
+    # None at the end of a part, which is the last of `flow_records`.
     decided: Decided | None = None
-    # The position of the transaction's Begun or last Woken record. Its locking steps ran after this
-    # position.
+    # The position of the transaction's Begun, last Woken or last part. Its locking steps ran after
+    # this position.
     since: int = 0
     rows: Mapping[str, LedgerRow] = field(default_factory=dict)
     # The last attempt to reproduce a refusal, if none has succeeded yet. The attempt stays valid
@@ -186,6 +195,7 @@ class _Replay:
         self._snapshots = sorted(snapshots, key=lambda one: one.sequence, reverse=True)
         # Refused transactions that are open at the current position.
         self._refusing: dict[str, _Logged] = {}
+        self._holds = SerialHolds()
 
     def run(
         self,
@@ -218,8 +228,7 @@ class _Replay:
 
     def _is_refusal(self, logged: _Logged) -> bool:
         decided = logged.decided
-        assert decided is not None
-        if decided.decision is Decision.COMMIT or decided.code in _NOT_REFUSALS:
+        if decided is None or decided.decision is Decision.COMMIT or decided.code in _NOT_REFUSALS:
             return False
         if decided.service:
             return decided.service in self._explained
@@ -235,7 +244,9 @@ class _Replay:
             if any(attempt.matches for attempt in attempts):
                 self.found.counts["refusals"] += 1
                 del self._refusing[transaction]
-            elif len(attempts) == ORDERS_MAX or any(one.lacks_rows for one in attempts):
+            elif len(attempts) == ORDERS_MAX or any(
+                one.lacks_rows or one.is_inexact for one in attempts
+            ):
                 self.found.counts["refusals_left_out"] += 1
                 del self._refusing[transaction]
             else:
@@ -244,10 +255,15 @@ class _Replay:
 
     def _decide(self, logged: _Logged) -> None:
         decided, transaction = logged.decided, logged.begun.transaction
-        assert decided is not None
+        if decided is None:
+            self._hold(transaction, self._matching(logged).changes)
+            self.found.counts["parts"] += 1
+            return
         if decided.decision is Decision.COMMIT:
             self._commit(logged)
-        elif unexplained := self._refusing.pop(transaction, None):
+            return
+        self._hold(transaction, [])
+        if unexplained := self._refusing.pop(transaction, None):
             assert unexplained.attempt is not None
             text = (
                 f"it was refused with {decided.code} ({decided.message}), but a serial run does "
@@ -256,20 +272,38 @@ class _Replay:
             )
             self.found.differences.append(ReplayDifference("refusal", transaction, clipped(text)))
 
-    def _commit(self, logged: _Logged) -> None:
+    def _hold(self, transaction: str, changes: list[Change]) -> None:
+        if changes or self._holds.of(transaction):
+            self._holds.replace(transaction, changes)
+            for waiting in self._refusing.values():
+                waiting.attempt = None
+
+    def _matching(self, logged: _Logged) -> _Attempt:
+        """Return the attempt that reproduces a part or a commit, or stop the replay."""
         transaction, attempts = logged.begun.transaction, list(self._attempts(logged))
         matching = [attempt for attempt in attempts if attempt.matches]
         if any(attempt.lacks_rows for attempt in attempts):
             raise _StopError(f"a result of {transaction} is no longer in its ledger")
+        if not matching and any(attempt.is_inexact for attempt in attempts):
+            raise _StopError(f"it is unknown which holds {transaction} has seen")
         if not matching and len(attempts) < ORDERS_MAX:
             self.found.differences.append(
                 ReplayDifference("result", transaction, attempts[0].problem)
             )
             raise _StopError(f"the replay diverges at {transaction}")
-        if not matching or any(one.writes() != matching[0].writes() for one in matching[1:]):
+        if not matching or any(one.effect() != matching[0].effect() for one in matching[1:]):
             raise _StopError(f"the order of the parallel steps of {transaction} is unknown")
+        return matching[0]
+
+    def _commit(self, logged: _Logged) -> None:
+        attempt = self._matching(logged)
         self.found.counts["transactions"] += 1
-        writes = matching[0].writes()
+        self._holds.remove(logged.begun.transaction)
+        writes = attempt.writes()
+        for service, key in ((one.service, key) for one in attempt.changes for key in one.taken):
+            value = writes[service, key] and decode_value(writes[service, key] or b"")
+            if type(value) is int and value < 0:
+                self._differs("state", f"{service} {key}", f"it is {value}", "no negative quantity")
         for (service, key), value in writes.items():
             self._states[service].writes[key] = value
         changed: set[_Key] = {*writes, *((service, None) for service, _ in writes)}
@@ -286,7 +320,7 @@ class _Replay:
             raise _StopError(f"the app has no {begun.saga} version {begun.version}") from None
         choices: list[int] = []
         for _ in range(ORDERS_MAX):
-            attempt = _Attempt(self._app, self._states, logged, choices)
+            attempt = _Attempt(self._app, self._states, self._holds, logged, choices)
             attempt.run(saga)
             yield attempt
             if attempt.matches and not attempt.has_conflict:
@@ -337,22 +371,30 @@ class _Attempt:
         lacks_rows: whether the attempt needed a result that is neither replayed nor in a ledger.
         choices: the chosen index and the number of options, for each point at which several steps
             could run next.
+        is_inexact: whether a step may have seen holds that the log does not have at this position.
+        changes: the changes of the flow's earlier parts and of this attempt, in order.
         has_conflict: whether the order of those steps may matter.
     """
 
     def __init__(
-        self, app: App, states: Mapping[str, BatchState], logged: _Logged, choices: Sequence[int]
+        self,
+        app: App,
+        states: Mapping[str, BatchState],
+        holds: SerialHolds,
+        logged: _Logged,
+        choices: Sequence[int],
     ) -> None:
-        assert logged.decided is not None
-        self._app, self._logged, self._decided = app, logged, logged.decided
-        self._commits = logged.decided.decision is Decision.COMMIT
-        self._states = {name: state.layered({}, []) for name, state in states.items()}
+        self._app, self._logged, self._ends_part = app, logged, logged.decided is None
+        # A part is compared like a commit.
+        self._decided = logged.decided or Decided(logged.begun.transaction, Decision.COMMIT, 0)
+        self._commits = self._decided.decision is Decision.COMMIT
+        self._committed, self._holds = states, holds
+        self._keep(holds.of(logged.begun.transaction))
         self._planned = iter(choices)
         self._flow_records = FlowRecords().extended(logged.flow_records)
-        answers = [answer for stage in self._flow_records.stages for answer in stage.answers]
-        answers += (logged.decided.flow or FlowEnd()).answers
+        answers = [*logged_answers(self._flow_records), *(self._decided.flow or FlowEnd()).answers]
         self._recorded = {answer.step: answer for answer in answers}
-        self.matches = self.lacks_rows = self.has_conflict = False
+        self.matches = self.lacks_rows = self.has_conflict = self.is_inexact = False
         self.problem = ""
         self.choices: list[tuple[int, int]] = []
         self.reads: set[_Key] = set()
@@ -367,6 +409,8 @@ class _Attempt:
                 self._run_saga(saga, data)
         except _EndError as end:
             self.problem = clipped(str(end))
+        except _StopError:
+            raise
         except Exception as error:  # noqa: BLE001 - the app's code may raise anything in this state
             self.problem = f"a serial run raises {describe_failure(error)}"
         self.matches = not self.problem
@@ -377,6 +421,16 @@ class _Attempt:
             for service, state in self._states.items()
             for key, value in state.writes.items()
         }
+
+    def effect(self) -> object:
+        """Return what distinguishes two orders of parallel steps; a later undo needs each step."""
+        return sorted(self.changes) if self._ends_part else self.writes()
+
+    def _keep(self, changes: Iterable[Change]) -> None:
+        self.changes = list(changes)
+        self._states = {name: state.layered({}, []) for name, state in self._committed.items()}
+        for change in self.changes:
+            change.apply(self._states[change.service])
 
     def _run_saga(self, saga: Saga, data: Any) -> None:
         results: dict[str, Any] = {}
@@ -417,7 +471,11 @@ class _Attempt:
     def _run_flow(self, flow: Flow, data: Any) -> None:
         following = self._drive(flow, data)
         decided = self._decided
-        if self._commits and isinstance(following, Commit):
+        if self._ends_part:
+            stage = following.record if isinstance(following, Send | Sleep) else None
+            if not (stage and stage.part and self._is_logged(stage)):
+                raise _EndError("in a serial run the flow does not end this part")
+        elif self._commits and isinstance(following, Commit):
             actual = set(decided.commits or ()), _plain((decided.flow or FlowEnd()).value)
             due = set(following.commits), _plain(following.end.value)
             if not _same(actual, due):
@@ -431,9 +489,14 @@ class _Attempt:
             raise _EndError(f"a serial run aborts with {following.code}: {following.message}")
 
     def _drive(self, flow: Flow, data: Any) -> Next:
-        """Run a flow until it ends, or until it proposes a stage that differs from the log."""
+        """Run a flow until it ends, ends a part, or proposes a stage that is not logged."""
         begun, logged = self._logged.begun, self._flow_records
-        stages = logged.stages[:1] if begun.start_ms else []
+        # The earlier parts have run at their own positions.
+        earlier = logged.stages[:-1] if self._ends_part else logged.stages
+        count = max((one.number + 1 for one in earlier if one.part), default=begun.start_ms > 0)
+        stages = logged.stages[:count]
+        if logged.parts and not self._states.keys() <= self._app.serializable:
+            raise _StopError("compensating steps are not replayed in a flow with several parts")
         while True:
             # Hide the events that arrived only while the flow slept in its next `receive`.
             waits = (one.wait for one in logged.stages[len(stages) :] if one.wait)
@@ -444,15 +507,18 @@ class _Attempt:
             run = FlowRun(flow, begun, data, records, self._app.by_saga, limit=thread_limit())
             try:
                 following = run.start(0)
-                while isinstance(following, Send) and self._is_logged(following.record):
+                while isinstance(following, Send) and self._may_pass(following.record):
                     following = run.answer(self._call_all(following.steps), 0)
             finally:
                 run.close()
             is_new_wait = isinstance(following, Sleep) and len(run.stages) > len(stages)
-            if not (is_new_wait and self._is_logged(run.stages[-1])):
+            if not (is_new_wait and self._may_pass(run.stages[-1])):
                 return following
             # Have the input decoded again, because the flow's function may have modified it.
             stages, data = run.stages, None
+
+    def _may_pass(self, stage: Staged | None) -> bool:
+        return not (stage and stage.part) and self._is_logged(stage)
 
     def _is_logged(self, stage: Staged | None) -> bool:
         stages = self._flow_records.stages
@@ -465,7 +531,12 @@ class _Attempt:
         replayed: defaultdict[str, list[FlowStep]] = defaultdict(list)
         for step in steps:
             is_abandoned = self._commits and step.name not in (self._decided.commits or ())
-            if step.service in self._states and (step.locking or not is_abandoned):
+            recorded = self._recorded.get(step.name)
+            if step.operation in BUILT_IN:
+                answers[step.name] = self._run_built_in(step)
+            elif recorded and (recorded.is_left_out or self._is_held(step, recorded)):
+                answers[step.name] = recorded
+            elif step.service in self._states and (step.locking or not is_abandoned):
                 replayed[step.service].append(step)
             else:
                 self.lacks_rows |= step.name not in self._recorded
@@ -478,6 +549,21 @@ class _Attempt:
                 answers[step.name] = self._call(call)
         return [answers[step.name] for step in steps]
 
+    def _run_built_in(self, step: FlowStep) -> StepAnswer:
+        if step.operation == UNDO:
+            undone = decode_plain(step.request)
+            self._keep(change for change in self.changes if change.step not in undone)
+        return StepAnswer(step.name, NO_FIELDS)
+
+    def _is_held(self, step: FlowStep, recorded: StepAnswer) -> bool:
+        """Whether a step was refused for a hold, which may have ended since."""
+        if recorded.code != ErrorCode.HELD or step.service not in self._states:
+            return False
+        holder = recorded.message.rpartition("by transaction ")[2].partition(":")[0]
+        if recorded.message != ERASED_TEXT and step.service not in self._holds.ever.get(holder, ()):
+            raise _EndError(f"step {step.name} was refused for {holder}, which has held nothing")
+        return True
+
     def _choose(self, options: int) -> int:
         if options == 1:
             return 0
@@ -485,15 +571,24 @@ class _Attempt:
         return self.choices[-1][0]
 
     def _call(self, call: _Call) -> StepAnswer:
-        answer, decided = self._run_handlers(call), self._decided
+        recorded, decided = self._recorded.get(call.step), self._decided
+        is_blamed = not self._commits and call.step == decided.step
+        code = decided.code if is_blamed else recorded.code if recorded else ""
+        answer = self._run_handlers(call, code)
         if not self._commits:
-            if call.step == decided.step and answer.code:
+            if is_blamed and answer.code:
                 is_same = (answer.code, answer.message) == (decided.code, decided.message)
                 raise _EndError("" if is_same else f"it gives {answer.code} ({answer.message})")
             return answer
-        if answer.code:
-            raise _EndError(f"a serial run refuses step {call.step}: {answer.message}")
-        recorded, row = self._recorded.get(call.step), self._logged.rows.get(call.step)
+        if answer.code != code:
+            due = f"refuses step {call.step}: {answer.message}"
+            raise _EndError(f"a serial run {due if answer.code else f'accepts step {call.step}'}")
+        if recorded and code:
+            # The message may depend on how much was held.
+            if answer.message != recorded.message and not self.is_inexact:
+                raise _EndError(f"a serial run refuses step {call.step} with: {answer.message}")
+            return recorded
+        row = self._logged.rows.get(call.step)
         pairs = [("result", decode_plain(recorded.result), answer.result)] if recorded else []
         if row is not None and row.request is not None:
             # A row may hold a typed result, so convert it to plain data.
@@ -507,7 +602,29 @@ class _Attempt:
                 )
         return answer
 
-    def _run_handlers(self, call: _Call) -> StepAnswer:
+    def _run_handlers(self, call: _Call, code: str) -> StepAnswer:
+        """Run a step. If it was refused with `code`, a hold that has ended may be the cause."""
+        transaction, holds, released = self._logged.begun.transaction, self._holds, set()
+
+        def held(key: str) -> int:
+            if holds.released[call.service, key]:
+                released.add(key)
+            return holds.taken_by_others(transaction, (call.service, key))
+
+        answer, change, reads = self._try(call, held)
+        if released and answer.code != code:
+            answer, change, reads = self._try(
+                call, lambda key: held(key) + holds.released[call.service, key]
+            )
+        self.is_inexact |= bool(released) and (bool(code) or answer.code != code)
+        if self._commits and (problem := holds.violated_by(transaction, change, reads)):
+            raise _EndError(problem)
+        change.apply(self._states[call.service])
+        self.changes.append(change)
+        return answer
+
+    def _try(self, call: _Call, held: Callable[[str], int]) -> tuple[StepAnswer, Change, list[str]]:
+        """Run a step's handlers, and return its answer, its change and the keys that it read."""
         service, below = call.service, self._states[call.service]
         operation = _service(self._app, service).bound[call.operation]
         reads: set[_Key] = set()
@@ -525,23 +642,27 @@ class _Attempt:
             return below.scan(prefix, after, limit, reverse=reverse)
 
         layer = BatchState(read, keys, stored_scan=scan)
-        state, context = OperationState(layer), fresh_context()
+        state, context = SerialState(layer, held), fresh_context()
         request = context.run(operation.read_stored_request, call.request)
+        change = Change(call.step, service, {}, {}, {})
         try:
             result = context.run(operation.run, state, request)
-            if isinstance(result, Refused):
-                return StepAnswer(call.step, code=result.code, message=result.message)
             if isinstance(result, NotYet):
                 raise _EndError(f"in a serial run step {call.step} waits: {result.reason}")
-            # Encode in the handler's context, because encoding a result may read the state too.
-            encoded, decoded = context.run(operation.encode_result, result)
-            if operation.commit is not None:
-                context.run(operation.commit, state, request, decoded)
-            state.merge()
+            if isinstance(result, Refused):
+                answer = StepAnswer(call.step, code=result.code, message=result.message)
+            else:
+                # Encode in the handler's context, because encoding a result may read the state too.
+                encoded, decoded = context.run(operation.encode_result, result)
+                if operation.commit is not None:
+                    context.run(operation.commit, state, request, decoded)
+                answer, change = StepAnswer(call.step, encoded), state.change(call.step, service)
+        except TooLittle as error:
+            answer = StepAnswer(call.step, code=ErrorCode.TOO_LITTLE, message=str(error))
         finally:
-            self._note(reads, {(service, key) for key in layer.writes})
-        below.writes.update(layer.writes)
-        return StepAnswer(call.step, encoded)
+            self._note(reads, {(service, key) for key in (*change.writes, *change.deltas)})
+        self.is_inexact |= state.has_asked
+        return answer, change, [key for _, key in reads if key is not None]
 
     def _note(self, reads: set[_Key], writes: set[_Key]) -> None:
         key_sets: set[_Key] = {(service, None) for service, _ in writes}
@@ -557,6 +678,7 @@ class _EndError(Exception):
 
 
 def _decisions(records: Iterable[StoredRecord]) -> Iterator[tuple[int, _Logged]]:
+    """Yield each decision and each end of a part, with its position."""
     undecided: dict[str, _Logged] = {}
     for number, stored in enumerate(records):
         record = stored.record
@@ -567,7 +689,11 @@ def _decisions(records: Iterable[StoredRecord]) -> Iterator[tuple[int, _Logged]]
             raise _StopError("the oldest transactions were purged from the log")
         elif logged is not None and isinstance(record, Staged | Woken | Signalled):
             logged.flow_records.append(record)
-            logged.since = stored.sequence if isinstance(record, Woken) else logged.since
+            ends_part = isinstance(record, Staged) and record.part is not None
+            if ends_part:
+                yield stored.sequence, replace(logged, flow_records=[*logged.flow_records])
+            if ends_part or isinstance(record, Woken):
+                logged.since = stored.sequence
         elif logged is not None and isinstance(record, Decided):
             logged.decided = record
             yield stored.sequence, undecided.pop(record.transaction)
@@ -594,7 +720,8 @@ def _service(app: App, name: str) -> Service:
 
 def _identity(stage: Staged) -> object:
     wait = stage.wait and wait_identity(stage.wait)
-    return wait, [(step.name, step.service, step.fingerprint) for step in stage.steps]
+    part = stage.part and ([one.step for one in stage.part.steps], stage.part.undone)
+    return wait, part, [(step.name, step.service, step.fingerprint) for step in stage.steps]
 
 
 def _plain(payload: bytes) -> Any:

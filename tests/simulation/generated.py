@@ -12,6 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, lru_cache, partial
+from itertools import chain
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
@@ -25,7 +26,7 @@ from raytx import (
     Saga,
     Schedule,
     Step,
-    StepFailed,
+    StepError,
     Tx,
     WaitTimeout,
 )
@@ -34,7 +35,9 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.programs import (
+    AMOUNTS,
     PIECES,
+    QUANTITIES,
     Carrier,
     Depot,
     ImpossibleStateError,
@@ -44,6 +47,7 @@ from simulation.programs import (
     Receipt,
     Result,
     agreed,
+    draw_amounts,
     draw_ops,
 )
 
@@ -68,6 +72,7 @@ class Task(NamedTuple):
     program: Program
     depends: bool
     is_optional: bool
+    timeout_ms: int = 0
 
 
 class Stage(NamedTuple):
@@ -83,13 +88,15 @@ class Stage(NamedTuple):
 class Plan(NamedTuple):
     tasks: list[Task]
     stages: Sequence[Stage] = ()
+    # "add" adds 1 to all pieces of the counter, and "look" reads some of them.
+    role: str = ""
 
 
 @lru_cache(maxsize=4_096)
 def plan_of(saga: str, number: int) -> Plan:
     draw, style = random.Random(f"{saga} {number}"), random.Random(number // BLOCK)
     if saga != "flow":
-        return Plan(_tasks(draw, style, [service for service, _ in _shape(saga)], ("no",)))
+        return _plan(draw, style, [service for service, _ in _shape(saga)], ("no",))
     services: list[str] = []
 
     def some(most: int, share: float) -> range:
@@ -100,21 +107,24 @@ def plan_of(saga: str, number: int) -> Plan:
         for length in draw.choice(((1,), (1,), (1,), (1, 1), (1, 1), (2, 1), (1, 2, 1))):
             branches.append(range(len(services), len(services) + length))
             services.extend(draw.choices(choices, k=length))
-        catches = choices is COMPENSATING and draw.random() < 0.7
+        catches = draw.random() < (0.7 if choices is COMPENSATING else falls_back)
         return Stage("gather", branches, catches, choice=draw.choice((0, 0, 1, 2)))
 
     def other(*kinds: str) -> Stage:
         ms = draw.choice((0, 20, 600, 600, 3 * DAY_MS, 40 * DAY_MS))
         return Stage(draw.choice(kinds), (), draw.random() < 0.8, ms, draw.randrange(1_000))
 
-    holds, waits, sends = (style.choice((0, 0.15, 0.6)) for _ in range(3))
+    holds, waits, sends, falls_back, pauses = (style.choice((0, 0.15, 0.6)) for _ in range(5))
     stages = [gather(COMPENSATING) for _ in some(2, holds)]
     stages += [
         other("wait", "wait", "receive", "receive", "sleep", "until") for _ in some(3, waits)
     ]
     draw.shuffle(stages)
-    # A flow may neither wait nor run a compensating step between its locking steps.
-    stages += [gather(LOCKING) for _ in some(3, 0.9)]
+    for _ in some(3, 0.9):
+        stages.append(gather(LOCKING if draw.random() > pauses / 3 else (*LOCKING, *COMPENSATING)))
+        for _ in some(1, pauses):
+            is_wait = draw.random() < 0.6
+            stages.append(other("wait", "receive", "sleep") if is_wait else gather(COMPENSATING))
     if draw.random() < holds / 2:
         services += draw.choice(LOCKING), draw.choice(COMPENSATING)
         stages.append(Stage("gather", ([len(services) - 2], [len(services) - 1])))
@@ -122,15 +132,33 @@ def plan_of(saga: str, number: int) -> Plan:
     for _ in some(2, sends / 2):
         stages.insert(draw.randint(0, len(stages)), other("start", "signal", "after_commit"))
     stages += [other("abort") for _ in some(1, 0.2)]
-    return Plan(_tasks(draw, style, services, ("no", "no", "never")), stages)
+    plan = _plan(draw, style, services, ("no", "no", "never"))
+    return _keeping_the_counter(plan._replace(stages=stages), has_parts=pauses > 0)
 
 
-def _tasks(
+def _keeping_the_counter(plan: Plan, *, has_parts: bool) -> Plan:
+    """Make sure that a flow sees pieces that differ only if raytx is wrong."""
+    if plan.role == "look" and has_parts:
+        # The counter may change between two parts, so only a single step can compare its pieces.
+        silent = (one.program.model_copy(update={"tells": False}) for one in plan.tasks)
+        return plan._replace(tasks=[one._replace(program=next(silent)) for one in plan.tasks])
+    if plan.role != "add":
+        return plan
+    # The flow must not go on without one of its locking steps.
+    locking = {index for index, one in enumerate(plan.tasks) if one.service in LOCKING}
+    stages = [
+        one._replace(catches=False) if locking & {*chain(*one.branches)} else one
+        for one in plan.stages
+    ]
+    return plan._replace(stages=stages)
+
+
+def _plan(
     draw: random.Random, style: random.Random, services: list[str], moods: Sequence[str]
-) -> list[Task]:
-    """A transaction may also read pieces of the counter, or add 1 to all of them."""
+) -> Plan:
     keys, counts = style.choice((1, 2, 4, 8)), style.choice((0, 0.3, 1))
     role = draw.choice(("add", "look")) if draw.random() < counts else ""
+    amounts = style.choice(((), (), AMOUNTS, QUANTITIES, QUANTITIES))
     pieces: list[list[Op]] = [[] for _ in services]
     for service in ("left", "right") if role == "add" and {*LOCKING} <= {*services} else ():
         places = [index for index, one in enumerate(services) if one == service]
@@ -139,12 +167,16 @@ def _tasks(
     tasks = []
     for service, adds in zip(services, pieces, strict=True):
         ops = adds + draw_ops(draw, keys) * (not role or draw.random() < 0.3)
+        if amounts and service in LOCKING and draw.random() < 0.8:
+            ops = adds + draw_amounts(draw, amounts)
         if role == "look" and service in LOCKING:
             ops += [Op("look", piece) for piece in draw.sample(PIECES, draw.randint(1, 2))]
         mood = draw.choice(moods) if service in COMPENSATING and draw.random() < 0.2 else "yes"
         program = Program(ops=ops, salt=draw.randrange(1_000), loops=draw.random() < 0.5, mood=mood)
-        tasks.append(Task(service, program, draw.random() < 0.4, not adds and draw.random() < 0.15))
-    return tasks
+        is_optional = not adds and draw.random() < 0.15
+        has_timeout = mood == "never" or (service in LOCKING and draw.random() < 0.05)
+        tasks.append(Task(service, program, draw.random() < 0.4, is_optional, 1_500 * has_timeout))
+    return Plan(tasks, role=role)
 
 
 def _request(task: Task, owner: str, results: Sequence[Result]) -> Program:
@@ -188,7 +220,7 @@ class _FlowRun:
                 continue
             name = f"s{index}" + "_odd" * (task.depends and is_odd)
             request = _request(task, f"{self.tx.transaction}/{name}", seen)
-            timeout = timedelta(milliseconds=1_500) if request.mood == "never" else None
+            timeout = timedelta(milliseconds=task.timeout_ms) if task.timeout_ms else None
             step = self.tx.step(f"{task.service}.run", request, name=name, timeout=timeout)
             results.append(await step)
             holds += [name] * (task.service == "depot")
@@ -244,7 +276,7 @@ def _length(stage: Stage) -> timedelta:
 async def _run(tx: Tx, data: Input) -> list[int]:
     run = _FlowRun(tx, data.number)
     for index, stage in enumerate(run.plan.stages):
-        with suppress(*(StepFailed, WaitTimeout) * stage.catches):
+        with suppress(*(StepError, WaitTimeout) * stage.catches):
             await getattr(run, stage.kind)(stage, index)
         agreed((one.counter for one in run.results), loops=data.number % 2 == 0)
     if any(task.service == "depot" for task in run.plan.tasks):

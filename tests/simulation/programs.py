@@ -4,13 +4,14 @@ Values are text with one leading "+" for each migration of the service. Results 
 prefix unless it is wrong, so a serial replay on the last release finds any value of an old form.
 
 Keys that begin with "z" are kept by every program. At the serializable services, these are the
-`PIECES` of one counter, which differ only while a transaction is half done.
+`PIECES` of one counter, which differ only while a transaction is half done. Keys that begin with
+"q" are quantities, whose values are numbers that no migration changes.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from math import inf
 from typing import Any, NamedTuple, NoReturn
@@ -24,6 +25,8 @@ from raytx.orchestrator.cpu_limit import thread_limit
 PIECES = ("z0", "z1")
 READS = ("get", "item", "in", "scan", "scan", "scan", "page", "len", "bool", "keys", "items")
 WRITES = ("put", "put", "add", "add", "pop", "del", "take", "default", "update", "popitem", "clear")
+AMOUNTS = ("q take",) * 4 + ("q add",) * 3
+QUANTITIES = (*AMOUNTS, *AMOUNTS, "q get", "q set", "q pop", "q scan", "refuse")
 
 
 class Op(NamedTuple):
@@ -40,6 +43,8 @@ class Program(BaseModel):
     # The counter's value according to earlier steps, and the reaction to another value.
     expected: int | None = None
     loops: bool = False
+    # Whether the result includes the counter's value.
+    tells: bool = True
     # These fields are for the compensating services.
     owner: str = ""
     mood: str = "yes"
@@ -82,6 +87,14 @@ def draw_ops(draw: random.Random, keys: int) -> list[Op]:
     ]
 
 
+def draw_amounts(draw: random.Random, kinds: Sequence[str]) -> list[Op]:
+    count = draw.choice((1, 1, 2))
+    return [
+        Op(draw.choice(kinds), f"q{draw.randrange(2)}", None, draw.randint(0, 4))
+        for _ in range(count)
+    ]
+
+
 def agreed(counters: Iterable[int | None], *, loops: bool) -> int | None:
     """Return the counter's value; raise or loop if its pieces differ."""
     values = set(counters) - {None}
@@ -99,8 +112,8 @@ def _loop() -> NoReturn:
     raise ImpossibleStateError("an endless loop has no time limit")
 
 
-def _migrate(key: str, value: str) -> dict[str, str]:
-    return {key: "+" + value}
+def _migrate(key: str, value: Any) -> dict[str, Any]:
+    return {key: value if key.startswith("q") else "+" + value}
 
 
 class _Interpreter:
@@ -119,7 +132,9 @@ class _Interpreter:
         state[key] = f"{self.tag}{int(self.read(state, key)) + 1}"
 
     def listing(self, state: State, prefix: str) -> Listing:
-        return Listing(items={key: text.removeprefix(self.tag) for key, text in state.scan(prefix)})
+        return Listing(
+            items={key: str(one).removeprefix(self.tag) for key, one in state.scan(prefix)}
+        )
 
     def interpret(self, state: State, program: Program) -> Result | Refused:
         seen, counters = [], [program.expected]
@@ -131,7 +146,8 @@ class _Interpreter:
                 seen.append(self._apply(state, op, f"{self.tag}{digest}"))
             elif self.digest(digest, state.get(op.key)) % 2:
                 return Refused("ODD", str(digest))
-        return Result(digest=self.digest(seen), counter=agreed(counters, loops=program.loops))
+        counter = agreed(counters, loops=program.loops)
+        return Result(digest=self.digest(seen), counter=counter if program.tells else None)
 
     def _apply(self, state: State, op: Op, value: str) -> Any:
         key, prefix = op.key, op.key[0]
@@ -166,6 +182,12 @@ class _Interpreter:
             "update": lambda: state.update(dict.fromkeys((key, op.after or key), value)),
             "popitem": lambda: keeping(lambda: bool(state) and state.popitem()),
             "clear": lambda: keeping(state.clear),
+            "q take": lambda: state.take(key, op.limit),
+            "q add": lambda: state.add(key, op.limit + 1),
+            "q get": lambda: state.get(key),
+            "q set": lambda: state.__setitem__(key, op.limit),
+            "q pop": lambda: state.pop(key, None),
+            "q scan": lambda: list(state.scan("q")),
         }[op.kind]()
 
 

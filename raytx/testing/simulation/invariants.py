@@ -13,7 +13,7 @@ from raytx.orchestrator.runtime.participant import LedgerReader, StepState
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import oldest_id
-from raytx.orchestrator.wire.messages import OutcomeStatus
+from raytx.orchestrator.wire.messages import BUILT_IN, OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
 from raytx.testing.simulation.calm_phase import REQUESTS
 from raytx.testing.simulation.cluster import SimulatedCluster
@@ -27,7 +27,7 @@ from raytx.testing.simulation.workload import Answer, flows_of
 _FIRST = frozenset({"ASKED", "PREPARED", "REFUSED", "ROLLED_BACK", "DONE"})
 # The states with which a locking step may first enter the ledger. Until the decision, the step has
 # only a lock row.
-_FIRST_LOCKING = frozenset({"COMMITTED", "ROLLED_BACK"})
+_FIRST_LOCKING = frozenset({"COMMITTED", "ROLLED_BACK", "REFUSED"})
 _NEXT = {
     ("PREPARED", "COMMITTED"),
     ("PREPARED", "ROLLED_BACK"),
@@ -284,8 +284,12 @@ def _results(
     if entry.flow and entry.decided and entry.decided.flow:
         if answer.outcome.value != entry.decided.flow.value:
             yield Guarantee.KEPT, f"{answer.key} got a different value than its flow returned"
-        logged = chain(*(stage.steps for stage in entry.flow.stages), entry.decided.flow.locking)
-        steps = [step for step in logged if step.name in (entry.decided.commits or ())]
+        staged = (step for stage in entry.flow.stages for step in stage.steps)
+        held = (one.step for part in entry.flow.parts for one in part.steps)
+        last = (step for step in entry.decided.flow.locking if step.operation not in BUILT_IN)
+        steps = [
+            one for one in chain(staged, held, last) if one.name in (entry.decided.commits or ())
+        ]
     for step in steps:
         if step.name not in results and (entry.begun.transaction, step.name) in cluster.parked:
             # A caller does not wait for a parked step.

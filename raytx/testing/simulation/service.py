@@ -252,9 +252,17 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if command.kind is Kind.PERFORM:
             return commits or (self.role, command.step) in _after_abort(self.cluster.app)
         if self.cluster.app.by_service[self.role].is_serializable:
-            is_due = commits and (
-                command.kind is Kind.ROLLBACK or command.execution == decided.execution
-            )
+            is_due = commits and command.execution == decided.execution
+            if command.kind is Kind.ROLLBACK:
+                # An entry that has only refusals is rolled back.
+                here = (
+                    (one for one in decided.flow.locking if one.service == self.role)
+                    if decided.flow
+                    else ()
+                )
+                is_due = commits and (
+                    decided.commits is None or any(one.name in decided.commits for one in here)
+                )
         else:
             is_due = commits and (decided.commits is None or command.step in decided.commits)
         return is_due is (command.kind is Kind.COMMIT)

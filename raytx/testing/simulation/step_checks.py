@@ -14,8 +14,10 @@ from typing import Any
 
 from raytx.actors.runtime.batch import BatchRunner, Runs, ServiceBatch, Work
 from raytx.actors.runtime.ledger import Key
+from raytx.actors.runtime.locking.changes import steps_of
 from raytx.actors.runtime.locking.locks import ALL_KEYS, Entry, KeyRange, Writes, covers
 from raytx.actors.runtime.state import State
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import key_range
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
 from raytx.testing.simulation.world import World
@@ -62,13 +64,13 @@ class StepChecks:
         writes: dict[Entry, Writes] = {entry: {} for entry in locks.entries.values()}
         readers = []
         for entry, net in writes.items():
-            rows = [lock for lock in entry.rows.values() if lock.execution == entry.execution]
-            for lock in sorted(rows, key=attrgetter("position")):
-                net.update(lock.writes)
-                readers.append((entry, lock.row.step))
+            for lock in steps_of(entry.current_rows()):
+                net.update({} if lock.undone else lock.writes)
+            readers += [(entry, lock.row.step) for lock in entry.current_rows()]
         for (reader, step), writer in product(readers, writes):
             state = self._ran.get((reader.transaction, step))
-            if state is None or reader is writer:
+            # A step that has met a hold keeps only some of its locks.
+            if state is None or reader is writer or reader.rows[step].row.code == ErrorCode.HELD:
                 continue
             for key in state.affected_by(writes[writer], batch):
                 if not _is_behind(*sorted((reader, writer), key=attrgetter("order"), reverse=True)):
@@ -134,6 +136,15 @@ class _WatchedState(State):
         self._read(key)
         del self._state[key]
         self._written.add(key)
+
+    def take(self, key: str, amount: int) -> None:
+        self._state.take(key, amount)
+
+    def add(self, key: str, amount: int) -> None:
+        self._state.add(key, amount)
+
+    def held(self, key: str) -> int:
+        return self._state.held(key)
 
     def __iter__(self) -> Iterator[str]:
         return (key for key, _ in self._listed(ALL_KEYS, ((key, None) for key in self._state)))
