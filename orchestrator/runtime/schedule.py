@@ -18,14 +18,14 @@ from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError
 from raytx.orchestrator.user_code import describe_failure, fresh_context, location_of
 
 _POLICIES = ("all", "last", "none")
+_OVERLAPS = ("allow", "skip", "queue")
 
 
 @dataclass(frozen=True, eq=False)
 class Schedule:
     """Starts one transaction at each tick of a cron expression, with the key `NAME/UTC-TIME`.
 
-    Each tick at a fixed time of day runs once on the days when clocks change. A tick does not wait
-    for the previous tick's transaction.
+    Each tick at a fixed time of day runs once on the days when clocks change.
 
     Args:
         name: lower-case letters, digits and _.
@@ -35,6 +35,9 @@ class Schedule:
         zone: an IANA time zone, such as "Europe/London".
         missed: which of the ticks that passed during an outage or a pause to start afterwards:
             "all" (oldest first), only the "last", or "none".
+        overlap: what to do with a tick while the previous tick's transaction is open: "allow" it
+            to start, "skip" it, or "queue" it until that transaction has ended. `missed` applies to
+            the ticks in the queue too.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION, naming the schedule and the argument.
@@ -47,6 +50,7 @@ class Schedule:
     input: Callable[[datetime], Any]
     zone: str = "UTC"
     missed: Literal["all", "last", "none"] = "all"
+    overlap: Literal["allow", "skip", "queue"] = "allow"
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
@@ -59,6 +63,8 @@ class Schedule:
             )
         if self.missed not in _POLICIES:
             raise self._error(f'`missed` must be "all", "last" or "none"; got {self.missed!r}')
+        if self.overlap not in _OVERLAPS:
+            raise self._error(f'`overlap` must be "allow", "skip" or "queue"; got {self.overlap!r}')
         check_function(f"schedule {self.name!r}: `input`", self.input, "the tick's time")
         self._check_zone()
         self._check_cron()

@@ -127,9 +127,24 @@ class Scheduler:
         for tick_ms in due:
             if schedule.missed == "none" and wall_ms - tick_ms > LATE_MS:
                 await self._move(tick_ms)
-            elif not await self._start(tick_ms):
+            elif schedule.overlap == "allow" or not await self._is_overlapping():
+                if not await self._start(tick_ms):
+                    return False
+            elif schedule.overlap == "skip":
+                await self._move(tick_ms)
+            else:
+                self._note("", "")
+                self.next_ms = tick_ms
                 return False
         return True
+
+    async def _is_overlapping(self) -> bool:
+        """Whether the transaction of the last tick that was started is still open."""
+        state = await self._move()
+        if state is None or not state.transaction:
+            return False
+        found = await call_until_answered(lambda: self._log.load_unless_asleep([state.transaction]))
+        return any(isinstance(one, str) or not one.ended_ms for one in found)
 
     def _doubt_about(self, due: list[int], wall_ms: int) -> str:
         """Say why an operator must confirm the clock before these ticks are handled, if so."""
