@@ -301,6 +301,16 @@ def failing(observed: Observed) -> Iterator[Advice]:
         )
 
 
+def deferred(observed: Observed) -> Iterator[Advice]:
+    for lane, count in observed.backlog.deferred.items():
+        yield warning(
+            f"{plural(count, 'committed transaction')} waiting on disk for the after-commit step "
+            f"{lane}",
+            "the service is failing or too slow; `raytx list --state committing` lists them. They "
+            "continue automatically, and new transactions are not affected",
+        )
+
+
 def crowded(observed: Observed) -> Iterator[Advice]:
     for saga in sorted({saga for actor in observed.actors for saga in actor.get("crowded") or ()}):
         yield warning(
@@ -416,6 +426,7 @@ RULES = (
     recovering,
     parked,
     failing,
+    deferred,
     crowded,
     schedules,
     undone,

@@ -324,7 +324,7 @@ def join_timeline(
         notes=list(notes),
         trace_id=place.trace_id if place else "",
         sampled=bool(place and place.sampled),
-        waiting=list(stored.waits),
+        waiting=[_with_step(one) for one in stored.waits],
         parent=begun.origin.transaction if isinstance(begun.origin, Parent) else "",
         schedule=begun.origin.schedule if isinstance(begun.origin, Tick) else "",
         start_ms=begun.start_ms,
@@ -346,6 +346,14 @@ def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Ti
     ]
     lock_waits = own + caused[:LOCKS_SHOWN_MAX]
     return replace(view, lock_waits=lock_waits, failing=list(failing.values()), steps=steps)
+
+
+def _with_step(wait: Parked) -> Parked:
+    """Show a deferral as the wait of the step that caused it."""
+    if wait.deferral is None:
+        return wait
+    message = f"deferred until its service has room ({wait.message})"
+    return msgspec.structs.replace(wait, step=wait.deferral.step, message=message, deferral=None)
 
 
 def _notes_on_losses(view: Timeline, losses: Iterable[Loss]) -> list[str]:

@@ -11,7 +11,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, overload
@@ -30,10 +30,11 @@ from raytx.orchestrator.client.locate import (
     named_app,
     named_directory,
 )
-from raytx.orchestrator.client.query_sender import SnapshotQuery
+from raytx.orchestrator.client.query_sender import QUERY_S_DEFAULT, SnapshotQuery
 from raytx.orchestrator.client.standby import Standby
 from raytx.orchestrator.core.admission import check_deadline
 from raytx.orchestrator.core.operator_actions import check_act
+from raytx.orchestrator.definitions.asked import EPOCH, MS
 from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, NAME, Saga, check_key, in_ms
@@ -59,7 +60,14 @@ from raytx.orchestrator.errors import (
     unreachable_error,
     wrong_type,
 )
-from raytx.orchestrator.limits import ECHO_CHARS_MAX, EVENT_BYTES_MAX, clipped, is_encodable
+from raytx.orchestrator.limits import (
+    ECHO_CHARS_MAX,
+    EVENT_BYTES_MAX,
+    FLOW_WAIT_DAYS_MAX,
+    FLOW_WAIT_MS_MAX,
+    clipped,
+    is_encodable,
+)
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded, decimals_of
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
@@ -89,7 +97,6 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.trace_context import parse, problem_of
 
 WAIT_MS_MAX = 24 * 60 * 60 * 1000
-QUERY_S_DEFAULT = 30.0
 QUERY_S_MAX = 24 * 60 * 60
 SNAPSHOT_QUERIES_MAX = 10_000
 # The number of random bytes in a generated idempotency key.
@@ -176,6 +183,7 @@ class Client:
         deadline_ms: int | timedelta | None = None,
         traceparent: str | None = None,
         wait_ms: int | timedelta = 0,
+        at: datetime | None = None,
     ) -> Handle[ValueT]: ...
 
     @overload
@@ -188,6 +196,7 @@ class Client:
         deadline_ms: int | timedelta | None = None,
         traceparent: str | None = None,
         wait_ms: int | timedelta = 0,
+        at: datetime | None = None,
     ) -> Handle: ...
 
     def submit(
@@ -199,6 +208,7 @@ class Client:
         deadline_ms: int | timedelta | None = None,
         traceparent: str | None = None,
         wait_ms: int | timedelta = 0,
+        at: datetime | None = None,
     ) -> Handle:
         """Start a transaction. The call returns at once; concurrent submits are sent in batches.
 
@@ -217,6 +227,9 @@ class Client:
                 overloaded, up to 24 h. When this time is over, the handle fails with E_OVERLOADED.
                 With 0, the request does not wait. There is no limit on the number of waiting
                 requests that are held in memory.
+            at: when to run the first step, with a time zone and at most 400 days from now. The
+                transaction is stored at once, which `handle.accepted()` reports. Until then it
+                sleeps, and can be cancelled. A later submit of the key does not change the time.
 
         Returns:
             A handle. Call `handle.outcome()`, or `await handle`. The handle fails at once with
@@ -237,7 +250,8 @@ class Client:
         untraced = traceparent is None and self._current_traceparent is None
         trace = "" if untraced else self._place_in_trace(traceparent)
         value_type = saga.value_type if isinstance(saga, Flow) else Any
-        return self._begin(used, data, key, deadline, trace, wait, value_type)
+        start_ms = 0 if at is None else _checked_start(at)
+        return self._begin(used, data, key, deadline, trace, wait, value_type, start_ms)
 
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
         """Ask for the outcome of an earlier transaction, by key or by id.
@@ -565,7 +579,14 @@ class Client:
         before = self._used.get(name) if isinstance(name, str) else None
         if before is not None and before.shapes is self.deployment.input_shapes:
             return before
-        found, shapes = self.deployment.app.saga(name), self.deployment.current_input_shapes()
+        app, shapes = self.deployment.app, self.deployment.current_input_shapes()
+        if isinstance(name, str) and name in shapes and name not in app.saga_names:
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_SAGA,
+                f"saga: the deployment has {name!r}, but this process does not. This process is "
+                "stale: restart it with the deployed code",
+            )
+        found = app.saga(name)
         if before is not None and before.shapes == shapes:
             check = before.check
         else:
@@ -586,6 +607,7 @@ class Client:
         trace: str,
         wait: int,
         value_type: Any,
+        start_ms: int,
     ) -> Handle:
         name = used.saga.name
         # Check for a refusal before encoding the input, so that refusals stay cheap.
@@ -597,7 +619,9 @@ class Client:
         payload = with_decimal_context(self._decimals(), used.encode, data)
         return self._connection.request(
             key,
-            lambda number: SubmitRequest(number, key, name, payload, deadline, trace),
+            lambda number: SubmitRequest(
+                number, key, name, payload, deadline, trace, None, start_ms
+            ),
             self.cancel_handle,
             wait_ms=wait,
             value_type=value_type,
@@ -866,6 +890,20 @@ def _checked_deadline(deadline: int | timedelta) -> int:
     # On the wire, 0 means the saga's own deadline.
     check_deadline(deadline_ms or -1)
     return deadline_ms
+
+
+def _checked_start(at: datetime) -> int:
+    if not isinstance(at, datetime) or at.utcoffset() is None:
+        raise invalid_input(
+            "at: must be a datetime with a time zone, such as datetime.now(UTC) + "
+            f"timedelta(days=1); got {clipped(repr(at), ECHO_CHARS_MAX)}",
+            "at",
+        )
+    start_ms = -((EPOCH - at) // MS)
+    if start_ms - time.time_ns() // 1_000_000 > FLOW_WAIT_MS_MAX:
+        raise invalid_input(f"at: {at} is more than {FLOW_WAIT_DAYS_MAX} days away", "at")
+    # On the wire, 0 means no delay.
+    return max(start_ms, 1)
 
 
 def _checked_wait(wait: int | timedelta) -> int:

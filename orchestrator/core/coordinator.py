@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from raytx.orchestrator.core import admission, inquiries
 from raytx.orchestrator.core.counters import Counts
+from raytx.orchestrator.core.deferrals import Deferrals
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.driver import Drivers
 from raytx.orchestrator.core.effects import (
@@ -36,9 +37,10 @@ from raytx.orchestrator.core.failing_steps import FailingStep, failing_steps
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
+from raytx.orchestrator.core.lanes import Lanes
 from raytx.orchestrator.core.open_transactions import PARKED_PER_SLOT, OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
-from raytx.orchestrator.core.recovery import Recovery
+from raytx.orchestrator.core.recovery import INTERVAL_MS, Recovery
 from raytx.orchestrator.core.sagas import SagaDriver
 from raytx.orchestrator.core.service_limits import BreakerReport, Overload, ServiceLimits
 from raytx.orchestrator.core.states import RunState, Trust
@@ -91,6 +93,7 @@ from raytx.orchestrator.wire.records import (
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _STORED, _FENCED, _NEW = AppendStatus.STORED, AppendStatus.FENCED, RunState.NEW
+_PERFORM, _ACK = Kind.PERFORM, Status.ACK
 # After a key was submitted again, Begun goes first for this long, so that a storm of retries runs
 # no handlers.
 REUSED_KEY_MS = 1_000
@@ -152,7 +155,7 @@ class Coordinator:
         self._timers = Timers()
         self._open = OpenTransactions(reserved_max=open_max // 4)
         self._call = CoreCall(limit)
-        self._delivery = Delivery(self._call, self._timers, service_limits)
+        self._delivery = Delivery(self._call, self._timers, service_limits, Lanes(open_max))
         shared = self._call, self._delivery, self._open
         self._protocol = protocol = TwoPhaseCommit(
             *shared,
@@ -170,7 +173,14 @@ class Coordinator:
         self._operator_actions = OperatorActions(
             self._call, self._open, self._protocol, self._recovery
         )
-        self._sleepers = Sleepers(*shared, self._protocol, self._recovery, open_max=open_max)
+        self._deferrals = Deferrals(*shared, protocol.finishing)
+        self._sleepers = Sleepers(
+            *shared,
+            protocol,
+            self._recovery,
+            open_max=open_max,
+            has_flows=any(self._drivers.of(saga) is self._flows for saga in sagas.values()),
+        )
         self._signals = Signals(self._call, sagas)
 
     def submit(self, requests: Sequence[tuple[ReplyTo, SubmitRequest]], now_ms: int) -> Effects:
@@ -199,11 +209,13 @@ class Coordinator:
     def receive(self, replies: Iterable[Reply], now_ms: int) -> Effects:
         """Handle votes and acknowledgements, ignoring those for transactions no longer open."""
         effects = self._start_call(now_ms)
-        open_by_id, protocol = self._open.by_id, self._protocol
+        open_by_id, protocol, lanes = self._open.by_id, self._protocol, self._delivery.lanes.by_name
         for reply in replies:
             txn = open_by_id.get(reply.transaction)
             if txn is not None:
                 protocol.on_reply(txn, reply)
+                if lanes or (reply.kind is _PERFORM and reply.status is not _ACK):
+                    self._review(txn, reply)
         protocol.executions.break_deadlocks()
         return effects
 
@@ -216,6 +228,7 @@ class Coordinator:
                 if txn.fault is not None and txn.fault.retry_ms <= now_ms:
                     self._recovery.retry_parked(txn)
                 self._protocol.on_due(txn)
+                self._review(txn)
         self._recovery.resume_next()
         self._protocol.trials.tick()
         self._sleepers.tick()
@@ -309,6 +322,13 @@ class Coordinator:
         self._signals.expire()
         self._sleepers.ask_soon()
         self._ask_for_sleepers()
+        return effects
+
+    def expect_sleepers(self, now_ms: int) -> Effects:
+        """Poll often even in an app without flows, because the log has sleepers."""
+        effects = self._start_call(now_ms)
+        if not self.is_paused:
+            self._sleepers.keep_polling()
         return effects
 
     def wake(self, due: Sequence[DueSleeper], now_ms: int) -> Effects:
@@ -668,10 +688,22 @@ class Coordinator:
     def _answer(self, stored: StoredTransaction, subscribers: list[Subscriber]) -> None:
         """Answer callers from a stored transaction, without ever resuming a flow."""
         has_ended = stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED)
-        if not stored.begun.may_sleep or has_ended or stored.begun.transaction in self._open.by_id:
+        is_known = has_ended or stored.begun.transaction in self._open.by_id
+        if is_known or stored.deferral or not stored.begun.may_sleep:
             self._recovery.answer(stored, subscribers, self.watermark_ms)
         else:
             self._sleepers.answer(stored, subscribers)
+
+    def _review(self, txn: Transaction, reply: Reply | None = None) -> None:
+        """Defer a transaction if only its performs are left, and wake others once one has ended."""
+        if txn.decided is None or txn.unapplied:
+            return
+        if reply is not None and reply.kind is _PERFORM:
+            self._deferrals.note_reply(txn, reply)
+        if self._deferrals.review(txn):
+            self._sleepers.keep_polling()
+        elif txn.ended and txn.recovered:
+            self._sleepers.ask_soon(INTERVAL_MS)
 
     def _ask_for_sleepers(self) -> None:
         if self._call.now_ms >= self.drain_until_ms:
@@ -701,7 +733,7 @@ class Coordinator:
         txn = self._open.by_id.get(record.transaction)
         if txn is None or txn.run_state is not _NEW:
             return
-        if result.status is _STORED and not txn.subscribers:
+        if result.status is _STORED and not txn.subscribers and not record.start_ms:
             self._protocol.start(txn)
             return
         subscribers, txn.subscribers = txn.subscribers, []
@@ -731,7 +763,8 @@ class Coordinator:
         self._protocol.finishing.forget(txn)
         record = txn.begun
         if result.status is _STORED:
-            self._sleepers.on_delayed(record, subscribers)
+            callers = [Subscriber(caller, record.fingerprint) for caller in txn.callers]
+            self._sleepers.on_delayed(record, [*callers, *subscribers])
         elif result.status is AppendStatus.ALREADY_SENT:
             self._call.accept(subscribers[0].caller, "")
             for subscriber in subscribers[1:]:
@@ -794,6 +827,8 @@ class Coordinator:
             )
             return
         self._protocol.decisions.on_decided(txn, result.decided)
+        if self._delivery.lanes.by_name:
+            self._review(txn)
 
     def _on_key_cancelled(self, record: CancelledKey, result: AppendResult) -> None:
         subscriber = self._cancelling.pop(record.transaction, None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
+from raytx.orchestrator.core.lanes import Lanes
 from raytx.orchestrator.core.service_limits import ServiceLimits
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import StepProgress
@@ -19,6 +20,8 @@ from raytx.orchestrator.wire.records import TransactionState
 NO_TRANSACTION = ""
 # How often to check whether a message to a paused service can be sent.
 PAUSED_CHECK_MS = 1_000
+# A perform that its lane holds back is sent after this time, unless it is deferred by then.
+HELD_BACK_MS = 1_000
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARE, _NO_CAUTION = Kind.PREPARE, Caution.NONE
 # After this many restarts a STRICT step is trusted, so that a slow or failing handler can end.
@@ -28,7 +31,10 @@ DOUBTED_RESTARTS_MAX = 32
 class Delivery:
     """Turns a step's progress into commands, but never chooses which message to send."""
 
-    def __init__(self, call: CoreCall, timers: Timers, policy: ServiceLimitsPolicy) -> None:
+    def __init__(
+        self, call: CoreCall, timers: Timers, policy: ServiceLimitsPolicy, lanes: Lanes
+    ) -> None:
+        self.lanes = lanes
         self.service_limits = ServiceLimits(policy, call.log)
         # The services that an operator has paused. They get no prepares or performs.
         self.paused: frozenset[str] = frozenset()
@@ -36,7 +42,10 @@ class Delivery:
 
     def send_first(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the first commit, rollback or perform of a step."""
-        if not self.service_limits.open_breakers or not self.blocked_by_breaker(txn, progress):
+        step = progress.step
+        if self.lanes.by_name and step.after_commit and self.lanes.holds_back(txn.id, step):
+            self.retry_at(txn, progress, HELD_BACK_MS)
+        elif not self.service_limits.open_breakers or not self.blocked_by_breaker(txn, progress):
             self.send(txn, progress)
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:

@@ -25,6 +25,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raytx.orchestrator.core import admission
+from raytx.orchestrator.core.deferrals import skip_done_steps, with_results
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.driver import Drivers
 from raytx.orchestrator.core.effects import CoreCall, Subscriber
@@ -96,7 +97,9 @@ class Recovery:
         fitting = self.fitting(stored, subscribers)
         if not fitting:
             return
-        if (
+        if txn is None and stored.decided is not None and (deferral := stored.deferral):
+            self._answer_ended(stored, with_results(stored.decided, deferral), fitting)
+        elif (
             txn is None
             and stored.decided is not None
             and self._has_final_outcome(stored, watermark_ms)
@@ -273,6 +276,8 @@ class Recovery:
             txn.plan_finish(stored.decided)
             for step in stored.sent_steps:
                 txn.move_step(txn.steps[step], StepEvent.SKIP)
+            if (deferral := stored.deferral) is not None:
+                skip_done_steps(txn, deferral)
         if not txn.driver.knows_steps(txn):
             txn.resolved_steps = {one.step: one.awaited for one in stored.resolved}
         for resolved in stored.resolved:

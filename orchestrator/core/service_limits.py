@@ -53,6 +53,7 @@ class ServiceLimits:
     the service's response times, because retries make a slow service slower. Steps that wait for an
     external call or a lock are counted separately, by operation, and block only the sagas that need
     that operation. Steps that wait on `NotYet` are not counted, and have their own retry budget.
+    Nor are after-commit steps that fail or call a provider, because `Lanes` limits those.
     """
 
     def __init__(self, policy: ServiceLimitsPolicy, log: Callable[[LogEvent], None]) -> None:
@@ -109,7 +110,9 @@ class ServiceLimits:
         """Record that the service is working on the step, perhaps in an external call."""
         load = self._load_of(progress)
         load.breaker.on_sign_of_life(now_ms)
-        if progress.outside_calls:
+        if progress.outside_calls and progress.step.after_commit:
+            progress.stop_awaiting()
+        elif progress.outside_calls:
             progress.await_outside()
 
     def on_lock_wait(self, progress: StepProgress, now_ms: int) -> None:
@@ -129,7 +132,7 @@ class ServiceLimits:
         """
         load = self._load_of(progress)
         self._report_to_breaker(load, progress, now_ms)
-        if progress.waits:
+        if progress.waits or progress.step.after_commit:
             progress.stop_awaiting()
         elif outside_call:
             progress.await_outside()

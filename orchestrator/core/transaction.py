@@ -347,8 +347,7 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def has_no_caller(self) -> bool:
-        """Whether a flow or a schedule started the transaction, so that nobody would retry it."""
-        return self.begun.origin is not None
+        return self.begun.has_no_caller
 
     @property
     def parks_on_fault(self) -> bool:
@@ -358,7 +357,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def outlasts_trouble(self) -> bool:
         """Whether an outage or a deadline parks the transaction too."""
-        return self.begun.origin is not None and not self.decision_may_be_lost
+        return self.begun.has_no_caller and not self.decision_may_be_lost
 
     @property
     def is_finished(self) -> bool:

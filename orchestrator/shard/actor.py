@@ -338,6 +338,8 @@ class Shard(Actor):
         is_paused = self._core.is_paused = self._settings.paused
         resumed = [] if is_paused else taken.open
         self._apply(self._core.take_partitions(epochs, resumed, self._now_ms()))
+        if taken.has_sleepers:
+            self._apply(self._core.expect_sleepers(self._now_ms()))
         self._start_serving()
         if not is_paused:
             self._start_timers(app)

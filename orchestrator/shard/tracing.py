@@ -251,9 +251,7 @@ class ShardSpans:
                 and (result.status is not AppendStatus.STORED or record.start_ms)
             ):
                 del self.open[record.transaction]
-            elif (
-                isinstance(record, Staged) and record.wait and result.status is AppendStatus.STORED
-            ):
+            elif result.status is AppendStatus.STORED and _leaves_memory(record):
                 for step in list(traced.attempts):
                     self._attempt_ended(traced, step, UNANSWERED, "")
                 del self.open[record.transaction]
@@ -391,6 +389,12 @@ class ShardSpans:
         )
         cause = parse(origin.traceparent) if isinstance(origin, Parent) else None
         self._tracer.write(whole._replace(cause=cause))
+
+
+def _leaves_memory(record: Record) -> bool:
+    if isinstance(record, Staged):
+        return record.wait is not None
+    return isinstance(record, Parked) and record.deferral is not None
 
 
 def open_shard_spans(path: str, actor: str, data_dir: Path) -> ShardSpans | None:

@@ -211,7 +211,29 @@ def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:
     return [row[0] for one in queries for row in sql.rows_in(f"{one} WHERE txn IN", transactions)]
 
 
+def queue_of(saga: str, lane: str) -> str:
+    """Return what the column `saga` of `sleepers` has for a deferred transaction.
+
+    Each lane is thus read by its own range of the index, like a saga.
+    """
+    return f"{saga}/{lane}"
+
+
+def split_queue(queue: str) -> tuple[str, str]:
+    """Return the saga and the lane; the lane is "" for a sleeper that is not deferred."""
+    saga, _, lane = queue.partition("/")
+    return saga, lane
+
+
 def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:
+    """Count the sleepers by saga and version, including the deferred ones."""
+    counts: Counter[tuple[str, int]] = Counter()
+    for (queue, version), count in count_queues(sql).items():
+        counts[split_queue(queue)[0], version] += count
+    return dict(counts)
+
+
+def count_queues(sql: Sql) -> dict[tuple[str, int], int]:
     rows = sql.rows("SELECT saga, version, COUNT(*) FROM sleepers GROUP BY saga, version")
     return {(saga, version): count for saga, version, count in sorted(rows)}
 
@@ -226,8 +248,13 @@ def undecided_sleepers(sql: Sql, transactions: Sequence[str]) -> list[str]:
 
 
 def sleepers_of(sql: Sql, saga: str, version: int, limit: int) -> list[str]:
-    query = "SELECT txn FROM sleepers WHERE saga = ? AND version = ? ORDER BY txn LIMIT ?"
-    return [txn for (txn,) in sql.rows(query, (saga, version, limit))]
+    """Return the oldest sleepers of a version, and as many of its oldest deferred transactions."""
+    query = "SELECT txn FROM sleepers WHERE {} AND version = ? ORDER BY txn LIMIT ?"
+    rows = sql.rows(query.format("saga = ?"), (saga, version, limit))
+    # "0" is the character after "/".
+    bounds = queue_of(saga, ""), f"{saga}0"
+    rows += sql.rows(query.format("saga > ? AND saga < ?"), (*bounds, version, limit))
+    return [txn for (txn,) in rows]
 
 
 def as_decided(data: bytes) -> Decided:

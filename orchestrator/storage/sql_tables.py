@@ -14,7 +14,7 @@ from raytx.orchestrator.storage.log_rows import (
     STAGE_KINDS,
     as_decided,
     bound_to,
-    count_sleepers,
+    count_queues,
     is_whole,
     load_parked,
     load_pauses,
@@ -203,7 +203,7 @@ class SqlLogTables(LogTables):
         return inf if found is None else found
 
     def count_sleepers(self) -> dict[tuple[str, int], int]:
-        return count_sleepers(self.sql)
+        return count_queues(self.sql)
 
     def vote_rows(self) -> list[Columns]:
         return load_vote_rows(self.sql)

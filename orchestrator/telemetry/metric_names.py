@@ -85,6 +85,12 @@ _LOG = (
     _gauge("log_queue", "Appends and jobs waiting for the log's next commit"),
     _gauge("log_open", "Open transactions in the log, without sleeping flows"),
     _gauge("sleeping", "Flows that wait for an event or a timer", "saga"),
+    _gauge(
+        "deferred",
+        "Committed transactions that wait on disk for an after-commit step",
+        "service",
+        "operation",
+    ),
     _gauge("parked", "Transactions with a parked step"),
     _gauge("parked_steps", "Parked steps", "code"),
     _gauge(

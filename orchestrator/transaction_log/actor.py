@@ -376,6 +376,9 @@ class TransactionLog(Actor):
             sleeping[saga] += count
         for saga, count in sleeping.items():
             metrics.value("sleeping", count, saga=saga)
+        for lane, count in store.deferred_counts.items():
+            service, _, operation = lane.rpartition(".")
+            metrics.value("deferred", count, service=service, operation=operation)
         metrics.value("log_queue", writer.waiting)
         metrics.value("log_appends", writer.appended)
         metrics.value("log_records", writer.records.sum)

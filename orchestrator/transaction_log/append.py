@@ -15,6 +15,8 @@ The rules are applied in memory, without accessing the store:
 - An event that was sent after a wait's timeout never satisfies that wait.
 - After a receive has found no event, none is accepted until the flow waits again.
 - A parent's step or a schedule's tick takes effect once, and a step only while its parent is open.
+- A committed transaction that is deferred sleeps too. Its wakes, and a further deferral without
+  progress, change only the index, so that a long outage does not grow the log.
 - Later records of a batch see the earlier ones.
 """
 
@@ -35,6 +37,7 @@ from raytx.orchestrator.storage.log_rows import (
     digest_of_key,
     encode_record,
     flow_kind,
+    queue_of,
     saga_term,
     service_term,
 )
@@ -53,6 +56,7 @@ from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import epoch_of, partition_of
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import (
+    DEFERRED_STAGE,
     WAKE_CANCELLED,
     WAKE_DEADLINE_MS,
     WAKE_SIGNALLED,
@@ -170,6 +174,16 @@ class AppendBatch:
         for txn, flow in self._flows.items():
             if flow.wake_ms is not None:
                 self._open[txn] = OpenTransaction.of(self._stored[txn], last_record)
+        # The queue of each transaction that is deferred at the start of the batch.
+        self.queues = {
+            txn: queue_of(one.begun.saga, deferral.lane)
+            for txn, one in self._stored.items()
+            if (deferral := one.deferral) and txn not in self._open and not one.ended_ms
+        }
+        for txn in self.queues:
+            self._open[txn] = OpenTransaction.of(self._stored[txn], last_record)
+        self._deferred = set(self.queues)
+        self._deferrals: dict[str, Parked] = {}
 
     def apply(self, request: AppendRequest, *, admitting: bool = True) -> list[AppendResult]:
         """Apply a request, and return the result of each record.
@@ -195,7 +209,7 @@ class AppendBatch:
                 changes.settled.append(key)
             else:
                 changes.resolutions.append((*key, *resolution))
-        if self._flows:
+        if self._flows or self._flow_states or self._deferred:
             self._finish_flows()
         changes.facets = self._index.take_new()
         changes.meta.append(("last_record", self.last_record))
@@ -211,6 +225,8 @@ class AppendBatch:
         for txn, flow in self._flows.items():
             if flow.wake_ms is not None:
                 del self._open[txn]
+        for txn in self._deferred:
+            del self._open[txn]
 
     def _begun(self, record: Begun) -> AppendResult:
         """Begin a transaction, unless its key is bound to another transaction."""
@@ -348,6 +364,7 @@ class AppendBatch:
             return UNKNOWN
         if record.transaction in self._flows and self._flows[record.transaction].wait:
             self._remove_sleeper(record.transaction, record.at_ms)
+        self._undefer(record.transaction)
         if transaction.parked:
             transaction.parked = {}
             self._parked[record.transaction] = 0
@@ -367,8 +384,10 @@ class AppendBatch:
         """Record that a step is parked, is waiting, or (without a code) is no longer parked."""
         transaction = self._open.get(record.transaction)
         if record.is_wait and transaction is not None:
-            self._store_parking(transaction, record)
+            self._store_wait(transaction, record)
             return STORED
+        # A shard that reports on the steps has the transaction in memory.
+        self._undefer(record.transaction)
         unsettled = transaction or self._unsettled.get(record.transaction)
         if (
             unsettled is not None
@@ -392,6 +411,41 @@ class AppendBatch:
         self._store_parking(transaction, record)
         self._parked[record.transaction] = len(transaction.parked)
         return STORED
+
+    def _store_wait(self, transaction: OpenTransaction, record: Parked) -> None:
+        if record.deferral is None:
+            self._store_parking(transaction, record)
+            return
+        txn, deferral = record.transaction, record.deferral
+        begun = self._new.get(txn) or self._stored[txn].begun
+        before = self._deferrals[txn].deferral if txn in self._deferrals else None
+        before = before or (self._stored[txn].deferral if txn in self._stored else None)
+        if before is None or replace(before, until_ms=deferral.until_ms) != deferral:
+            self._store_parking(transaction, record)
+            self._deferrals[txn] = record
+        self._undefer(txn)
+        self._deferred.add(txn)
+        queue, wake_ms = queue_of(begun.saga, deferral.lane), max(deferral.until_ms, WAKE_SIGNALLED)
+        place = DEFERRED_STAGE, transaction.last_sequence
+        self._slept[txn] = txn, transaction.partition, queue, begun.version, *place, wake_ms
+        self._flow_states[txn] = ASLEEP, begun.deadline_ms
+
+    def _undefer(self, txn: str) -> None:
+        if txn in self._deferred:
+            self._deferred.remove(txn)
+            self._slept.pop(txn, None)
+            self._woken.add(txn)
+            self._flow_states[txn] = 0, self._load(txn).begun.deadline_ms
+            # Like a woken flow, the transaction must not hold back the watermark.
+            self._open[txn].has_slept = True
+
+    def _wake_deferred(self, txn: str) -> AppendResult:
+        """Answer with the whole transaction, also if an earlier reply to this wake was lost."""
+        if txn not in self._open or (stored := self._load(txn)).deferral is None:
+            return REFUSED
+        self._undefer(txn)
+        stored = replace(stored, may_be_performed=self._loss.may_have_performed(stored))
+        return AppendResult(AppendStatus.STORED, stored=stored)
 
     def _resolve(self, record: Resolved) -> AppendResult:
         """Store an operator's resolution of a parked step, if it matches the stored decision."""
@@ -495,6 +549,8 @@ class AppendBatch:
     def _wake(self, record: Woken) -> AppendResult:
         """End the wait of a due sleeper, and answer with the whole transaction."""
         txn = record.transaction
+        if record.stage == DEFERRED_STAGE:
+            return self._wake_deferred(txn)
         transaction, flow = self._open.get(txn), self._flows.get(txn)
         if transaction is None or flow is None:
             return self._not_open(txn) if transaction is None else REFUSED
@@ -691,8 +747,17 @@ class AppendBatch:
             list(transaction.parked.values()),
             transaction.recoveries,
             list((transaction.resolved or {}).values()),
+            [] if txn in self._ended else self._waits_of(txn),
         )
         return stored.with_records(self._flows[txn]) if txn in self._flows else stored
+
+    def _waits_of(self, txn: str) -> list[Parked]:
+        """Return the waits of a transaction that was ever deferred; no other reply needs them."""
+        stored = self._stored.get(txn)
+        waits = stored.waits if stored and stored.deferral else []
+        if txn in self._deferrals:
+            return [*(one for one in waits if not one.deferral), self._deferrals[txn]]
+        return waits
 
 
 # This table holds plain functions, because bound methods would form a reference cycle. The batch

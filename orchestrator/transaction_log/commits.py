@@ -7,13 +7,14 @@ log has a flow's results, whereas a saga's results are only in the ledgers.
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.batching import count_that_fits
 from raytx.orchestrator.storage.log_rows import decode_record, load_stored, stored_sizes
@@ -22,7 +23,7 @@ from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.transaction_log.positions import FeedPosition, Positions, expired_error
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Staged
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, FlowRecords, Staged
 
 RECORDS_MAX: Final = 4_096
 # The size limit for the records of one page; a larger record is read alone.
@@ -133,7 +134,7 @@ def _add_results(place: Place, commits: list[FeedCommit]) -> None:
     for commit in commits:
         decided, txn = commit.decided, commit.decided.transaction
         if decided.flow is not None:
-            commit.results = dict(_logged_results(commit))
+            commit.results = _logged_results(commit)
             continue
         steps = _steps_of(decided.outline)
         commit.results = {step: stored[txn, step] for step in steps if (txn, step) in stored}
@@ -141,14 +142,13 @@ def _add_results(place: Place, commits: list[FeedCommit]) -> None:
         commit.results_missing = not steps or len(commit.results) < len(steps)
 
 
-def _logged_results(commit: FeedCommit) -> Iterator[tuple[str, bytes]]:
+def _logged_results(commit: FeedCommit) -> dict[str, bytes]:
     decided = commit.decided
     assert decided.flow is not None
-    committed = None if decided.commits is None else set(decided.commits)
-    for answers in (*(stage.answers for stage in commit.stages), decided.flow.answers):
-        for answer in answers:
-            if committed is None or answer.step in committed:
-                yield answer.step, answer.result
+    if not commit.begun.is_flow:
+        return {answer.step: answer.result for answer in decided.flow.answers}
+    outcome = FlowProgress(FlowRecords(list(commit.stages))).committed(decided, 0, applied=True)
+    return {one.step: one.result for one in outcome.results}
 
 
 def _ledger_results(place: Place, sagas: list[FeedCommit]) -> dict[tuple[str, str], bytes]:

@@ -34,12 +34,16 @@ from raytx.orchestrator.storage.log_rows import (
     waits_in,
 )
 from raytx.orchestrator.storage.tables import ASLEEP, Sql, StoreSnapshot
-from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
+from raytx.orchestrator.transaction_log.sleeper_counts import (
+    deferred_by_lane,
+    queue_counts,
+    without_deferred,
+)
 from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id, oldest_id
 from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import WAKE_CANCELLED, Parked, TransactionState
+from raytx.orchestrator.wire.records import DEFERRED_STAGE, WAKE_CANCELLED, Parked, TransactionState
 
 LIMIT_MAX = 10_000
 # A drain lists at most this many of the transactions that are still open when it ends.
@@ -50,6 +54,8 @@ NAMED_MAX = 10
 BEGINNING_MIN = 4
 STATES = {state.name.lower(): state for state in TransactionState}
 NAMES = [state.name.lower() for state in sorted(TransactionState)]
+# A sleeper in this state is deferred.
+_COMMITTING = TransactionState.COMMITTING
 # Few transactions are in these states, so they are found through the index of open transactions.
 _OPEN_STATES = {"open", "preparing", "committing", "aborting"}
 COLUMNS = (
@@ -121,7 +127,8 @@ class TransactionSummary(msgspec.Struct, frozen=True):
 
     `state` is one of the states of `TransactionQuery`, and a sleeping flow is "preparing". `code`,
     `message`, `service`, `step` and `attempts` describe an abort. For a flow that has slept,
-    `deadline_ms` is the end of its wait, or the deadline of its last wake.
+    `deadline_ms` is the end of its wait, or the deadline of its last wake. A "committing"
+    transaction is `sleeping` while its after-commit steps wait on disk.
     """
 
     transaction: str
@@ -169,6 +176,7 @@ class Backlog(NamedTuple):
     - `parked_messages`: for each of those pairs, the message of the newest transaction's step
     - `waiting`: the steps that wait on `NotYet`, longest first
     - `sleepers`: sleeping flows by (saga, version)
+    - `deferred`: committed transactions that wait on disk, by "service.operation"
     """
 
     open: int = 0
@@ -180,6 +188,7 @@ class Backlog(NamedTuple):
     waiting: Sequence[WaitingSteps] = ()
     sleepers: Mapping[tuple[str, int], int] = {}
     parked_messages: Mapping[tuple[str, str], str] = {}
+    deferred: Mapping[str, int] = {}
 
 
 NO_BACKLOG = Backlog()
@@ -285,7 +294,11 @@ def counts_of(sql: Sql) -> dict[str, int]:
 def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
     rows = sql.rows(_OPEN)
     parkings = records_of(sql, "parkings", [txn for txn, *_ in rows])
-    waits = {txn: waits_in(history) for txn, history in parkings.items()}
+    waits = {
+        txn: [one for one in waits_in(history) if not one.deferral]
+        for txn, history in parkings.items()
+    }
+    sleepers = queue_counts(sql)
     overdue, unfinished_ms = 0, []
     for txn, deadline_ms, decided_ms, is_parked in rows:
         if not is_parked and not decided_ms:
@@ -302,8 +315,9 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
         Counter((step.service, step.code) for step in steps),
         len(parked) > PARKED_MAX,
         _by_step([record for records in waits.values() for record in records]),
-        sleeper_counts(sql),
+        without_deferred(sleepers),
         {(step.service, step.code): redact(step.message) for step in reversed(steps)},
+        deferred_by_lane(sleepers),
     )
 
 
@@ -350,7 +364,8 @@ def summary_of(row: Row) -> TransactionSummary:
 
 def _details(sql: StoreSnapshot, rows: list[Row]) -> list[TransactionSummary]:
     labels = load_labels(sql, [row[0] for row in rows])
-    stages = records_of(sql, "sleepers", [row[0] for row in rows if row[-2] == ASLEEP])
+    asleep = [row[0] for row in rows if row[-2] == ASLEEP and row[4] != _COMMITTING]
+    stages = records_of(sql, "sleepers", asleep)
     return [
         msgspec.structs.replace(
             summary_of(row),
@@ -507,8 +522,10 @@ def _sleeper_condition(query: TransactionQuery) -> str:
     """Build a condition that selects sleepers without scanning all of them."""
     if query.key or query.business_key or query.parked or query.labels:
         return f"ended_sequence = {ASLEEP}"
-    if query.state in (None, "", "open", "preparing"):
+    if query.state == "committing" or (query.state == "open" and not query.sleeping):
         return "txn IN (SELECT txn FROM sleepers)"
+    if query.state in (None, "", "open", "preparing"):
+        return f"txn IN (SELECT txn FROM sleepers WHERE stage != {DEFERRED_STAGE})"  # noqa: S608 - constant
     return f"txn IN (SELECT txn FROM sleepers WHERE wake_ms = {WAKE_CANCELLED})"  # noqa: S608 - constant
 
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from raytx.orchestrator.storage.log_rows import count_sleepers
+from raytx.orchestrator.storage.log_rows import count_queues, split_queue
 from raytx.orchestrator.storage.tables import LogChanges, LogTables, StoreSnapshot
 from raytx.orchestrator.wire.records import StoredTransaction
 
@@ -19,8 +19,25 @@ Counts = dict[tuple[str, int], int]
 _NAME: Final = "sleepers"
 
 
+def queue_counts(log: StoreSnapshot) -> Counts:
+    """Count all sleepers by the `saga` and `version` of their rows; see `queue_of`."""
+    return _stored_or(log.meta.get(_NAME), lambda: count_queues(log))
+
+
 def sleeper_counts(log: StoreSnapshot) -> Counts:
-    return _stored_or(log.meta.get(_NAME), lambda: count_sleepers(log))
+    return without_deferred(queue_counts(log))
+
+
+def without_deferred(counts: Counts) -> Counts:
+    return {key: count for key, count in counts.items() if not split_queue(key[0])[1]}
+
+
+def deferred_by_lane(counts: Counts) -> dict[str, int]:
+    found: Counter[str] = Counter()
+    for (queue, _), count in sorted(counts.items()):
+        if lane := split_queue(queue)[1]:
+            found[lane] += count
+    return dict(found)
 
 
 class SleeperCounts:
@@ -36,10 +53,16 @@ class SleeperCounts:
         self.counts = _stored_or(stored, tables.count_sleepers)
         self._is_saved = stored is not None or not self.counts
 
-    def update(self, changes: LogChanges, before: Mapping[str, StoredTransaction]) -> None:
+    def update(
+        self,
+        changes: LogChanges,
+        before: Mapping[str, StoredTransaction],
+        queues: Mapping[str, str],
+    ) -> None:
         """Update the counts for the flows that a batch puts to sleep or wakes.
 
-        `before` has the stored state of those flows from before the batch.
+        `before` has the stored state of those flows from before the batch, and `queues` has the
+        queue of each of them that was deferred then.
         """
         if not changes.slept and not changes.woken:
             return
@@ -47,7 +70,9 @@ class SleeperCounts:
         counts.update((saga, version) for _, _, saga, version, *_ in changes.slept)
         for (txn,) in changes.woken:
             # A flow without a stored wake time fell asleep in this batch, and was never counted.
-            if (one := before.get(txn)) and one.flow and one.flow.wake_ms is not None:
+            if txn in queues:
+                counts[queues[txn], before[txn].begun.version] -= 1
+            elif (one := before.get(txn)) and one.flow and one.flow.wake_ms is not None:
                 counts[one.begun.saga, one.begun.version] -= 1
         self.counts, self._is_saved = dict(counts), False
 

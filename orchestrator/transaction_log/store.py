@@ -21,6 +21,7 @@ from raytx.orchestrator.storage.log_rows import (
     TimeIndex,
     decode_label_names,
     decode_pins,
+    split_queue,
 )
 from raytx.orchestrator.storage.restores import RESTORES, Restore, decode_restores
 from raytx.orchestrator.storage.system import boot_ms
@@ -40,7 +41,12 @@ from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasur
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.orchestrator.transaction_log.positions import OwnBranch
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
-from raytx.orchestrator.transaction_log.sleeper_counts import Counts, SleeperCounts
+from raytx.orchestrator.transaction_log.sleeper_counts import (
+    Counts,
+    SleeperCounts,
+    deferred_by_lane,
+    without_deferred,
+)
 from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, is_failure
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.version import VERSION
@@ -57,6 +63,7 @@ from raytx.orchestrator.wire.records import (
     DueRequest,
     DueSleeper,
     EpochRecord,
+    Parked,
     Pause,
     Pauses,
     Pin,
@@ -147,7 +154,12 @@ class LogStore:
     @property
     def sleeper_counts(self) -> Counts:
         """How many flows sleep, by saga and version; safe to read from any thread."""
-        return self._sleepers.counts
+        return without_deferred(self._sleepers.counts)
+
+    @property
+    def deferred_counts(self) -> dict[str, int]:
+        """How many transactions are deferred, by lane; safe to read from any thread."""
+        return deferred_by_lane(self._sleepers.counts)
 
     @property
     def watermark_ms(self) -> int:
@@ -233,10 +245,15 @@ class LogStore:
         # On a full disk, only cancelled sleepers wake, because waking them releases their holds.
         if tables.has_room(now_ms):
             rows = [
-                (*row, saga)
-                for saga in tables.due_sagas(now_ms)
-                if (limit := request.limits.get(saga, request.limit)) > 0
-                for row in tables.due(partitions, saga, now_ms, limit)
+                (*row, name)
+                for queue in tables.due_sagas(now_ms)
+                if (
+                    limit := request.limits.get(
+                        name := split_queue(queue)[1] or queue, request.limit
+                    )
+                )
+                > 0
+                for row in tables.due(partitions, queue, now_ms, limit)
             ]
             due += [DueSleeper(*row[1:]) for row in sorted(rows)]
         # Limit the total size, so that the wakes fit into one append and do not delay other records
@@ -364,13 +381,13 @@ class LogStore:
             )
             results = [batch.apply(request, admitting=admitting) for request in requests]
             batch.finish()
-            self._sleepers.update(changes, known.stored)
+            self._sleepers.update(changes, known.stored, batch.queues)
             self._save_sequences(requests, changes)
             if failed := {row[-1]: row[4] for row in changes.aborted if is_failure(row[4])}:
                 self.undone.add(
                     Undone(one.saga, failed[one.transaction], 1, now_ms, one.transaction)
                     for one in self._begun_records(failed.keys(), requests)
-                    if one.origin is not None
+                    if one.has_no_caller
                 )
         self.last_record = batch.last_record
         if changes.slept or changes.due:
@@ -446,6 +463,7 @@ class LogStore:
             self.last_record,
             self.tables.history,
             count < len(open_ids),
+            any(self._sleepers.counts.values()),
         )
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:
@@ -626,6 +644,8 @@ class LogStore:
                 begun.add(record.transaction)
                 continue
             if record.transaction not in self._open:
+                named.add(record.transaction)
+            if type(record) is Parked and record.deferral is not None:
                 named.add(record.transaction)
             if type(record) not in _READ_TABLES:
                 continue

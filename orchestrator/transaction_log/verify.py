@@ -17,7 +17,7 @@ import msgspec
 from raytx.orchestrator.storage.log_rows import (
     FLOW_KINDS,
     STAGE_KINDS,
-    count_sleepers,
+    count_queues,
     decode_record,
     digest_of_key,
     flow_kind,
@@ -26,9 +26,10 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.tables import ASLEEP, StoreSnapshot
-from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
+from raytx.orchestrator.transaction_log.sleeper_counts import queue_counts
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.records import (
+    DEFERRED_STAGE,
     WAKE_CANCELLED,
     WAKE_SIGNALLED,
     Act,
@@ -81,6 +82,7 @@ class _Verification:
         self._resolved: dict[int, tuple[str, str]] = {}
         self._counts: Counter[type] = Counter()
         self._sleepers = self._labels = 0
+        self._deferred: set[str] = set()
         # For the flows of the current chunk: the kinds of their indexed records by sequence, and
         # each sleeper's (stage, sequence, wake_ms).
         self._kinds: dict[str, dict[int, int]] = {}
@@ -171,6 +173,8 @@ class _Verification:
             problem = self._check_flow_record(sequence, record, row)
         elif isinstance(record, (Parked, Act)) and not row.begun_sequence < sequence:
             problem = "it comes before its Begun record"
+        elif isinstance(record, Parked) and record.deferral is not None:
+            problem = self._check_deferral(sequence, row)
         if problem:
             self._found.append(
                 f"record {sequence} ({type(record).__name__}) of {record.transaction}: {problem}"
@@ -193,6 +197,17 @@ class _Verification:
         if record.wait is None or is_woken or row.ended_sequence > 0:
             return ""
         return self._check_sleeper(sequence, record, record.wait.until_ms, row)
+
+    def _check_deferral(self, sequence: int, row: _Row) -> str:
+        if not 0 < row.decided_sequence < sequence:
+            return "it comes before a decision"
+        # Only the index shows whether the transaction has woken since.
+        if row.ended_sequence != ASLEEP or row.txn in self._deferred:
+            return ""
+        self._deferred.add(row.txn)
+        self._sleepers += 1
+        stage = self._sql.value("SELECT stage FROM sleepers WHERE txn = ?", (row.txn,))
+        return "" if stage == DEFERRED_STAGE else "it is missing from the index of sleepers"
 
     def _check_sleeper(self, sequence: int, record: Staged, until_ms: int, row: _Row) -> str:
         self._sleepers += 1
@@ -231,7 +246,7 @@ class _Verification:
                 )
         if (rows := self._sql.value("SELECT COUNT(*) FROM raytx_labels")) != self._labels:
             self._found.append(f"the index has {rows} labels, but the log holds {self._labels}")
-        if sleeper_counts(self._sql) != count_sleepers(self._sql):
+        if queue_counts(self._sql) != count_queues(self._sql):
             self._found.append("the stored counts of sleepers do not match their index")
         for txn, step, sequence in self._sql.rows("SELECT txn, step, sequence FROM resolutions"):
             if self._resolved.get(sequence) != (txn, step):

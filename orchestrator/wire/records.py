@@ -16,6 +16,8 @@ RECORD_SCHEMA = 1
 WAKE_DEADLINE_MS = 24 * 3_600_000
 # The `wake_ms` of a sleeper that was cancelled, and of one whose event has arrived.
 WAKE_CANCELLED, WAKE_SIGNALLED = 0, 1
+# The stage under which a deferred transaction sleeps and wakes.
+DEFERRED_STAGE = -1
 # The step of a Parked record that concerns the whole transaction.
 WHOLE_TRANSACTION = ""
 # The answer code for a step that the flow stopped waiting for because the step's `gather` had
@@ -93,6 +95,11 @@ class Begun(Wire, frozen=True, tag="begun"):
     @property
     def may_sleep(self) -> bool:
         return self.is_flow or self.start_ms > 0
+
+    @property
+    def has_no_caller(self) -> bool:
+        """Whether nobody would submit the transaction again: it is started, a tick, or delayed."""
+        return self.origin is not None or self.start_ms > 0
 
     def delay(self) -> Staged:
         """Return stage 0 of a delayed transaction, which the log stores with this record."""
@@ -286,10 +293,22 @@ class Acknowledged(Wire, frozen=True, tag="acknowledged"):
     transaction: str
 
 
+class Deferral(Wire, frozen=True):
+    """The progress of a committed transaction that sleeps until a step can be performed."""
+
+    step: str
+    # That step's "service.operation".
+    lane: str
+    # The earliest wake, in Unix ms.
+    until_ms: int
+    # The performs that are done. For a saga, all finished steps are listed, with their results.
+    done: list[StepAnswer]
+
+
 class Parked(Wire, frozen=True, tag="parked"):
     """Records a change in whether a step is parked or is waiting on `NotYet`.
 
-    Create instances with the four constructors below. An empty code unparks the step, and an empty
+    Create instances with the constructors below. An empty code unparks the step, and an empty
     message ends a wait. The record of a wait also has an empty code, so releases that predate waits
     treat the step as not parked.
     """
@@ -302,6 +321,7 @@ class Parked(Wire, frozen=True, tag="parked"):
     at_ms: int
     service: str = ""
     is_wait: bool = False
+    deferral: Deferral | None = None
 
     @classmethod
     def park(
@@ -328,9 +348,27 @@ class Parked(Wire, frozen=True, tag="parked"):
     def end_wait(cls, transaction: str, step: str, at_ms: int) -> Parked:
         return cls(transaction, step, "", "", at_ms, is_wait=True)
 
+    @classmethod
+    def defer(
+        cls, transaction: str, at_ms: int, deferral: Deferral, reason: str, service: str
+    ) -> Parked:
+        """Record that the whole transaction leaves memory. The record outlasts the wake."""
+        return cls(
+            transaction,
+            WHOLE_TRANSACTION,
+            "",
+            reason,
+            at_ms,
+            service,
+            is_wait=True,
+            deferral=deferral,
+        )
+
     @property
     def event(self) -> str:
         """A human-readable description of what happened to the step."""
+        if self.deferral is not None:
+            return "deferred"
         if self.is_wait:
             return "waiting" if self.message else "wait over"
         return "parked" if self.code else "unparked"
@@ -506,12 +544,22 @@ class StoredTransaction(Wire, frozen=True):
         return self.flow if self.flow is not None and self.flow.wake_ms is not None else None
 
     @property
+    def deferral(self) -> Deferral | None:
+        """The latest deferral of an open transaction, which may have woken since."""
+        return (
+            next((one.deferral for one in self.waits if one.deferral), None) if self.waits else None
+        )
+
+    @property
     def sent_steps(self) -> list[str]:
         """The starts and signals that have taken effect."""
         return [one.step for one in self.flow.sent] if self.flow else []
 
     def with_records(self, records: FlowRecords) -> StoredTransaction:
         """Return a copy with these records. A saga that has woken keeps only its wake time."""
+        if self.deferral is not None:
+            # The row in the table of sleepers is not that of a wait.
+            records = msgspec.structs.replace(records, wake_ms=None)
         if self.begun.is_flow or records.wake_ms is not None:
             return msgspec.structs.replace(self, flow=records)
         woken_ms = records.wakes[-1].at_ms if records.wakes else 0
@@ -639,14 +687,14 @@ class DueRequest(Wire, frozen=True):
     # The maximum number of undecided sleepers per saga, earliest first. Decided sleepers do not
     # count.
     limit: int
-    # Overrides `limit` for individual sagas.
+    # Overrides `limit` for individual sagas, and for the lanes of deferred transactions.
     limits: dict[str, int] = {}  # noqa: RUF012
 
 
 class DueSleeper(Wire, frozen=True):
     transaction: str
     stage: int
-    # Empty for a cancelled sleeper, to which no limit applies.
+    # Empty for a cancelled sleeper, to which no limit applies. For a deferred one, its lane.
     saga: str = ""
 
 
@@ -724,6 +772,7 @@ class TakeReply(Wire, frozen=True):
     history: str = ""
     # True if more transactions are open than one reply can carry.
     has_more: bool = False
+    has_sleepers: bool = False
 
 
 def encode(value: Wire) -> bytes:

@@ -73,6 +73,7 @@ def status(
             {"saga": saga, "version": version, "transactions": count}
             for (saga, version), count in sorted(observed.backlog.sleepers.items())
         ],
+        "deferred": dict(observed.backlog.deferred),
         "lock_waits": [one._asdict() for one in lock_waiters(actors)],
         "schedules": [one._asdict() for one in schedule_reports(actors)],
     }

@@ -14,13 +14,14 @@ import unicodedata
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime
 from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import IO, Annotated, Any, NamedTuple, Self
 
 import typer
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, ValidationError
 from rich.console import Group, RenderableType
 from rich.text import Text
 
@@ -108,7 +109,7 @@ def submit(
 ) -> None:
     """Submit the transactions of a file and print their outcomes; exit 1 if any aborted.
 
-    Each object in the file is either {saga, input, key?, deadline_ms?} or the input alone. The
+    Each object in the file is either {saga, input, key?, deadline_ms?, at?} or the input alone. The
     whole file is checked first, and nothing is submitted if the file has an error.
 
     A flow that waits for an event or a distant timer is reported as sleeping (exit 3), and goes
@@ -153,7 +154,12 @@ def submit_all(
 def _submit(client: Client, one: Submission) -> Handle | RaytxError:
     try:
         return client.submit(
-            one.saga, one.input, key=one.key, deadline_ms=one.deadline_ms, wait_ms=WAIT_MS
+            one.saga,
+            one.input,
+            key=one.key,
+            deadline_ms=one.deadline_ms,
+            wait_ms=WAIT_MS,
+            at=one.at,
         )
     except RaytxError as error:
         return error
@@ -178,7 +184,7 @@ def _outcome(
         if isinstance(handle, RaytxError):
             raise handle
         result["key"] = handle.key
-        found = _progress(client, submission.saga, handle, timeout_s)
+        found = _progress(client, submission, handle, timeout_s)
     except RaytxError as error:
         is_conflict = error.code == ErrorCode.KEY_CONFLICT
         if is_conflict and (short := with_shortest_numbers(submission.input)):
@@ -191,11 +197,11 @@ def _outcome(
 
 
 def _progress(
-    client: Client, saga: str, handle: Handle, timeout_s: float | None
+    client: Client, submission: Submission, handle: Handle, timeout_s: float | None
 ) -> Outcome | Waiting:
     """Wait until the transaction has an outcome or starts a sleep that is too long to wait for."""
-    is_flow = any(one.name == saga and isinstance(one, Flow) for one in client.deployment.app.sagas)
-    if is_flow and timeout_s is None:
+    flows = (one.name for one in client.deployment.app.sagas if isinstance(one, Flow))
+    if (submission.at or submission.saga in flows) and timeout_s is None:
         while (wait := handle.waiting().answer()) is not None:
             left_s = wait.until.timestamp() - time.time()
             if wait.event or left_s > TIMER_S_MAX:
@@ -302,10 +308,11 @@ class Submission(NamedTuple):
     input: dict[str, Any]
     key: str | None = None
     deadline_ms: int | None = None
+    at: datetime | None = None
 
 
 class _Envelope(BaseModel):
-    """An object with an `input` member and an optional saga, key and deadline."""
+    """An object with an `input` member and an optional saga, key, deadline and start time."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -313,9 +320,12 @@ class _Envelope(BaseModel):
     input: dict[str, Any]
     key: str | None = None
     deadline_ms: int | None = Field(default=None, ge=1, le=DEADLINE_MS_MAX)
+    at: AwareDatetime | None = None
 
 
 MEMBERS = tuple(_Envelope.model_fields)
+# Inputs that were accepted before envelopes had "at" may have such a member, or a similar one.
+_TELLING_MEMBERS = tuple(name for name in MEMBERS if name != "at")
 _EXPECTED_FORM = 'write {"saga": ..., "key": ..., "input": {...}}'
 
 
@@ -383,7 +393,7 @@ def _check_bare_input(value: dict[str, Any], model: type[BaseModel]) -> None:
     """Reject a bare input that has a saga, key or deadline, which its model might ignore."""
     if model.model_config.get("extra") == "allow":
         return
-    meant = dict(spelling.near_misses(model, value, MEMBERS))
+    meant = dict(spelling.near_misses(model, value, _TELLING_MEMBERS))
     for name, near in meant.items():
         if name != near:
             raise invalid_input(spelling.correction([], name, near).text)

@@ -274,15 +274,14 @@ class HttpApi:
         )
         until_applied, body = requests.wants_applied(request), await requests.body_of(request)
         saga, traceparent = self._client.deployment.app.saga(name), self._traceparent_of(request)
-        data = await requests.parsed(partial(_input_of, saga), body)
+        data, at = await requests.parsed(partial(_input_of, saga), body), requests.start_of(request)
+        may_sleep = isinstance(saga, Flow) or at is not None
 
         async def submit(data: Any) -> Transaction:
             handle = self._client.submit(
-                name, data, key=key, deadline_ms=deadline_ms, traceparent=traceparent
+                name, data, key=key, deadline_ms=deadline_ms, traceparent=traceparent, at=at
             )
-            wait = _Wait(
-                wait_s, _finder(saga, key, data), name, until_applied, isinstance(saga, Flow)
-            )
+            wait = _Wait(wait_s, _finder(saga, key, data), name, until_applied, may_sleep)
             return await self._outcome(handle, wait)
 
         try:

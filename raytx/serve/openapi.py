@@ -267,7 +267,8 @@ def _submit(saga: Saga, schema: Json) -> Json:
     )
     about = f"Time until the decision; {saga.deadline_ms} by default."
     deadline = _integer("deadline_ms", about, 1, DEADLINE_MS_MAX)
-    operation = _operation(f"Submit {saga.name}", [key, deadline, _until()], WAIT_S)
+    at = _parameter("at", "query", "When to start; by default, at once.", format="date-time")
+    operation = _operation(f"Submit {saga.name}", [key, deadline, at, _until()], WAIT_S)
     operation["responses"] = _responses("Transaction", _SUBMIT_STATUSES)
     content: Json = {"schema": schema}
     # The saga may have no example, or an example that cannot be represented as JSON.

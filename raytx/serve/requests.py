@@ -6,6 +6,8 @@ import io
 import re
 import zlib
 from collections.abc import Callable, Collection
+from contextlib import suppress
+from datetime import datetime
 from http import HTTPStatus
 from typing import Any, Final
 from urllib.parse import unquote_to_bytes
@@ -108,6 +110,15 @@ def wait_of(request: Request, default_s: float) -> float:
 def deadline_of(request: Request) -> int | None:
     given = request.query_params.get("deadline_ms")
     return None if given is None else _whole_number("deadline_ms", given)
+
+
+def start_of(request: Request) -> datetime | None:
+    if "at" not in request.query_params:
+        return None
+    with suppress(ValueError):
+        if (at := datetime.fromisoformat(_single_text(request, "at"))).tzinfo is not None:
+            return at
+    raise _invalid_parameter("at", "must be a time with a zone, such as 2030-01-02T09:00:00Z")
 
 
 def wants_applied(request: Request) -> bool:

@@ -1,6 +1,7 @@
 """Flows that wait for an event or a timer, and exist only in the log.
 
-A delayed transaction, which may be a saga, begins as such a sleeper.
+A delayed transaction, which may be a saga, begins as such a sleeper. A committed transaction
+sleeps while it is deferred; see `deferrals`.
 
 A flow leaves memory when the stage of its wait is durable, and only the reply to a `Woken` record
 brings the flow back. An event or a cancellation only makes the flow due. A lookup never resumes a
@@ -30,6 +31,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
 from raytx.orchestrator.wire.records import (
+    DEFERRED_STAGE,
     AppendResult,
     AppendStatus,
     Begun,
@@ -74,7 +76,10 @@ class Sleepers:
         recovery: Recovery,
         *,
         open_max: int,
+        has_flows: bool,
     ) -> None:
+        # The shell polls often only if the app has flows; see `keep_polling`.
+        self._has_flows, self._polls = has_flows, False
         self._call, self._delivery, self._open = call, delivery, open_transactions
         self._protocol, self._recovery = protocol, recovery
         self._quota, self._residents = WakeQuota(open_transactions, open_max), ResidentFlows()
@@ -133,6 +138,13 @@ class Sleepers:
         records = FlowRecords([begun.delay()], wake_ms=begun.start_ms)
         self.answer(StoredTransaction(begun, TransactionState.PREPARING, flow=records), subscribers)
         self.expect(begun.start_ms - self._call.wall_ms)
+        self.keep_polling()
+
+    def keep_polling(self) -> None:
+        """Poll as often as for flows from now on, because a saga sleeps."""
+        if not self._has_flows:
+            self._polls = True
+            self.ask_soon(POLL_MS)
 
     def expect(self, left_ms: int) -> None:
         """Query the log in time for a sleeper that is due before the next few polls."""
@@ -195,17 +207,29 @@ class Sleepers:
         if now_ms >= self._ask_ms or were_full.keys() - self._full.keys():
             self._ask_ms, self._is_asking = NEVER_MS, True
             partitions, wall_ms = list(self._open.epochs), self._call.wall_ms
+            lanes = self._delivery.lanes
+            lanes.keep_only(self._open.by_id, now_ms)
+            rooms |= {name: lanes.room(name, now_ms) for name in lanes.by_name}
             self._call.effects.due = DueRequest(partitions, wall_ms, self._quota.room(), rooms)
 
     def on_due(self, due: Sequence[DueSleeper]) -> None:
         """Wake the sleepers that the log returned, as far as the shared capacity allows."""
         self._is_asking = False
+        if self._polls:
+            self.ask_soon(POLL_MS)
+        lanes = {one.saga for one in due if one.stage == DEFERRED_STAGE}
+        rooms = {name: self._delivery.lanes.room(name, self._call.now_ms) for name in lanes}
         for one in due:
             identity = one.transaction
             is_known = identity in self._waking or identity in self._open.by_id
             if is_known or not self._open.holds(identity):
                 continue
-            if not one.saga or self._quota.take(one.saga):
+            if one.stage != DEFERRED_STAGE:
+                if not one.saga or self._quota.take(one.saga):
+                    self._wake(identity, one.stage, [])
+            elif rooms[one.saga]:
+                rooms[one.saga] -= 1
+                self._delivery.lanes.note_wake(identity, one.saga)
                 self._wake(identity, one.stage, [])
 
     def on_woken(self, record: Woken, result: AppendResult) -> None:
@@ -215,7 +239,7 @@ class Sleepers:
         resident, stored = self._resuming.pop(record.transaction, None), result.stored
         is_woken = result.status is AppendStatus.STORED and self._open.holds(record.transaction)
         if txn is None and is_woken and stored is not None:
-            self.wakes += 1
+            self.wakes += record.stage != DEFERRED_STAGE
             self._quota.add(record.transaction)
             if record.known_events is not None:
                 assert resident is not None

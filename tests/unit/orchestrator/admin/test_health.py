@@ -100,6 +100,14 @@ def test_without_problems_there_is_no_advice() -> None:
             "restarted 5 times",
             "stuck, crashed, fatal",
         ),
+        (
+            {"backlog": Backlog(deferred={"mail.send": 2_000})},
+            "warn",
+            "2,000 committed transactions waiting on disk for the after-commit step mail.send",
+            "continue automatically",
+        ),
+        ({"backlog": Backlog(parked={("", "E_FAILOVER"): 1})}, "bad", "1 parked", "reconcile"),
+        ({"is_inspected": True, "backlog": Backlog(overdue=3)}, "bad", "--paused", "raytx up"),
         ({"without_reserve": ["services/payment.sqlite"]}, "bad", "E_DISK_FULL", "free disk space"),
         (
             {"actors": [actor("shard-0", overloaded={"order": "too many wait for payment"})]},

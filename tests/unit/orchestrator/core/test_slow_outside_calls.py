@@ -215,12 +215,20 @@ def after_a_recovery(shard: Shard) -> None:
     shard.take(shard.core.take_partitions({5: 2}, aborted, shard.now_ms))
 
 
+def test_slow_calls_after_the_commit_keep_nothing_out() -> None:
+    shard = Shard()
+    after_the_commit(shard)
+    for _, command in list(shard.sent):
+        assert command.kind is Kind.PERFORM
+        shard.say(command, Status.WORKING, 1)
+    assert shard.core.full_ms == {}
+
+
 @pytest.mark.parametrize(
     ("send", "kind", "kept_out"),
     [
         (at_two_services, Kind.PREPARE, {"abroad"}),
         (in_two_steps, Kind.PREPARE, {"call", "twice"}),
-        (after_the_commit, Kind.PERFORM, {"receipt"}),
         (in_rollbacks, Kind.ROLLBACK, {"call", "twice"}),
         (after_a_recovery, Kind.ROLLBACK, {"call", "twice"}),
     ],

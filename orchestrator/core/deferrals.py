@@ -1,0 +1,167 @@
+"""Moves committed transactions out of memory while their after-commit steps wait.
+
+A transaction is *held up* if every service has applied its commit, and each of its remaining steps
+has failed, is waiting, or is taking long. A limited number of held-up transactions per operation
+stay in memory, where they are retried and parked as usual; see `lanes`. Any further one is
+*deferred*: it sleeps in the log until its lane has room. A dead consumer thus costs only disk.
+
+Services purge the ledger rows of a sleeper that is older than the retention period. A `Deferral`
+therefore records which steps are done, and a saga's results, so that nothing is sent twice.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.finishing import Finishing
+from raytx.orchestrator.core.lanes import lane_of
+from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.states import Phase, StepEvent, Trust
+from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import FLOW_BYTES_MAX
+from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.records import (
+    Decided,
+    Deferral,
+    FlowEnd,
+    Parked,
+    StepAnswer,
+    TransactionState,
+)
+from raytx.orchestrator.wire.sends import OWN_SERVICE
+
+# A step that has failed sleeps for half the time since its commit, within these limits.
+BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
+
+
+class Deferrals:
+    """Keeps the lanes up to date, and defers the transactions for which they have no room."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        finishing: Finishing,
+    ) -> None:
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._finishing, self._lanes = finishing, delivery.lanes
+
+    def note_reply(self, txn: Transaction, reply: Reply) -> None:
+        """Count the success or failure of a perform."""
+        progress = txn.steps.get(reply.step)
+        if progress is None or not progress.step.after_commit:
+            return
+        if reply.status is Status.ACK:
+            self._lanes.note_success(txn.id, progress.step, has_woken=txn.recovered)
+        elif reply.status in (Status.ERROR, Status.NOT_SERVING) or (
+            reply.status is Status.NOT_YET and reply.code
+        ):
+            self._lanes.note_failure(txn.id, progress.step)
+
+    def review(self, txn: Transaction) -> bool:
+        """Update a transaction's place in the lanes; return True if it is deferred instead."""
+        if not self._open.has(txn):
+            self._lanes.leave(txn.id)
+            return False
+        left = _performs_under_way(txn)
+        # An operator must decide about the steps of a backup, which keep their place until then.
+        if not left or any(one.error_code == ErrorCode.FAILOVER for one in left):
+            return False
+        if not all(map(_is_held_up, left)):
+            return False
+        if not any(self._has_room(txn, one) for one in left) and self._defer(txn, left):
+            return True
+        places = [self._members(txn, one) for one in left]
+        self._lanes.leave(txn.id)
+        for members in places:
+            members.add(txn.id)
+        self._open.hold_up(txn)
+        return False
+
+    def _members(self, txn: Transaction, progress: StepProgress) -> set[str]:
+        """Return the part of its lane to which a step belongs."""
+        lane = self._lanes.get(lane_of(progress.step))
+        has_waited = progress.error_code or progress.waits or progress.parked
+        is_calling = progress.attempt and not has_waited and txn.id not in lane.resting
+        return lane.calling if is_calling else lane.resting
+
+    def _has_room(self, txn: Transaction, progress: StepProgress) -> bool:
+        lane, members = self._lanes.get(lane_of(progress.step)), self._members(txn, progress)
+        if txn.id in members:
+            return True
+        if not progress.attempt and self._lanes.holds_back(txn.id, progress.step):
+            return False
+        size_max = self._lanes.calling_max if members is lane.calling else self._lanes.resting_max
+        return len(members) < size_max
+
+    def _defer(self, txn: Transaction, left: list[StepProgress]) -> bool:
+        steps = txn.steps.values()
+        if txn.callers or txn.trust is not Trust.TRUSTED or any(one.parked for one in steps):
+            return False
+        assert txn.decided is not None
+        # Only a saga, which has an outline, builds its requests from the results in the ledgers.
+        needs_results = bool(txn.decided.outline)
+        done = [
+            StepAnswer(one.step.name, (one.result or b"") if needs_results else b"")
+            for one in steps
+            if one.phase is Phase.DONE and (one.step.is_performed or needs_results)
+        ]
+        if sum(len(one.result) for one in done) > FLOW_BYTES_MAX:
+            return False
+        first, wall_ms = left[0], self._call.wall_ms
+        until_ms = wall_ms + min(self._backoff_ms(txn, one) for one in left)
+        deferral = Deferral(first.step.name, lane_of(first.step), until_ms, done)
+        why = first.error_message or first.error_code or "earlier calls are still waiting"
+        self._call.append(Parked.defer(txn.id, wall_ms, deferral, why, first.step.service))
+        for one in left:
+            self._delivery.withdraw(txn, one)
+        self._finishing.forget(txn)
+        self._lanes.leave(txn.id)
+        return True
+
+    def _backoff_ms(self, txn: Transaction, progress: StepProgress) -> int:
+        if not progress.attempt:
+            return 0
+        assert txn.decided is not None
+        age_ms = self._call.wall_ms - txn.decided.at_ms
+        backoff_ms = min(max(age_ms // 2, BACKOFF_MS_MIN), BACKOFF_MS_MAX)
+        # A service may ask for a longer delay. During a call, the timer is only a timeout.
+        has_delay = not progress.outside_calls and progress.due_ms != NEVER_MS
+        return max(backoff_ms, progress.due_ms - self._call.now_ms if has_delay else 0)
+
+
+def skip_done_steps(txn: Transaction, deferral: Deferral) -> None:
+    """Restore the steps that were done when a transaction was deferred, including all commits."""
+    results = {one.step: one.result for one in deferral.done}
+    for name, progress in txn.steps.items():
+        if progress.phase is Phase.WAITING and (name in results or not progress.step.is_performed):
+            txn.move_step(progress, StepEvent.SKIP)
+            txn.set_result(progress, results.get(name))
+
+
+def with_results(decided: Decided, deferral: Deferral) -> Decided:
+    """Add a deferred saga's results to its decision, so that no service needs to be asked."""
+    if decided.flow is not None:
+        return decided
+    prepared = {item.partition("@")[0] for item in decided.outline.split()}
+    return replace(decided, flow=FlowEnd([one for one in deferral.done if one.step in prepared]))
+
+
+def _performs_under_way(txn: Transaction) -> list[StepProgress]:
+    """Return the unfinished performs that are due, unless the transaction has other work left."""
+    if txn.state is not TransactionState.COMMITTING or txn.unapplied or txn.ended:
+        return []
+    left = [one for one in txn.steps.values() if one.phase is not Phase.DONE]
+    if any(one.step.service == OWN_SERVICE or not one.step.is_performed for one in left):
+        return []
+    return [one for one in left if one.phase is Phase.FINISHING or one.parked]
+
+
+def _is_held_up(progress: StepProgress) -> bool:
+    """Whether a step is past the first attempt that usually finishes it, or may not make that."""
+    return progress.attempt != 1 or progress.answered_attempt > 0 or progress.parked
