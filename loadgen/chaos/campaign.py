@@ -26,6 +26,7 @@ from raytx.actors.service import Service
 from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.find_processes import Targets, require_unused
+from raytx.loadgen.chaos.follower import FeedFollower
 from raytx.loadgen.chaos.inject import small_disk
 from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.options import ChaosOptions
@@ -220,6 +221,7 @@ class Campaign:
         )
         self.deployed, self.targets = deployed, Targets(data)
         self.load = LoadProcess(load, deployed.environment, deployed.command)
+        self._follower = FeedFollower(deployed.place, histories, options.seed)
         self.view = ChaosView(console, fault.rounds, self.load)
         self.began_s = 0.0
         self._history = HistoryWriter(histories / "chaos.jsonl", "chaos")
@@ -235,9 +237,11 @@ class Campaign:
 
     def start(self) -> None:
         self.load.start()
+        self._follower.start()
         self.began_s = time.monotonic()
 
     def close(self) -> None:
+        self._follower.close()
         self.load.close()
         self._history.close()
 
@@ -272,6 +276,9 @@ class Campaign:
         report.terminal_s = self._wait_until_ended()
         self._wait_until_unlocked()
         report.placed_s = time.monotonic() - self.began_s
+        seen, problems = self._follower.finish(may_lose_commits=self._fault.options.lag_ms > 0)
+        report.counts |= {"changes_followed": seen, "follower_kills": self._follower.kills}
+        report.failures += problems
         report.checks["online audit"] = audit(data, self._app)
         self.close()
         self.deployed.down()
