@@ -38,7 +38,7 @@ class Billing:
 
     def run(self, *words: object) -> Result:
         data = () if words[0] == "copy" else ("--data", self.data)
-        return CliRunner().invoke(build_cli(""), [*map(str, words), *data])
+        return CliRunner().invoke(build_cli(""), [*map(str, words), *data], catch_exceptions=False)
 
     def ask(self, *words: object) -> Any:
         done = self.run(*words, "--json")
