@@ -34,7 +34,7 @@ from raytx.actors.runtime.service_kinds import queries_of, runner_of
 from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.actors.runtime.state_migrations import pending_migrations
 from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.unsynced import commits_to_redo
+from raytx.actors.runtime.unsynced import commits_to_redo, expects_sync
 from raytx.actors.runtime.views import Stamps, UndoLog, View
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
@@ -422,7 +422,8 @@ class ServiceActor(Actor):
         # A batch that may wait for a database server must not block the event loop.
         short = len(works) <= SHORT_MAX and not self._store.tables.is_remote
         running = partial(self._run, works, retention, self._stamps.undo, self._stamps.highest)
-        self._writer.run(running, self._finish_batch, short=short)
+        syncs = not (short and self._locking) or expects_sync(work.command for work in works)
+        self._writer.run(running, self._finish_batch, short=short, syncs=syncs)
 
     def _run(
         self, works: list[Work], retention: Retention, undo: UndoLog | None, stamp: int

@@ -38,6 +38,11 @@ def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
     )
 
 
+def expects_sync(commands: Iterable[Command]) -> bool:
+    """Forecast from its messages alone whether a serializable service's batch will sync."""
+    return any(one.caution if one.kind is _PREPARE else not one.may_skip_sync for one in commands)
+
+
 def not_yet_durable(reply: Reply | None) -> Reply | None:
     """Turn an acknowledgement into APPLIED."""
     is_ack = reply is not None and reply.status is Status.ACK

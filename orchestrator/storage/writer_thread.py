@@ -3,7 +3,8 @@
 Handing a job to a thread and back wakes two threads, which costs more than a short job on a fast
 disk. A job with few rows therefore runs on the event loop, as long as the preceding jobs were
 quick. A job that turns out to be slow, because the disk stalls or a handler computes, blocks the
-loop once. Later jobs then run in the thread again.
+loop once. Later jobs then run in the thread again. Jobs that sync and jobs that do not are judged
+separately, so a slow disk keeps only the syncs in the thread.
 """
 
 import asyncio
@@ -18,6 +19,8 @@ from raytx.orchestrator.telemetry.watchdog import ProgressCounter
 
 # A job is quick when it takes at most this long.
 QUICK_S = 0.002
+# The same for a job without a sync. It waits for no disk, so the limit allows for a busy CPU.
+QUICK_UNSYNCED_S = 0.01
 # After this many consecutive quick jobs, in the thread or on the loop, the next short job runs on
 # the loop.
 QUICK_JOBS = 8
@@ -34,6 +37,7 @@ class Job(NamedTuple):
     done: Callable[[Any], None]
     short: bool
     writes: bool
+    syncs: bool
 
 
 class Writer:
@@ -51,7 +55,8 @@ class Writer:
         self.jobs = ProgressCounter()
         self._waiting: deque[Job] = deque()
         self._busy = self._closed = self._on_loop = False
-        self._quick_in_a_row = 0
+        # By `Job.syncs`.
+        self._quick_in_a_row = {True: 0, False: 0}
         self._hand_over = self._start_thread(name)
 
     @property
@@ -66,13 +71,14 @@ class Writer:
         *,
         short: bool = False,
         writes: bool = True,
+        syncs: bool = True,
     ) -> None:
         """Queue `work` to run after this call returns; `done` receives the result on the loop.
 
         A `short` job (see `SHORT_MAX`) may run on the loop. Only jobs with `writes` set count as
-        evidence of the disk's speed.
+        evidence of the disk's speed. `syncs` is the caller's forecast, and affects only speed.
         """
-        self._waiting.append(Job(work, done, short, writes))
+        self._waiting.append(Job(work, done, short, writes, syncs))
         if not self._busy:
             self._start_next()
 
@@ -109,15 +115,15 @@ class Writer:
             return
         self._busy = True
         job = self._waiting.popleft()
-        self._on_loop = job.short and self._is_disk_quick()
+        self._on_loop = job.short and self._will_be_quick(job)
         if self._on_loop:
             # Defer the job, because the caller of `run` is not ready for the job's result yet.
             self._loop.call_soon(self._run_on_loop, job)
         else:
             self._hand_over(job)
 
-    def _is_disk_quick(self) -> bool:
-        return self._quick_in_a_row >= QUICK_JOBS
+    def _will_be_quick(self, job: Job) -> bool:
+        return self._quick_in_a_row[job.syncs] >= QUICK_JOBS
 
     def _run_on_loop(self, job: Job) -> None:
         if self._closed:
@@ -147,8 +153,9 @@ class Writer:
                 return job.work()
         finally:
             if job.writes:
-                is_quick = time.perf_counter() - began_s <= QUICK_S
-                self._quick_in_a_row = self._quick_in_a_row + 1 if is_quick else 0
+                limit_s, quick = QUICK_S if job.syncs else QUICK_UNSYNCED_S, self._quick_in_a_row
+                is_quick = time.perf_counter() - began_s <= limit_s
+                quick[job.syncs] = quick[job.syncs] + 1 if is_quick else 0
 
     def _finish(self, job: Job, value: Any) -> None:
         # Start the next job first, so that the next job does not wait for this job's callback.

@@ -31,7 +31,9 @@ class ActorWriter(Writer):
 
     def __init__(self, name: str, failed: Callable[[BaseException], None], owner: Lifetime) -> None:
         self._owner, self._context = owner, copy_context()
-        self._waits, self._thread_jobs_left = 0, QUICK_JOBS
+        # Both are kept by `Job.syncs`.
+        self._waits = {True: 0, False: 0}
+        self._thread_jobs_left = {True: QUICK_JOBS, False: QUICK_JOBS}
         super().__init__(name, partial(_report, owner, failed))
 
     @property
@@ -43,8 +45,8 @@ class ActorWriter(Writer):
         self._closed = True
         self._hand_over(None)
 
-    def _is_disk_quick(self) -> bool:
-        return self._thread_jobs_left <= 0
+    def _will_be_quick(self, job: Job) -> bool:
+        return self._thread_jobs_left[job.syncs] <= 0
 
     def _run_in_thread(self, queue: SimpleQueue[Job | None]) -> None:
         # The loop may be closed when a job returns long after the deployment was stopped.
@@ -58,15 +60,15 @@ class ActorWriter(Writer):
         # A fork pauses the loop itself.
         with nullcontext() if self._on_loop else FORK_GATE, self.jobs:
             value = job.work()
-        took_s = time.perf_counter() - began_s
+        took_s, kind = time.perf_counter() - began_s, job.syncs
         if not self._on_loop:
-            self._thread_jobs_left -= 1
+            self._thread_jobs_left[kind] -= 1
         elif took_s > QUICK_S and took_s - (time.thread_time() - began_cpu_s) > QUICK_S:
-            self._waits += 1
+            self._waits[kind] += 1
         elif job.writes:
-            self._waits = max(self._waits - 1, 0)
-        if self._waits >= WAITS_MAX or (took_s > SLOW_S and job.short):
-            self._waits, self._thread_jobs_left = 0, THREAD_JOBS
+            self._waits[kind] = max(self._waits[kind] - 1, 0)
+        if self._waits[kind] >= WAITS_MAX or (took_s > SLOW_S and job.short):
+            self._waits[kind], self._thread_jobs_left[kind] = 0, THREAD_JOBS
         return value
 
     def _finish(self, job: Job, value: Any) -> None:

@@ -591,9 +591,10 @@ class _SimulatedWriter(Writer):
         *,
         short: bool = False,
         writes: bool = True,
+        syncs: bool = True,
     ) -> None:
         """Queue a job. Jobs never run inline, because that choice would depend on real time."""
-        del short, writes
+        del short, writes, syncs
         super().run(work, done)
 
     def _timed(self, job: Job) -> Any:

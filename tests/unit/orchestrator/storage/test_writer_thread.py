@@ -54,10 +54,12 @@ class Rig:
         self.under_way -= 1
         return threading.get_ident()
 
-    async def short(self, name: str = "short", took_s: float = 0.0) -> int:
+    async def short(self, name: str = "short", took_s: float = 0.0, *, syncs: bool = True) -> int:
         """Run a short job; returns the ident of the thread that ran it."""
         answered: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-        self.writer.run(partial(self.job, name, took_s), answered.set_result, short=True)
+        self.writer.run(
+            partial(self.job, name, took_s), answered.set_result, short=True, syncs=syncs
+        )
         return await asyncio.wait_for(answered, WAIT_S)
 
     async def trusted(self) -> None:
@@ -100,6 +102,14 @@ async def test_a_slow_job_in_the_thread_also_keeps_later_jobs_off_the_loop(rig: 
     await rig.trusted()
     await rig.writer.result(partial(rig.job, "long", 1.0))
     assert await rig.short() != threading.get_ident()
+
+
+async def test_slow_syncs_keep_no_unsynced_job_off_the_loop_but_a_slow_handler_does(rig):
+    for _ in range(QUICK_JOBS):
+        assert await rig.short(syncs=False) != threading.get_ident()
+    assert await rig.short(took_s=1.0) != threading.get_ident()
+    assert await rig.short(took_s=1.0, syncs=False) == threading.get_ident()
+    assert await rig.short(syncs=False) != threading.get_ident()
 
 
 async def test_jobs_keep_their_order_and_never_overlap(rig: Rig) -> None:
