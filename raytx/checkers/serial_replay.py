@@ -534,7 +534,7 @@ class _Attempt:
             recorded = self._recorded.get(step.name)
             if step.operation in BUILT_IN:
                 answers[step.name] = self._run_built_in(step)
-            elif recorded and (recorded.is_left_out or self._is_held(step, recorded)):
+            elif recorded and (recorded.is_left_out or self._is_external(step, recorded)):
                 answers[step.name] = recorded
             elif step.service in self._states and (step.locking or not is_abandoned):
                 replayed[step.service].append(step)
@@ -555,8 +555,10 @@ class _Attempt:
             self._keep(change for change in self.changes if change.step not in undone)
         return StepAnswer(step.name, NO_FIELDS)
 
-    def _is_held(self, step: FlowStep, recorded: StepAnswer) -> bool:
-        """Whether a step was refused for a hold, which may have ended since."""
+    def _is_external(self, step: FlowStep, recorded: StepAnswer) -> bool:
+        """Whether a step was refused by an injected fault, or for a hold that may have ended."""
+        if recorded.code == SIMULATED_DECLINE and step.locking:
+            return True
         if recorded.code != ErrorCode.HELD or step.service not in self._states:
             return False
         holder = recorded.message.rpartition("by transaction ")[2].partition(":")[0]
@@ -582,7 +584,8 @@ class _Attempt:
             return answer
         if answer.code != code:
             due = f"refuses step {call.step}: {answer.message}"
-            raise _EndError(f"a serial run {due if answer.code else f'accepts step {call.step}'}")
+            accepts = f"accepts step {call.step}, which was refused with {code}"
+            raise _EndError(f"a serial run {due if answer.code else accepts}")
         if recorded and code:
             # The message may depend on how much was held.
             if answer.message != recorded.message and not self.is_inexact:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from conformance.engines import MemoryEngine
 from raytx.actors.runtime.unsynced import UNSYNCED_MESSAGES_MAX, commits_to_redo
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.wire.messages import Caution, Committing, Position
+from raytx.orchestrator.wire.messages import Caution, Committing, Position, first_execution
 from unit.actors.locking_rig import Rig
 from unit.actors.scripted_services import commit, prepare, rollback, txn
 
@@ -92,3 +92,19 @@ def test_a_lost_chain_is_redone_in_order_and_an_undecided_entry_keeps_its_locks(
     rig.send(*commits_to_redo(held, Position(9, 0, committing)))
     assert rig.state == {"a": 2}
     assert rig.runner.open_keys(10) == [(txn(3), "s")]
+
+
+def test_a_carried_vote_writes_nothing_but_the_new_epoch_of_its_shard(rig):
+    rig.seed("put a 0")
+    commits = sum(rig.store.tables.commit_ms.counts)
+    (vote,) = rig.replies(prepare(1, "put a 1", caution=Caution.NONE))
+    assert (bool(vote.carried), sum(rig.store.tables.commit_ms.counts)) == (True, commits)
+    rig.send(prepare(2, "put b 1", caution=Caution.NONE, epoch=2))
+    assert (rig.store.epochs(), rig.store.tables.is_synced) == ({3: 2}, True)
+
+
+def test_an_entry_stays_stored_when_the_next_shard_runs_it_again(rig):
+    rig.send(prepare(1, "put a 1"))
+    again = prepare(1, "put a 1", caution=Caution.NONE, epoch=2, execution=first_execution(2))
+    (vote,) = rig.replies(again)
+    assert (vote.carried, rig.store.lock_rows()[0].execution) == (None, first_execution(2))

@@ -222,6 +222,11 @@ class ChainBench:
     def _append(self, records: list) -> Effects:
         if decisions := [one for one in records if isinstance(one, Decided)]:
             self.appends.append(decisions)
+        return self.core.appended(
+            zip(records, self.store_in_log(records), strict=True), self.now_ms
+        )
+
+    def store_in_log(self, records: list) -> list:
         stale, self._sequence = {self.ids[key] for key in self.stale}, self._sequence + 1
         batch = [
             EpochRecord(self.core.epochs[partition_of(r.transaction)] - (r.transaction in stale), r)
@@ -229,4 +234,4 @@ class ChainBench:
         ]
         request = AppendRequest(1, 0, "first", self._sequence, batch)
         (reply,) = self.log.append([request], self.now_ms)
-        return self.core.appended(zip(records, reply.results, strict=True), self.now_ms)
+        return reply.results

@@ -7,8 +7,8 @@ from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.inquiries import answer_unknown
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
-from raytx.orchestrator.wire.messages import Caution, Inquiry, Kind
-from raytx.orchestrator.wire.records import Begun, RedoRequest
+from raytx.orchestrator.wire.messages import Caution, Inquiry, Kind, OutcomeStatus, Until
+from raytx.orchestrator.wire.records import AppendStatus, Begun, RedoRequest
 from unit.actors.scripted_services import NOW_MS, txn
 from unit.orchestrator.core.chain_bench import ChainBench, saga_of
 
@@ -70,6 +70,15 @@ def test_the_log_refuses_a_decision_on_the_votes_of_a_replaced_service(last):
     bench.release()
     assert prepares(bench, "order")[-2:] == [("s0", Caution.ALONE), ("s1", Caution.ALONE)]
     assert bench.said("order") == ([7, None] if "get" in last else "MISSING")
+
+
+def test_a_stored_decision_stands_although_its_service_is_replaced():
+    bench = stocked()
+    bench.holds = lambda command: command.kind is Kind.COMMIT
+    bench.submit(order=ORDER)
+    bench.restart("left")
+    (result,) = bench.store_in_log(bench.appends[-1])
+    assert result.status is AppendStatus.STORED
 
 
 def test_an_older_epoch_does_not_replace_a_newer_one():
@@ -174,3 +183,13 @@ def test_a_caller_that_joins_an_early_transaction_does_not_wait_for_its_votes():
     bench.run(bench.core.cancel(ReplyTo("order", 0), "order", "", bench.now_ms))
     bench.release()
     assert bench.said("order") == "E_CANCELLED"
+
+
+def test_an_early_transaction_is_not_accepted_before_its_begun_is_stored():
+    bench = early()
+    bench.holds = lambda _: True
+    bench.submit(order=ORDER)
+    bench.stale.add("order")
+    caller = ReplyTo("other", 0)
+    bench.run(bench.core.lookup(caller, "order", "", bench.now_ms, until=Until.ACCEPTED))
+    assert bench.outcomes["other"].status is OutcomeStatus.RETRY

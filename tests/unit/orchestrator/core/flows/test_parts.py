@@ -125,16 +125,16 @@ def test_a_flow_fails_if_a_step_that_stays_has_read_an_undone_change():
     assert (bench.said("it"), bench.state("left")) == ("E_FLOW_FAILED", {})
 
 
-async def with_timeout(tx, _):
-    await step(tx, "left: add n 1")
-    try:
-        await step(tx, "right: put b 1", timeout=SOON)
-    except StepError as error:
-        await step(tx, f"left: put {error.code} 1")
+@pytest.mark.parametrize("service", ["left", "right"])
+def test_a_step_that_times_out_is_left_out_even_if_it_has_run(service):
+    async def function(tx, _):
+        await step(tx, "left: add n 1")
+        try:
+            await step(tx, f"{service}: put b 1", timeout=SOON)
+        except StepError as error:
+            await step(tx, f"left: put {error.code} 1")
 
-
-def test_a_step_that_times_out_is_left_out_even_if_it_has_run():
-    bench = bench_of(with_timeout)
+    bench = bench_of(function)
     bench.loses = lambda reply: (reply.step, reply.kind) == ("run.2", Kind.PREPARE)
     bench.submit("it", it=[])
     bench.wait(400)
@@ -209,6 +209,15 @@ def test_a_sleeper_holds_its_changes_until_it_is_cancelled():
     bench.submit(price=["left: put price 2; take q 1"])
     assert [bench.said(key) for key in ("seat", "many", "price")] == ["E_HELD", "E_TOO_LITTLE", []]
     assert bench.runners["left"].locks.entries == {}
+
+
+def test_no_service_holds_a_part_whose_stage_the_log_has_refused():
+    bench = bench_of(sleeper, "put q 4")
+    bench.holds = lambda command: bool(command.caution)
+    bench.submit("it", it=[])
+    bench.stale.add("it")
+    bench.release()
+    assert [lock.row.step for lock in bench.stores["left"].lock_rows()] == ["run"]
 
 
 def test_a_part_ends_only_on_votes_without_conditions():
