@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
@@ -20,6 +20,7 @@ WAIT_S_MAX = 180.0
 APP = """
 import os
 import time
+import traceback
 from datetime import timedelta
 from pathlib import Path
 
@@ -39,7 +40,8 @@ def stop_at(point: str) -> None:
 
 
 def in_new_actor() -> bool:
-    return "RAYTX_RUN" in os.environ
+    is_node_check = any(one.name == "problem_of_this_node" for one in traceback.extract_stack())
+    return "RAYTX_RUN" in os.environ and not is_node_check
 
 
 class Entry(BaseModel):
@@ -110,6 +112,9 @@ class Releases:
     def __init__(self, folder: Path, data: Path | str, module: str) -> None:
         self.folder, self.data, self.module = folder, str(data), module
         self.place = place_at(self.data)
+        # How to run a command on another machine.
+        self.prefix: Sequence[str] = ()
+        self.environment: Mapping[str, str] | None = None
 
     def write(self, release: int, more: str = "", *edits: tuple[str, str]) -> None:
         source = APP.format(release=release, folder=str(self.folder), more=more)
@@ -122,7 +127,9 @@ class Releases:
     def start(self, *words: str) -> subprocess.Popen[str]:
         command = [sys.executable, "-m", "raytx.cli.main", *words, "--data", self.data, "--json"]
         pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        return subprocess.Popen(command, cwd=self.folder, text=True, **pipes)
+        return subprocess.Popen(
+            [*self.prefix, *command], cwd=self.folder, env=self.environment, text=True, **pipes
+        )
 
     def raytx(self, *words: str, expect: int = 0) -> dict:
         return finish(self.start(*words), expect)
