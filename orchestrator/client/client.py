@@ -429,7 +429,7 @@ class Client:
             name: the name of the query, without `query_`. Omit it after a handler.
             request: a model or plain data that fits the query's request model. By default the
                 request is empty.
-            timeout_s: how long to try, up to 24 h.
+            timeout_s: how long to try, up to 24 h. The default also waits out a state migration.
 
         Returns:
             A handle. Call `handle.answer()`, or `await handle`. The handle may raise DefiniteError
@@ -458,7 +458,7 @@ class Client:
         Args:
             queries: maps labels of your choice to `(handler, request)` or `(service, query,
                 request)`, as in `query`. The request may be left out.
-            timeout_s: how long to try, up to 24 h.
+            timeout_s: how long to try, up to 24 h. The default also waits out a state migration.
 
         Returns:
             A handle for the answers by label. Await the handle, or call its `answer()`. If a query

@@ -25,7 +25,7 @@ from raytx.orchestrator.deploy.check_process import Checker, Outline, release_of
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.orchestrator.deploy.migration_check import applied_migrations
 from raytx.orchestrator.deploy.obstacles import WAIT_S_MAX, refuse
-from raytx.orchestrator.deploy.record import actor_names, log_serving
+from raytx.orchestrator.deploy.record import POLL_S, actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import Launcher, ServingDeployment
 from raytx.orchestrator.deploy.supervisor.ray_head import find_actor, kill_other_runs
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
@@ -189,12 +189,16 @@ class _Handover:
             refuse(checker.wait_out(found, until_s, lambda: self._old_shards.renew(held)))  # noqa: B023 - called at once
 
     def _hold_log(self, lease_ms: int) -> bytes:
-        try:
-            return bytes(ray.get(self._log.hold.remote(lease_ms), timeout=LOG_S_MAX))
-        except RayError:
-            raise unreachable_error(
-                "the transaction log does not answer: see `raytx status`, and try again"
-            ) from None
+        until_s = time.monotonic() + LOG_S_MAX
+        while (left_s := until_s - time.monotonic()) > 0:
+            # The call fails while the log is restarting.
+            with suppress(RayError):
+                return bytes(ray.get(self._log.hold.remote(lease_ms), timeout=left_s))
+            self._go_on()
+            time.sleep(POLL_S)
+        raise unreachable_error(
+            "the transaction log does not answer: see `raytx status`, and try again"
+        )
 
     def _await(self, pauses: "_MigrationPauses", waiting: Collection[str]) -> None:
         self._go_on()

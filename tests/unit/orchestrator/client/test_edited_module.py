@@ -177,6 +177,12 @@ def test_a_program_whose_module_has_changed_is_told_that_it_is_stale(
     assert "raytx reload" not in caught.value.message
 
 
+def test_a_program_that_lacks_a_deployed_saga_is_told_that_it_is_stale(edited) -> None:
+    client, _ = edited(here=MODULE, deployed=MODULE.replace('name="stay"', 'name="visit"'))
+    with pytest.raises(DefiniteError, match=r"E_UNKNOWN_SAGA: .*This process is stale"):
+        client.submit("visit", {})
+
+
 @pytest.mark.parametrize("edit", EDITS)
 def test_a_field_that_the_deployment_would_drop_is_named(edited, edit: str) -> None:
     source, data, field = EDITS[edit]
