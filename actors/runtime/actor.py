@@ -344,9 +344,12 @@ class ServiceActor(Actor):
 
     async def _redo_commits(self, held: list[Key]) -> None:
         """Apply the commits that may have been reported and then lost; see `unsynced`."""
-        if self._locking is None:
-            return
         votes = await self._owner.redo(self._spec.name, self._store.tables.epoch)
+        if self._locking is None:
+            # The service may have been serializable in the previous release.
+            if votes:
+                await self._writer.result(partial(self._runner.check_applied, votes))
+            return
         works = []
         if held:
             position = await call_until_answered(self._owner.position)

@@ -22,7 +22,7 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
-from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.store import Retention, Store, decode_lock
 from raytx.actors.runtime.unsynced import may_skip_sync, not_yet_durable
 from raytx.actors.runtime.views import Before, UndoLog
 from raytx.orchestrator.definitions.saga import describe
@@ -40,6 +40,7 @@ from raytx.orchestrator.user_code import (
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import partition_of, partitions_in
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Reply, Status
+from raytx.orchestrator.wire.records import Redo
 
 # How many prepared steps keep their decoded request and result in memory for the commit.
 PREPARED_STEPS_MAX = 4_096
@@ -238,6 +239,14 @@ class BatchRunner:
         """Raise E_SERVICE_DEFINITION if the store has open steps of a different kind of service."""
         held = [(lock.row.transaction, lock.row.step) for lock in self._store.lock_rows()]
         self._refuse_other_kind(held, "SerializableService", "Service")
+
+    def check_applied(self, votes: Iterable[Redo]) -> None:
+        """Like `check_kind`, for the log's votes, which only a serializable service can redo."""
+        rows = (decode_lock(one.rows[-1]).row for one in votes)
+        keys = [(row.transaction, row.step) for row in rows]
+        applied = self._store.load(keys)
+        unapplied = [key for key in keys if key not in applied]
+        self._refuse_other_kind(unapplied, "SerializableService", "Service")
 
     def _refuse_other_kind(self, held: list[Key], was: str, now: str) -> None:
         if held:

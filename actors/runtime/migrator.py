@@ -2,11 +2,12 @@
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
+from raytx.actors.runtime.held_values import HeldValues
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migration_identity import (
     decode_identities,
@@ -16,7 +17,8 @@ from raytx.actors.runtime.migration_identity import (
 )
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.state_migrations import PROGRESS_EVERY, StateMigration, migrated_copy
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.store import Store, lock_columns
+from raytx.orchestrator.core.executions import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
@@ -31,6 +33,7 @@ from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Position, first_execution
+from raytx.orchestrator.wire.records import FlowRecords
 
 LOG_EVERY_S: Final = 5.0
 
@@ -76,31 +79,42 @@ class Migrator:
         # Lock rows from when the service was serializable would otherwise outlast the migration,
         # and later write their old form into the new state.
         await self._writer.result(runner.check_kind)
+        votes = await self._owner.redo(self._service.name, self._store.tables.epoch)
         if isinstance(runner, SerializableRunner):
-            votes = await self._owner.redo(self._service.name, self._store.tables.epoch)
             await self._finish_locking_steps(runner, now_ms)
             await self._run(runner, runner.commits_of(votes), now_ms)
+        else:
+            await self._writer.result(partial(runner.check_applied, votes))
 
     async def _finish_locking_steps(self, runner: BatchRunner, now_ms: int) -> None:
-        """Apply the decided lock rows and drop the others, since their writes have the old form."""
+        """Apply the decided lock rows, turn logged parts into holds, and drop the other rows."""
         inquiries = list(runner.still_open(runner.open_keys(ALL_ROWS)).values())
         if not inquiries:
             return
-        await self._await_new_owners(inquiries)
+        load = partial(self._owner.flows, sorted({one.transaction for one in inquiries}))
+        await self._await_new_owners(inquiries, await call_until_answered(load))
+        # Until they were fenced, the shards could still log a decision or a part.
         position = await call_until_answered(self._owner.position)
-        works = [Work(command, "") for command in _decisions(inquiries, position)]
+        flows = await call_until_answered(load)
+        works = [Work(command, "") for command in _decisions(inquiries, position, flows)]
         await self._run(runner, works, now_ms)
 
     async def _run(self, runner: BatchRunner, works: list[Work], now_ms: int) -> None:
         store = self._store
         await self._writer.result(partial(run_batch, runner, store, works, store.retention, now_ms))
 
-    async def _await_new_owners(self, inquiries: Sequence[Inquiry]) -> None:
+    async def _await_new_owners(
+        self, inquiries: Sequence[Inquiry], flows: Mapping[str, FlowRecords]
+    ) -> None:
         """Wait until the shards that received these votes are fenced, and so cannot commit them."""
         newest: dict[int, int] = {}
         for one in inquiries:
             partition = partition_of(one.transaction)
-            newest[partition] = max(newest.get(partition, 0), one.execution)
+            # Many wakes carry over into the epoch's bits. If the flow has woken again since its
+            # vote, the result is too low, but the execution is over anyway.
+            wakes = len(flows[one.transaction].wakes) if one.transaction in flows else 0
+            execution = one.execution - wakes * EXECUTIONS_PER_WAKE
+            newest[partition] = max(newest.get(partition, 0), execution)
         for partition, execution in newest.items():
             ask = partial(self._owner.epoch_of, partition)
             while first_execution(await call_until_answered(ask)) <= execution:  # noqa: ASYNC110 - another process takes the partition
@@ -112,15 +126,19 @@ class Migrator:
             STATE_MIGRATIONS,
             migration_record(self._service, tables.meta(STATE_MIGRATIONS)) or "[]",
         )
+        held = HeldValues(lock for lock in store.lock_rows() if pending and lock.is_hold)
         try:
-            if not pending or not tables.keys_from("", 1):
+            if not pending or not (held.rows or tables.keys_from("", 1)):
                 tables.begin()
                 tables.write(ServiceChanges(meta=[meta]))
                 tables.commit()
                 return
             items = store.scan_for_query("", None, ALL_ROWS, reverse=False)
-            with migrated_copy(name, pending, items, tables.key_length_max, self._note) as scratch:
-                tables.replace_state(partial(self._rows, scratch), meta)
+            with migrated_copy(
+                name, pending, items, tables.key_length_max, self._note, held=held
+            ) as scratch:
+                holds = list(map(lock_columns, held.rows))
+                tables.replace_state(partial(self._rows, scratch), meta, holds)
         except StoreFullError as error:
             tables.rollback()
             if not pending:
@@ -148,10 +166,15 @@ class Migrator:
             log_event("migrating", service=self._service.name, message=text)
 
 
-def _decisions(inquiries: Sequence[Inquiry], position: Position) -> Iterator[Command]:
+def _decisions(
+    inquiries: Sequence[Inquiry], position: Position, flows: Mapping[str, FlowRecords]
+) -> Iterator[Command]:
     """Yield the commits first, so that no rollback voids a decided entry that is behind it."""
     committed = {one.transaction: one.execution for one in position.committing}
     for one in sorted(inquiries, key=lambda one: one.transaction not in committed):
         decided = committed.get(one.transaction, 0)
         kind, execution = (Kind.COMMIT, decided) if decided else (Kind.ROLLBACK, one.execution)
-        yield Command(one.transaction, one.step, kind, 0, one.epoch, "", execution=execution)
+        held = flows[one.transaction].held_execution if one.transaction in flows else 0
+        yield Command(
+            one.transaction, one.step, kind, 0, one.epoch, "", execution=execution, held=held
+        )

@@ -47,7 +47,7 @@ def settle_copy(
     locks = [lock_of(columns) for columns in load_lock_rows(store, list(committing))]
     if None in locks:
         raise store.damaged("a lock row is damaged")
-    carried = _unapplied(service.name, store, votes)
+    carried = unapplied_votes(service.name, store, votes)
     store.close()
     _apply(copy, decided_writes(filter(None, locks), committing, _layer(copy).value))
     for rows in carried:
@@ -63,7 +63,7 @@ def settle_copy(
             _apply(copy, layer.writes)
 
 
-def _unapplied(
+def unapplied_votes(
     service: str, store: StoreSnapshot, votes: Sequence[StoredVotes]
 ) -> list[list[LockRow]]:
     """Return the lock rows of each carried commit that has no ledger row yet, in log order."""

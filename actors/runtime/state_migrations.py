@@ -9,8 +9,11 @@ that is killed at any point therefore leaves either the old state or the new one
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
+from functools import partial
 from typing import Any, Final, TypeVar
 
+from raytx.actors.runtime.held_values import HeldKeyError, HeldValues
+from raytx.actors.runtime.locking.locks import Writes
 from raytx.actors.runtime.migration_identity import (
     COMPATIBLE,
     Identity,
@@ -25,7 +28,13 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
 from raytx.orchestrator.storage.tables import Columns
-from raytx.orchestrator.user_code import context_maker, describe_failure, is_app_error, location_of
+from raytx.orchestrator.user_code import (
+    ContextMaker,
+    context_maker,
+    describe_failure,
+    is_app_error,
+    location_of,
+)
 from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.redaction import redact
 
@@ -136,15 +145,19 @@ def migrated_copy(
     items: Iterable[tuple[str, bytes]],
     key_length_max: int,
     progress: Progress,
+    *,
+    held: HeldValues | None = None,
 ) -> Iterator[ScratchStore]:
     """Migrate encoded entries, and yield a scratch store that has the result.
+
+    The values in `held` are migrated in place.
 
     Raises:
         DefiniteError: E_CONFIG, naming the migration and the key; E_DATA_DIR.
     """
     with closing(ScratchStore()) as scratch:
         for migration in migrations:
-            run = _Pass(service, migration, key_length_max)
+            run = _Pass(service, migration, key_length_max, held or HeldValues())
             # Appending and then sorting once is much faster than inserting keys in random order.
             scratch.rows("CREATE TABLE draft (key TEXT, value BLOB, crc INTEGER, source TEXT)")
             scratch.write("INSERT INTO draft VALUES (?, ?, ?, ?)", run.rows(items, progress))
@@ -162,27 +175,41 @@ def migrated_copy(
 class _Pass:
     """One migration's pass over all entries. `written` counts the entries that it has returned."""
 
-    def __init__(self, service: str, migration: StateMigration, key_length_max: int) -> None:
+    def __init__(
+        self, service: str, migration: StateMigration, key_length_max: int, held: HeldValues
+    ) -> None:
         self._service, self._migration, self._key_length_max = service, migration, key_length_max
-        self._name = name_of(migration)
+        self._name, self._held = name_of(migration), held
         self.written = 0
 
     def rows(self, items: Iterable[tuple[str, bytes]], progress: Progress) -> Iterator[Columns]:
-        new_context = context_maker()
+        try:
+            yield from self._rows(items, progress)
+        except HeldKeyError as error:
+            raise self._refusal(str(error)) from None
+
+    def _rows(self, items: Iterable[tuple[str, bytes]], progress: Progress) -> Iterator[Columns]:
+        migrate, held = partial(self._migrate, context_maker()), self._held
         for count, (source, stored) in enumerate(items):
             if count % PROGRESS_EVERY == 0:
                 progress(f"{self._name} has read {count:,} keys")
-            entries = self._encoded(source, self._call(new_context().run, source, stored))
+            entries = migrate(source, stored)
+            if held.rows:
+                held.check(source, stored, entries)
             self.written += len(entries)
             for key, value in entries.items():
                 assert value is not None
                 yield key, value, value_crc(key, value), source
+        held.migrate(migrate)
 
     def duplicate(self, key: str, first: str, second: str) -> DefiniteError:
         return self._refusal(
             f"returned two entries for the key {_shown(key)}, one from {_shown(first)} and one "
             f"from {_shown(second)}{location_of(self._migration)}"
         )
+
+    def _migrate(self, new_context: ContextMaker, key: str, stored: bytes) -> Writes:
+        return self._encoded(key, self._call(new_context().run, key, stored))
 
     def _call(self, run: Callable[..., Any], key: str, stored: bytes) -> Any:
         try:

@@ -277,7 +277,7 @@ class Store:
             if lock is None:
                 changes.unlocked.append(key)
             else:
-                changes.locked.append(lock_row(*key, lock.execution, lock.position, _encode(lock)))
+                changes.locked.append(lock_columns(lock))
         self._locks = {}
         self._open_change = self.open_rows.change(rows, was)
         self.tables.write(changes)
@@ -382,6 +382,11 @@ class Store:
         if type(value) is not bytes or value_crc(key, value) != crc:
             raise self.tables.damaged(f"the state's value of {key!r} is damaged")
         return value
+
+
+def lock_columns(lock: LockRow) -> tuple[object, ...]:
+    row = lock.row
+    return lock_row(row.transaction, row.step, lock.execution, lock.position, _encode(lock))
 
 
 def _retention(tables: ServiceTables) -> Retention:

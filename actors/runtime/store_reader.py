@@ -2,7 +2,8 @@
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
-from collections.abc import Callable, ItemsView, Iterator, Mapping, Sequence
+from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, Sequence
+from heapq import merge
 from itertools import chain
 from operator import attrgetter
 from typing import Any
@@ -116,9 +117,11 @@ class StoreReader:
         damaged.extend(self._damaged_locks())
         return ServiceAudit(report.totals, damaged + report.violations)
 
-    def own_audit(self, state: State) -> ServiceAudit:
-        """Run only the service's own audit, on another state than the stored one."""
-        return self._checked(state, self._audited_rows([]))
+    def own_audit(self, state: State, added: Iterable[Row] = ()) -> ServiceAudit:
+        """Run only the service's own audit, on another state and with further ledger rows."""
+        order = attrgetter("transaction", "step")
+        more = sorted(map(_plain_row, added), key=order)
+        return self._checked(state, iter(merge(self._audited_rows([]), more, key=order)))
 
     def close(self) -> None:
         self._sql.close()

@@ -34,11 +34,11 @@ from typing import Any, Final, NamedTuple, cast
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.ledger import Row
+from raytx.actors.runtime.ledger import Row, RowState
 from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.migration_identity import identities_of
 from raytx.actors.runtime.operation import BoundService, Operation
-from raytx.actors.runtime.store import lock_of, row_of
+from raytx.actors.runtime.store import decode_lock, lock_of, row_of
 from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
 from raytx.orchestrator.cpu_limit import thread_limit
@@ -46,6 +46,7 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.deploy.obstacles import CHUNK_SIZE, Obstacle, refuse
+from raytx.orchestrator.deploy.unapplied import logged_votes, stranded_commits
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
@@ -65,11 +66,13 @@ from raytx.orchestrator.storage.tables import (
     StoreError,
     StoreSnapshot,
 )
+from raytx.orchestrator.storage.vote_rows import StoredVotes
 from raytx.orchestrator.user_code import describe_failure, is_app_error
 from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, NO_FIELDS
 from raytx.orchestrator.wire.records import (
     WHOLE_TRANSACTION,
     Begun,
@@ -139,12 +142,18 @@ class _Rows(NamedTuple):
     def current(self, stored: StoredTransaction) -> list[tuple[str, Row]]:
         """Return the rows of all steps that received a request.
 
-        Rows of superseded executions are left out.
+        Built-in steps and the rows of superseded executions are left out.
         """
         latest = max((lock.execution for _, lock in self.locks), default=0)
         execution = (stored.decided.execution if stored.decided else 0) or latest
-        locking = [(name, lock.row) for name, lock in self.locks if lock.execution == execution]
-        return [*locking, *self.ledger]
+        locking = {
+            step.row.step: (name, step.row)
+            for name, lock in sorted(self.locks, key=lambda one: one[1].execution)
+            if lock.is_hold or lock.execution == execution
+            for step in (*lock.earlier, lock)
+        }
+        rows = (*locking.values(), *self.ledger)
+        return [(name, row) for name, row in rows if row.operation not in (*BUILT_IN, HOLD)]
 
 
 def check_app(
@@ -186,6 +195,7 @@ def obstacles_of(
     if is_unchanged(before, definitions):
         return
     yield from _changed_service_kinds(place, app)
+    yield from stranded_commits(place, app)
     with closing(place.read_log_of_any_release()) as log:
         yield from _broken_pins(log, before, definitions)
         of_versions = list(_changed_versions(log, only, app, before, definitions))
@@ -383,9 +393,10 @@ def _replays(
             for name in (manifest.services if manifest else ())
         }
         ids = [one.id for one in _selected(log, only) if one.id > after]
+        votes = {one.transaction: one for one in logged_votes(log)}
         for start in range(0, len(ids), CHUNK_SIZE):
             chunk = ids[start : start + CHUNK_SIZE]
-            rows = _stored_rows(ledgers, chunk)
+            rows = _stored_rows(ledgers, votes, chunk)
             for stored in sorted(load_stored(log, chunk), key=lambda one: one.begun.transaction):
                 begun = stored.begun
                 saga = sagas.get((begun.saga, begun.version))
@@ -397,7 +408,9 @@ def _replays(
             starting("")
 
 
-def _stored_rows(ledgers: Mapping[str, StoreSnapshot], ids: Sequence[str]) -> dict[str, _Rows]:
+def _stored_rows(
+    ledgers: Mapping[str, StoreSnapshot], votes: Mapping[str, StoredVotes], ids: Sequence[str]
+) -> dict[str, _Rows]:
     found: dict[str, _Rows] = defaultdict(lambda: _Rows([], []))
     for service, ledger in ledgers.items():
         query = f"SELECT {LEDGER_COLUMNS} FROM {ledger.prefix}ledger WHERE txn IN"  # noqa: S608 - constants
@@ -408,6 +421,10 @@ def _stored_rows(ledgers: Mapping[str, StoreSnapshot], ids: Sequence[str]) -> di
                 found[row.transaction].ledger.append((service, row))
         for lock in filter(None, map(lock_of, load_lock_rows(ledger, ids))):
             found[lock.row.transaction].locks.append((service, lock))
+    for carried in filter(None, map(votes.get, ids)):
+        found[carried.transaction].locks.extend(
+            (entry.service, decode_lock(row)) for entry in carried.entries for row in entry.rows
+        )
     return found
 
 
@@ -689,8 +706,9 @@ class _FlowReplay(_Replay):
         """
         end = self._end()
         logged = [step for stage in self._records().stages for step in stage.steps]
+        logged += [one.step for part in self._records().parts for one in part.steps]
         for step in (*logged, *end.locking, *end.performs):
-            if step.service != OWN_SERVICE:
+            if step.service != OWN_SERVICE and step.operation not in BUILT_IN:
                 self._check_deployed(step.name, step.service, step.operation)
         kinds = self._definition.operations if self._definition else {}
         for service, row in self._service_rows:
@@ -783,7 +801,11 @@ class _FlowReplay(_Replay):
             )
         ) as run:
             following: Next = run.start(last.at_ms)
-            while isinstance(following, Send) and (answers := self._lock_answers(following)):
+            while (
+                run.is_replaying
+                and isinstance(following, Send)
+                and (answers := self._lock_answers(following))
+            ):
                 following = run.answer(answers, last.at_ms)
         if isinstance(following, Fail):
             raise self._refusal(following.message, _NEW_FUNCTION)
@@ -792,15 +814,22 @@ class _FlowReplay(_Replay):
         """Return the locking steps' answers from their lock rows, if every step has a lock row."""
         answers = []
         for step in send.steps:
+            if step.operation in BUILT_IN:
+                answers.append(StepAnswer(step.name, NO_FIELDS))
+                continue
             row = self._rows.get(step.name)
-            if not step.locking or row is None or not row.is_open:
+            if (
+                not step.locking
+                or row is None
+                or not (row.is_open or row.state is RowState.REFUSED)
+            ):
                 return []
             if row.fingerprint != fingerprint_of(step.operation, step.request):
                 raise self._refusal(
                     f"the flow made a different request for {step.name} ({step.site})",
                     _NEW_FUNCTION,
                 )
-            answers.append(StepAnswer(step.name, _as_reported(row.result)))
+            answers.append(StepAnswer(step.name, _as_reported(row.result), row.code, row.message))
         return answers
 
     def _records(self) -> FlowRecords:

@@ -3,12 +3,15 @@
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
+from itertools import chain
 from typing import Any, Final
 
+from raytx.actors.runtime.held_values import HeldValues
 from raytx.actors.runtime.migration_identity import decode_identities
 from raytx.actors.runtime.state_migrations import StateMigration, migrated_copy, pending_migrations
 from raytx.actors.runtime.store_reader import SnapshotState, StoreReader, checked_items
 from raytx.orchestrator.deploy.obstacles import Obstacle
+from raytx.orchestrator.deploy.unapplied import PendingChanges, pending_changes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
@@ -34,8 +37,8 @@ def migration_obstacles(
     """Yield an obstacle for each service whose migrations do not continue the applied ones.
 
     With `tries`, a new migration that fails is an obstacle too, and so is an audit that fails on
-    the result. The check changes nothing. It does not see the buffered writes of open locking
-    steps, so a migration can still fail on those when the service starts.
+    the result. The migrations also run on decided and held changes, as they will when the service
+    starts. The check changes nothing.
 
     Raises:
         DefiniteError: E_STORE_REFUSED, E_DATA_DIR.
@@ -43,10 +46,15 @@ def migration_obstacles(
     manifest = place.manifest()
     for service in (one for one in app.services if manifest and one.name in manifest.services):
         try:
-            with closing(place.read_service(service.name)) as store:
+            # The log is opened first, so that the store has the lock rows that the log refers to.
+            with (
+                closing(place.read_log_of_any_release()) as log,
+                closing(place.read_service(service.name)) as store,
+            ):
                 stored = store.meta.get(STATE_MIGRATIONS)
                 if (pending := pending_migrations(service, stored, is_deploy=True)) and tries:
-                    _try(service, pending, store, place.key_length_max, progress)
+                    changes = pending_changes(service.name, store, log)
+                    _try(service, pending, store, changes, place.key_length_max, progress=progress)
         except DefiniteError as error:
             if error.code != ErrorCode.CONFIG:
                 raise
@@ -57,10 +65,12 @@ def _try(
     service: Any,
     pending: Sequence[StateMigration],
     store: StoreSnapshot,
+    changes: PendingChanges,
     key_length_max: int,
+    *,
     progress: Callable[[str], None],
 ) -> None:
-    if not SnapshotState(store):
+    if not (changes.writes or changes.holds or SnapshotState(store)):
         return
     due_s = 0.0
 
@@ -70,9 +80,15 @@ def _try(
             due_s = now_s + PROGRESS_S
             progress(f"trying the migrations of {service.name}: {text}")
 
-    with migrated_copy(service.name, pending, checked_items(store), key_length_max, report) as new:
+    items = chain(
+        (item for item in checked_items(store) if item[0] not in changes.writes),
+        ((key, value) for key, value in changes.writes.items() if value is not None),
+    )
+    held = HeldValues(changes.holds)
+    with migrated_copy(service.name, pending, items, key_length_max, report, held=held) as new:
         progress(f"auditing the migrated copy of {service.name}")
-        violations = StoreReader(store, service.audit).own_audit(SnapshotState(new)).violations
+        reader = StoreReader(store, service.audit)
+        violations = reader.own_audit(SnapshotState(new), changes.rows).violations
     if violations:
         raise config_error(
             f"service {service.name!r}: its audit fails on the migrated state: "

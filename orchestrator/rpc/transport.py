@@ -21,6 +21,7 @@ from raytx.orchestrator.wire.records import (
     AppendRequest,
     DueRequest,
     DueSleeper,
+    FlowRecords,
     LoadRequest,
     Pauses,
     Redo,
@@ -221,6 +222,11 @@ class RemoteOwners:
     async def position(self) -> Position:
         """Return the log's current position; raise `IndefiniteError` if the log does not answer."""
         return msgspec.msgpack.decode(await self._position.call(b""), type=Position)
+
+    async def flows(self, transactions: list[str]) -> dict[str, FlowRecords]:
+        """Return the records of those transactions that are flows; raise like `position`."""
+        found = await RemoteLog(self._make_port).load([], transactions)
+        return {one.begun.transaction: one.flow for one in found if one.flow is not None}
 
     async def epoch_of(self, partition: int) -> int:
         """Return a partition's current epoch; raise `IndefiniteError` like `position`."""

@@ -283,10 +283,16 @@ class ServiceTables(Tables):
         """Add the changes to the write transaction. Call this once, after the reads."""
 
     @abstractmethod
-    def replace_state(self, rows: Callable[[], Iterator[Columns]], meta: tuple[str, str]) -> None:
+    def replace_state(
+        self,
+        rows: Callable[[], Iterator[Columns]],
+        meta: tuple[str, str],
+        locks: Sequence[Columns] = (),
+    ) -> None:
         """Replace the whole state and set a meta value, in a write transaction of their own.
 
-        `rows` streams (key, value, crc) in key order, and may be called more than once.
+        `rows` streams (key, value, crc) in key order, and may be called more than once. `locks`
+        replaces existing lock rows in the same transaction.
         """
 
     @abstractmethod

@@ -7,6 +7,7 @@ from contextlib import closing
 from decimal import Decimal
 
 import pytest
+from msgspec.structs import replace
 
 from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_compatible, connect
 from raytx.actors.runtime import migrator
@@ -17,7 +18,7 @@ from raytx.orchestrator.deploy.in_process import actor_group, host
 from raytx.orchestrator.deploy.migration_check import applied_migrations
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.messages import Caution, Kind
 from raytx.testing import ServiceBench
 from stored_data import clinic
 from stored_data.clinic import ANN, BOB, ROOMS, Note, Visit, answered, asleep, until, visit
@@ -202,17 +203,21 @@ def test_a_crash_during_or_after_the_write_migrates_nothing_twice(used, monkeypa
     assert state_of(used, "till") == {"total!": Decimal("19.90")}
 
 
+@pytest.mark.parametrize("caution", [Caution.NONE, Caution.ALONE], ids=["carried", "stored"])
 @pytest.mark.parametrize("is_decided", [True, False])
 def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
-    used, monkeypatch, is_decided
+    used, monkeypatch, is_decided, caution
 ) -> None:
-    run = BatchRunner.run
+    run, paid = BatchRunner.run, []
 
     def lose_messages(self, works, *arguments, **options):
         # Without the vote of `rooms`, the transaction stays undecided.
         lost = ("pay", Kind.COMMIT) if is_decided else ("take", Kind.PREPARE)
         kept = [one for one in works if (one.command.step, one.command.kind) != lost]
-        return run(self, kept, *arguments, **options)
+        kept = [replace(one, command=replace(one.command, caution=caution)) for one in kept]
+        outcomes = run(self, kept, *arguments, **options)
+        paid.extend(one for one in kept if one.command.step == "pay")
+        return outcomes
 
     def lock_rows() -> int:
         with closing(place_at(used).read_service("till")) as store:
@@ -225,10 +230,10 @@ def test_a_locking_step_that_is_open_takes_effect_once_in_the_new_form(
             handle = client.submit(
                 "walk_in", {"email": BOB, "fee": 1}, key="open", deadline_ms=90_000
             )
-            until(lock_rows)
+            until(lambda: paid)
             assert not is_decided or handle.outcome().committed
             client.deployment.stop()
-    assert lock_rows() == 1
+    assert lock_rows() == (caution is Caution.ALONE)
     with start(used, CentsTill()) as client:
         assert client.lookup(key="open").applied().answer(30).committed
     assert state_of(used, "till") == {"cents": 2_090}

@@ -88,11 +88,20 @@ class ServiceContents(Contents):
 class MemoryServiceTables(MemoryTables[ServiceContents], ServiceTables):
     _CONTENTS = ServiceContents
 
-    def replace_state(self, rows: Callable[[], Iterator[Columns]], meta: tuple[str, str]) -> None:
+    def replace_state(
+        self,
+        rows: Callable[[], Iterator[Columns]],
+        meta: tuple[str, str],
+        locks: Sequence[Columns] = (),
+    ) -> None:
         values = list(rows())
         deleted = sorted(self.contents.state.keys() - {row[0] for row in values})
         self.begin()
-        self.write(ServiceChanges(values=values, deleted=[(key,) for key in deleted], meta=[meta]))
+        self.write(
+            ServiceChanges(
+                values=values, deleted=[(key,) for key in deleted], meta=[meta], locked=list(locks)
+            )
+        )
         self.commit()
 
     def ledger_rows(self, transactions: Sequence[str]) -> list[Columns]:

@@ -11,10 +11,17 @@ from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, su
 from raytx.orchestrator.storage.postgres.schema import write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
 from raytx.orchestrator.storage.sql_tables import SqlServiceTables
-from raytx.orchestrator.storage.tables import OPEN_STATES, PURGED, Columns, ServiceChanges
+from raytx.orchestrator.storage.tables import (
+    LOCK_COLUMNS,
+    OPEN_STATES,
+    PURGED,
+    Columns,
+    ServiceChanges,
+)
 
 # Expired days are examined again when the watermark has risen by this much.
 PURGE_EVERY_MS = 10_000
+_LOCK_TYPES = ("text", "text", "bigint", "bigint", "bytea", "bigint")
 
 
 class PostgresServiceTables(PostgresTables, SqlServiceTables):
@@ -31,9 +38,19 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
             [key for key in texts if isinstance(key, str) and len(key) <= self.key_length_max]
         )
 
-    def replace_state(self, rows: Callable[[], Iterator[Columns]], meta: tuple[str, str]) -> None:
+    def replace_state(
+        self,
+        rows: Callable[[], Iterator[Columns]],
+        meta: tuple[str, str],
+        locks: Sequence[Columns] = (),
+    ) -> None:
         table, types = f"{self.prefix}state", ("text", "bytea", "bigint")
         insert = f"INSERT INTO {table} SELECT * FROM unnest(?::text[], ?::bytea[], ?::bigint[])"
+        update = (
+            f"UPDATE {self.prefix}locks old SET data = new.data, crc = new.crc FROM unnest("
+            f"{', '.join(f'?::{one}[]' for one in _LOCK_TYPES)}) new ({LOCK_COLUMNS}) "
+            "WHERE (old.txn, old.step) = (new.txn, new.step)"
+        )
 
         def run(connection: PostgresConnection) -> None:
             # TRUNCATE would make the state look empty to an export or audit that is in progress.
@@ -41,6 +58,9 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
             stream = rows()
             while chunk := list(islice(stream, CHUNK_ROWS)):
                 connection.rows(insert, list(map(array, types, zip(*chunk, strict=True))))
+            for start in range(0, len(locks), CHUNK_ROWS):
+                columns = zip(*locks[start : start + CHUNK_ROWS], strict=True)
+                connection.rows(update, list(map(array, _LOCK_TYPES, columns)))
             write_meta(connection, self._store, *meta)
 
         self._maintain(run)

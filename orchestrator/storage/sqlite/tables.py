@@ -409,13 +409,18 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
         if written and (oldest := (min(written), "")) < self._purged_to:
             self._next_pass = min(self._next_pass, oldest)
 
-    def replace_state(self, rows: Callable[[], Iterator[Columns]], meta: tuple[str, str]) -> None:
+    def replace_state(
+        self,
+        rows: Callable[[], Iterator[Columns]],
+        meta: tuple[str, str],
+        locks: Sequence[Columns] = (),
+    ) -> None:
         self.begin()
         self._execute("DELETE FROM state", [()])
         stream = rows()
         while chunk := list(islice(stream, CHUNK_ROWS)):
             self._execute("INSERT OR FAIL INTO state VALUES (?, ?, ?)", chunk)
-        self._execute(_SET_META, [meta])
+        self.write(ServiceChanges(meta=[meta], locked=list(locks)))
         self.commit()
 
     def commit(self, *, sync: bool = True) -> None:
