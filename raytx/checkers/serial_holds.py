@@ -13,7 +13,7 @@ from raytx.actors.runtime.state import BatchState, OperationState, decode_value,
 Place = tuple[str, str]
 
 
-class Change(NamedTuple):
+class HeldChange(NamedTuple):
     """What one step has written, added and taken at its service."""
 
     step: str
@@ -67,9 +67,9 @@ class SerialState(OperationState):
         super().__delitem__(key)
         self.deltas.pop(key, None)
 
-    def change(self, step: str, service: str) -> Change:
+    def change(self, step: str, service: str) -> HeldChange:
         writes = {key: value for key, value in self._writes.items() if key not in self.deltas}
-        return Change(step, service, writes, self.deltas, self.taken)
+        return HeldChange(step, service, writes, self.deltas, self.taken)
 
     def _change(self, key: str, value: int, delta: int) -> None:
         if key in self.deltas or key not in self._writes:
@@ -89,18 +89,18 @@ class SerialHolds:
     def __init__(self) -> None:
         self.released: Counter[Place] = Counter()
         self.ever: defaultdict[str, set[str]] = defaultdict(set)
-        self._changes: dict[str, list[Change]] = {}
+        self._changes: dict[str, list[HeldChange]] = {}
         self._writers: dict[Place, str] = {}
         self._changers: defaultdict[Place, dict[str, int]] = defaultdict(dict)
         self._taken: Counter[Place] = Counter()
 
-    def of(self, transaction: str) -> list[Change]:
+    def of(self, transaction: str) -> list[HeldChange]:
         return self._changes.get(transaction, [])
 
     def taken_by_others(self, transaction: str, place: Place) -> int:
         return self._taken[place] - self._changers.get(place, {}).get(transaction, 0)
 
-    def violated_by(self, transaction: str, change: Change, reads: Iterable[str]) -> str:
+    def violated_by(self, transaction: str, change: HeldChange, reads: Iterable[str]) -> str:
         """Return how a step has used a key that another flow holds, or ""."""
         for key in (*reads, *change.writes, *change.deltas):
             if (holder := self._writers.get((change.service, key), transaction)) != transaction:
@@ -110,7 +110,7 @@ class SerialHolds:
                 return f"step {change.step} has overwritten {key!r}, of which {holder} holds a part"
         return ""
 
-    def replace(self, transaction: str, changes: list[Change]) -> None:
+    def replace(self, transaction: str, changes: list[HeldChange]) -> None:
         """Give a flow a new hold, or end its hold without applying it."""
         kept = {change.step for change in changes}
         for change in self.remove(transaction):
@@ -126,7 +126,7 @@ class SerialHolds:
             holders[transaction] = holders.get(transaction, 0) + amount
             self._taken[place] += amount
 
-    def remove(self, transaction: str) -> list[Change]:
+    def remove(self, transaction: str) -> list[HeldChange]:
         changes = self._changes.pop(transaction, [])
         for change in changes:
             for key in change.writes:
@@ -137,7 +137,7 @@ class SerialHolds:
         return changes
 
 
-def _takes(changes: Iterable[Change]) -> Iterator[tuple[Place, int]]:
+def _takes(changes: Iterable[HeldChange]) -> Iterator[tuple[Place, int]]:
     for change in changes:
         for key in change.deltas:
             yield (change.service, key), change.taken.get(key, 0)

@@ -26,7 +26,7 @@ from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
 from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.state import BatchState, Items, QueryState, decode_value
 from raytx.actors.service import NotYet, Refused, Service
-from raytx.checkers.serial_holds import Change, SerialHolds, SerialState
+from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.core.flows.run import (
     Commit,
@@ -272,7 +272,7 @@ class _Replay:
             )
             self.found.differences.append(ReplayDifference("refusal", transaction, clipped(text)))
 
-    def _hold(self, transaction: str, changes: list[Change]) -> None:
+    def _hold(self, transaction: str, changes: list[HeldChange]) -> None:
         if changes or self._holds.of(transaction):
             self._holds.replace(transaction, changes)
             for waiting in self._refusing.values():
@@ -426,7 +426,7 @@ class _Attempt:
         """Return what distinguishes two orders of parallel steps; a later undo needs each step."""
         return sorted(self.changes) if self._ends_part else self.writes()
 
-    def _keep(self, changes: Iterable[Change]) -> None:
+    def _keep(self, changes: Iterable[HeldChange]) -> None:
         self.changes = list(changes)
         self._states = {name: state.layered({}, []) for name, state in self._committed.items()}
         for change in self.changes:
@@ -626,7 +626,9 @@ class _Attempt:
         self.changes.append(change)
         return answer
 
-    def _try(self, call: _Call, held: Callable[[str], int]) -> tuple[StepAnswer, Change, list[str]]:
+    def _try(
+        self, call: _Call, held: Callable[[str], int]
+    ) -> tuple[StepAnswer, HeldChange, list[str]]:
         """Run a step's handlers, and return its answer, its change and the keys that it read."""
         service, below = call.service, self._states[call.service]
         operation = _service(self._app, service).bound[call.operation]
@@ -647,7 +649,7 @@ class _Attempt:
         layer = BatchState(read, keys, stored_scan=scan)
         state, context = SerialState(layer, held), fresh_context()
         request = context.run(operation.read_stored_request, call.request)
-        change = Change(call.step, service, {}, {}, {})
+        change = HeldChange(call.step, service, {}, {}, {})
         try:
             result = context.run(operation.run, state, request)
             if isinstance(result, NotYet):
