@@ -20,6 +20,7 @@ from raytx.orchestrator.shard.relay import Relay, is_temporary
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.undone_work import DAY_MS
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest, Tick
 from raytx.orchestrator.wire.records import ScheduleMove, ScheduleState
 
@@ -56,6 +57,8 @@ class Scheduler:
         self._log, self._relay, self._wall_ms = log, relay, wall_ms
         self.next_ms = 0
         self.code = self.message = ""
+        # When the latest catch-up began. Ticks that become due during it are not missed ones.
+        self._missed_until_ms = wall_ms()
         # The tick whose `input` failed, and when to try it again, by the event loop's clock.
         self._failed_ms, self._input_retry_at_s, self._input_pause_s = 0, 0.0, 0.0
 
@@ -127,10 +130,12 @@ class Scheduler:
         for tick_ms in due:
             if schedule.missed == "none" and wall_ms - tick_ms > LATE_MS:
                 await self._move(tick_ms)
-            elif schedule.overlap == "allow" or not await self._is_overlapping():
+            elif not (previous := await self._overlapping()):
                 if not await self._start(tick_ms):
                     return False
-            elif schedule.overlap == "skip":
+                if tick_ms > self._missed_until_ms:
+                    self._missed_until_ms = wall_ms
+            elif schedule.overlap == "skip" and not self._was_missed(tick_ms, previous):
                 await self._move(tick_ms)
             else:
                 self._note("", "")
@@ -138,13 +143,18 @@ class Scheduler:
                 return False
         return True
 
-    async def _is_overlapping(self) -> bool:
-        """Whether the transaction of the last tick that was started is still open."""
-        state = await self._move()
+    async def _overlapping(self) -> str:
+        """Return the last tick's transaction if it is open and ticks must not overlap, else ""."""
+        state = None if self._schedule.overlap == "allow" else await self._move()
         if state is None or not state.transaction:
-            return False
+            return ""
         found = await call_until_answered(lambda: self._log.load_unless_asleep([state.transaction]))
-        return any(isinstance(one, str) or not one.ended_ms for one in found)
+        is_open = any(isinstance(one, str) or not one.ended_ms for one in found)
+        return state.transaction if is_open else ""
+
+    def _was_missed(self, tick_ms: int, previous: str) -> bool:
+        """Whether an outage or a pause has delayed a tick, rather than an earlier transaction."""
+        return tick_ms <= min(self._missed_until_ms, began_ms_of(previous))
 
     def _doubt_about(self, due: list[int], wall_ms: int) -> str:
         """Say why an operator must confirm the clock before these ticks are handled, if so."""

@@ -38,6 +38,17 @@ def test_a_tick_can_give_way_to_the_previous_one_across_crashes(overlap, missed,
             assert 0 < cluster.stored(earlier.key).ended_ms <= later.began_ms
 
 
+def test_missed_ticks_run_in_turn_and_only_those_that_overlap_them_are_skipped() -> None:
+    slow = Flow(name="slow", input=Entry, run=take_long, services=[])
+    schedule = schedule_of("* * * * *", saga=slow, overlap="skip")
+    app = App(services=[ledger], sagas=[slow], schedules=[schedule])
+    with driven(app, NOON + timedelta(seconds=1), NOON + HOUR) as cluster:
+        cluster.run_for()
+        cluster.restart(after=timedelta(minutes=2))
+        cluster.run_for(380_000)
+        assert [int(one.key[-6:-4]) for one in cluster.begun("slow")] == [1, 2, 8]
+
+
 def test_an_unknown_overlap_is_refused() -> None:
     with pytest.raises(DefiniteError, match='`overlap` must be "allow", "skip" or "queue"'):
         schedule_of(overlap="buffer")
