@@ -356,7 +356,8 @@ def _version_errors(
     if old is not None or (before is None and not is_parked_for_it):
         remedy = "keep version {version} in the app's `sagas`"
         if begun.saga in app.by_saga and (kept := app.by_saga[begun.saga].version) < begun.version:
-            remedy += f" (`raytx pin {begun.saga} --version {kept}` keeps new transactions off it)"
+            pin = f"raytx pin {begun.saga} --version {kept} --reason rollback"
+            remedy += f" (`{pin}` keeps new transactions off it)"
         yield _refusal(begun, "the app no longer has this version", remedy)
 
 
