@@ -75,6 +75,7 @@ nav:
           - how-to/retry-and-poll.md
           - how-to/wait-for-approval.md
           - how-to/start-and-schedule.md
+          - how-to/declare-a-saga.md
           - how-to/http-service.md
           - how-to/sql-service.md
           - how-to/use-an-orm.md
@@ -101,6 +102,7 @@ nav:
   - Reference:
       - reference/python.md
       - reference/services.md
+      - reference/values.md
       - reference/cli.md
       - reference/settings.md
       - reference/limits.md
@@ -115,6 +117,7 @@ nav:
       - explanation/isolation.md
       - explanation/alternatives.md
       - explanation/protocol.md
+      - explanation/overload.md
       - explanation/architecture.md
       - explanation/design.md
       - explanation/security.md

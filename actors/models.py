@@ -152,7 +152,7 @@ class RefusalCode(StrEnum):
     SIMULATED_DECLINE = "SIMULATED_DECLINE"
 
 
-# The list of refusal codes in docs/reference/example-shop.md is generated from these descriptions.
+# The meaning of each refusal code.
 REFUSALS: dict[RefusalCode, str] = {
     RefusalCode.OUT_OF_STOCK: (
         "a SKU has fewer units available than ordered; the message names the SKU and the shortfall"

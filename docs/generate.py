@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
-from raytx.actors.models import REFUSALS
 from raytx.actors.runtime import query_server
 from raytx.actors.runtime.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.cli.main import cli
@@ -22,7 +21,7 @@ from raytx.orchestrator.client import query_sender
 from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, INPUT_BYTES_MAX
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.errors import CATALOGUE, PARKED_REMEDY, CatalogueEntry
+from raytx.orchestrator.errors import CATALOGUE, PARKED_REMEDY
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
 from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, UNAUTHENTICATED_MAX
@@ -141,21 +140,12 @@ def errors_table() -> str:
     return "".join(
         f"\n## {title}\n"
         + "".join(
-            f"\n### {code.value}\n\n{_explained(entry)}\n"
+            f"\n### {code.value}\n\n{_sentence(entry.meaning)} {_sentence(entry.remedy)}\n"
             for code, entry in CATALOGUE.items()
             if entry.definite is definite
         )
         for title, definite in (("Definite errors", True), ("Indefinite errors", False))
     )
-
-
-def _explained(entry: CatalogueEntry) -> str:
-    situations = {
-        "If it aborted a transaction": entry.aborted_remedy,
-        "If parked": entry.parked_remedy,
-    }
-    advice = "\n".join(f"- {when}: {remedy}." for when, remedy in situations.items() if remedy)
-    return f"{_sentence(entry.meaning)} {_sentence(entry.remedy)}\n\n{advice}".strip()
 
 
 def parked_table() -> str:
@@ -166,13 +156,6 @@ def parked_table() -> str:
             codes.setdefault(entry.parked_remedy, []).append(f"`{code.value}`")
     rows = [(", ".join(names), _sentence(remedy)) for remedy, names in codes.items()]
     return _table(("Code", "Remedy"), rows)
-
-
-def refusals_table() -> str:
-    """Every code of the example shop's services."""
-    return _table(
-        ("Code", "Meaning"), [(f"`{code.value}`", meaning) for code, meaning in REFUSALS.items()]
-    )
 
 
 def metrics_table() -> str:
@@ -240,7 +223,6 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "limits.md": {"limits": limits_table},
     REFERENCE / "errors.md": {"errors": errors_table},
     REFERENCE.parent / "how-to" / "troubleshoot.md": {"parked": parked_table},
-    REFERENCE / "example-shop.md": {"refusals": refusals_table},
     REFERENCE / "telemetry.md": {"metrics": metrics_table, "events": events_table},
     PYTHON: {
         section: partial(summaries, names)

@@ -14,7 +14,18 @@ from fastapi import FastAPI, Response
 from pydantic import BaseModel, Field, PositiveInt
 
 import raytx
-from raytx import Abort, App, Event, Flow, Refused, Service, State, StepFailed, Tx
+from raytx import (
+    Abort,
+    App,
+    Event,
+    Flow,
+    Refused,
+    SerializableService,
+    Service,
+    State,
+    StepError,
+    Tx,
+)
 from raytx.serve import error_response
 
 REVIEW_ABOVE_MINOR = 100_000
@@ -52,7 +63,7 @@ class Label(BaseModel):
 
 async def place(tx: Tx, order: Order) -> Label:
     """If this function raises, raytx releases the items, the card and the carrier."""
-    await tx.gather(*(tx.step(stock.prepare_reserve, basket) for basket in order.baskets))
+    await tx.gather(*(tx.step(stock.transact_reserve, basket) for basket in order.baskets))
 
     total = sum(basket.price_minor for basket in order.baskets)
     charge = await tx.step(cards.prepare_charge, Charge(card=order.card, amount_minor=total))
@@ -67,27 +78,20 @@ async def place(tx: Tx, order: Order) -> Label:
             raise Abort("REJECTED")
 
     try:
-        return await tx.step(courier.prepare_book, order.address, timeout=timedelta(seconds=5))
-    except StepFailed:
-        return await tx.step(post.prepare_book, order.address)
+        return await tx.step(courier.transact_book, order.address, timeout=timedelta(seconds=5))
+    except StepError:
+        return await tx.step(post.transact_book, order.address)
 
 
-class Stock(Service):
+class Stock(SerializableService):
     name = "stock"
 
-    def prepare_reserve(self, state: State, request: Basket) -> Basket | Refused:
+    def transact_reserve(self, state: State, request: Basket) -> Basket | Refused:
         for item in request.items:
             if item in state:
                 return Refused("SOLD_OUT", f"{request.seller} no longer has {item}")
-            state[item] = "held"
+            state[item] = "sold"
         return request
-
-    def commit_reserve(self, state: State, request: Basket, result: Basket) -> None:
-        state.update(dict.fromkeys(request.items, "sold"))
-
-    def rollback_reserve(self, state: State, request: Basket, result: Basket) -> None:
-        for item in request.items:
-            del state[item]
 
 
 class Cards(Service):
@@ -105,19 +109,16 @@ class Cards(Service):
     def rollback_charge(self, state: State, request: Charge, result: Charge) -> None: ...
 
 
-class Carrier(Service):
+class Carrier(SerializableService):
     def __init__(self, name: str, countries: set[str]) -> None:
         self.name, self.countries = name, countries
         super().__init__()
 
-    def prepare_book(self, state: State, request: Address) -> Label | Refused:
+    def transact_book(self, state: State, request: Address) -> Label | Refused:
         if request.country not in self.countries:
             return Refused("UNDELIVERABLE", f"{self.name} does not deliver to {request.country}")
+        state.add(f"parcels/{request.country}", 1)
         return Label(tracking=f"{self.name}-{request.country}")
-
-    def commit_book(self, state: State, request: Address, result: Label) -> None: ...
-
-    def rollback_book(self, state: State, request: Address, result: Label) -> None: ...
 
 
 def example(number: int) -> Order:

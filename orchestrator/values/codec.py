@@ -3,6 +3,10 @@
 A value is stored in its plain form. Unless the value's type is known to be plain, the value is read
 back and the copy is compared with the original. If the copy differs, notes are added until the two
 match. If no notes make them match, the value is refused.
+
+The plain form is msgpack with models as maps by field name. Callers and operators see it, and
+fingerprints are computed from it, so it must never change between releases. Only the code that
+builds a model reads the notes: types, class names, the output of serializers and the unset fields.
 """
 
 import sys

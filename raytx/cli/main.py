@@ -11,7 +11,7 @@ from typer.core import TyperGroup
 from raytx.cli.commands import build_cli
 from raytx.cli.options import Json
 from raytx.cli.output import report_errors
-from raytx.loadgen.chaos.options import ChaosOptions, KeptData, Serializable
+from raytx.loadgen.chaos.options import ChaosOptions, KeptData
 from raytx.loadgen.load_command import InProcess, load_cli, quiet_stdout, show
 from raytx.loadgen.workloads.apps import SHOP_APP, example_app
 from raytx.loadgen.workloads.retail import parse_lines
@@ -69,7 +69,8 @@ class ChaosCommand(ChaosOptions):
 def demo(
     data: KeptData = None,
     seed: Annotated[int, typer.Option(help="Seed of the orders and declined payments.")] = 1,
-    serializable: Serializable = False,  # noqa: FBT002
+    # Earlier releases needed this option for what is now the only variant.
+    serializable: Annotated[bool, typer.Option("--serializable", hidden=True)] = False,  # noqa: ARG001, FBT002
     in_process: InProcess = False,  # noqa: FBT002
 ) -> None:
     """Place a shop's orders, kill a shard midway, recover and audit; exit 0 if all checks pass.
@@ -81,7 +82,7 @@ def demo(
         from raytx.loadgen.demo import run_demo  # noqa: PLC0415 - as above
 
         summary = run_demo(
-            example_app("retail", serializable=serializable),
+            example_app("retail", serializable=True, flow=True),
             out,
             data=data,
             seed=seed,

@@ -140,7 +140,7 @@ def test_an_order_that_awaits_its_review_survives_a_reload_a_kill_and_a_copy(
         status, problem = put(http, "large", FORGOTTEN)
         assert (status, problem["code"]) == (409, "E_KEY_CONFLICT")
         assert put(http, "k" * 300, LARGE)[0] == 400
-        assert put(http, "rival", order()) == (200, {"refused": "SOLD_OUT"})
+        assert put(http, "rival", order()) == (200, {"refused": "E_HELD"})
 
         write_copy(example, "timedelta(days=3)", SHORT_REVIEW)
         raytx("reload")

@@ -82,6 +82,7 @@ def test_the_manual_shows_the_output_of_its_scripts() -> None:
 
 @pytest.mark.slow
 def test_the_readme_example_prints_the_same_output_twice(tmp_path: Path) -> None:
+    """The script imports agency.py and booking.py."""
     write_examples(tmp_path)
     assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
     assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
@@ -118,7 +119,7 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
     write_examples(tmp_path)
     first = EXAMPLES["approvals"]
     second = patched(first, (ROOT / "docs/how-to/upgrade.md").read_text())
-    debit = "    await tx.step(wallets.prepare_debit, payment)\n"
+    debit = "    await tx.step(wallets.transact_debit, payment)\n"
     only_second = second.replace("[flow, flow_2,", "[flow_2,")
     ann = {"owner": "ann", "amount_minor": 100}
 
@@ -139,7 +140,12 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
                 assert outcome.committed
                 return set(outcome.results)
 
-            assert client.submit("top_up", ann | {"amount_minor": 1_000}).outcome().committed
+            assert client.submit("top_up", ann | {"amount_minor": 750}).outcome().committed
+            (correction,) = re.findall(r"echo '(.*ticket-4711.*)' [|] raytx submit", TEXT)
+            (tmp_path / "correction.json").write_text(correction)
+            run(tmp_path, *RAYTX, "submit", "correction.json", "--data", "orders")
+            balance = client.query("wallets", "balance", {"owner": "ann"}).answer()
+            assert balance == {"available_minor": 1_000}
             withdraw("old")
             rejection = reload(first.replace(debit, debit * 2), fails=True)
             assert re.search(r"(?s)E_CONFIG.*approvals\.py, line \d+", rejection), rejection

@@ -47,7 +47,7 @@ os.readlink, pathlib.Path.stat = denying(os.readlink), denying(pathlib.Path.stat
 BESIDE = """
 import subprocess, sys, urllib.request
 from raytx import connect
-from trip import Trip, app, flow
+from trip import app
 
 def raytx(*arguments):
     return [sys.executable, "-m", "raytx.cli.main", *arguments, "--data", "trip-data"]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import asyncio
 import importlib
 import json
 import re
@@ -10,19 +11,20 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from datetime import timedelta
-from decimal import Decimal
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from typer.testing import CliRunner
 
 from manual import EXAMPLES, ROOT, blocks, patched, write_examples
+from raytx import Call, NotYet, connect
 from raytx.cli.main import cli
 from raytx.testing import ServiceBench, check_app, check_service, given
 
-APPS = ["wallets", "cards", "transfers", "bills", "approvals", "checkout", "expenses", "patient"]
-RUN_HERE = {*APPS, "airline", "trips", "guests", "dues", "statements", "spans", "shop_on_ray"}
-RUN_HERE |= {"memberships", "refunds", "nightly", "parties"}
+APPS = ["wallets", "cards", "transfers", "bills", "approvals", "checkout"]
+RUN_HERE = {*APPS, "airline", "trips", "patient", "dues", "statements", "spans", "shop_on_ray"}
+RUN_HERE |= {"memberships", "refunds", "nightly", "parties", "flexible", "payments"}
 TEST_MODULES = {
     "test_memberships",
     "test_trips",
@@ -30,13 +32,14 @@ TEST_MODULES = {
     "test_cards",
     "test_approvals",
     "test_checkout",
-    "test_patient",
     "test_migration",
 }
 RUN_ELSEWHERE = {
     "unit/docs/test_http_page.py": {"points", "points_for_tests"},
     "integration/test_readme.py": {
         "trip",
+        "agency",
+        "booking",
         "travel",
         "web",
         "place",
@@ -165,7 +168,7 @@ def test_no_share_is_paid_if_the_host_cannot_cover_one(examples: Path) -> None:
     shares = [{"owner": "ann", "amount_minor": 30}, {"owner": "bob", "amount_minor": 980}]
     scenario = given(importlib.import_module("bills").app)
     scenario = scenario.submitted("bill", {"shares": shares, "host": "ann"})
-    assert scenario.expect("ABORTED", "TOO_LITTLE").stored("wallets") == {"ann": 1_000}
+    assert scenario.expect("ABORTED", "E_TOO_LITTLE").stored("wallets") == {"ann": 1_000}
 
 
 def test_a_transfer_commits_both_steps_or_neither(examples: Path) -> None:
@@ -181,8 +184,7 @@ def test_a_transfer_commits_both_steps_or_neither(examples: Path) -> None:
 DUES_APP = """
 from dues import Club, {function}
 from raytx import App, Flow
-from transfers import wallets
-from wallets import top_up
+from wallets import top_up, wallets
 
 club = Club(members=[f"member-{{n}}" for n in range(8)])
 dues = Flow(name="dues", input=Club, run={function}, services=[wallets], example=lambda n: club)
@@ -239,15 +241,39 @@ def test_the_card_is_tried_three_times_unless_it_is_declined(
     assert (ended.value(), ended.stored("wallets"), unused) == (paid_by, {"ann": left}, [])
 
 
-def test_an_expense_is_converted_at_the_fetched_rate_and_claimed_once(examples: Path) -> None:
-    expense = {"receipt": "r-1", "amount": "19.99", "currency": "USD"}
-    scenario = given(importlib.import_module("expenses").app).submitted("claim", expense)
-    scenario = scenario.submitted("claim", expense, key="again", after=timedelta(seconds=1))
-    scenario = scenario.submitted("claim", expense | {"currency": "XTS"}, key="unknown")
-    ended = scenario.expect("COMMITTED")
-    ended.expect("again", "ABORTED", "ALREADY_CLAIMED")
-    ended.expect("unknown", "ABORTED", "NO_RATE")
-    assert ended.stored("expenses") == {"r-1": Decimal("18.39")}
+def test_a_card_is_polled_until_its_review_is_over(examples: Path) -> None:
+    patient, provider = importlib.import_module("patient"), AsyncMock()
+    provider.is_reviewing.side_effect = [True, False]
+    provider.authorize.return_value = {"id": "auth-1", "approved": True}
+    cards, call = patient.PatientCards(provider), Call("key", "request", 1, "t", "charge")
+    charge = patient.Charge(card="tok_1", amount_minor=5)
+    assert isinstance(asyncio.run(cards.prepare_charge(call, charge)), NotYet)
+    assert asyncio.run(cards.prepare_charge(call, charge)).id == "auth-1"
+
+
+def test_miles_are_earned_with_either_airline_but_not_without_a_seat(examples: Path) -> None:
+    scenario = given(importlib.import_module("flexible").app)
+    for number in range(11):
+        booking, after = {"flight": "7", "traveller": "ada"}, timedelta(seconds=number)
+        scenario = scenario.submitted("home", booking, key=f"home-{number}", after=after)
+    ended = scenario.run()
+    ended.expect("home-10", "ABORTED", "FULL")
+    assert (ended.stored("south"), ended.stored("miles")) == ({"7": ["ada"]}, {"ada": 5_000})
+
+
+def test_the_saga_pays_and_sends_its_receipt(examples: Path) -> None:
+    scenario = given(importlib.import_module("payments").app)
+    ended = scenario.submitted("pay", {"owner": "ann", "amount_minor": 30}).expect("COMMITTED")
+    assert (ended.stored("wallets"), ended.stored("receipts")) == ({"ann": 970}, {"ann": [30]})
+
+
+def test_a_query_does_not_offer_the_money_that_a_sleeper_holds(examples: Path) -> None:
+    with connect(examples / "data", app="approvals:app", in_process=True) as client:
+        client.submit("top_up", {"owner": "ann", "amount_minor": 100}).outcome()
+        client.submit("withdraw", {"owner": "ann", "amount_minor": 30}).waiting().answer()
+        assert client.query("wallets", "balance", {"owner": "ann"}).answer() == {
+            "available_minor": 70
+        }
 
 
 def test_a_paged_statement_lists_all_entries_of_its_owner_in_order(examples: Path) -> None:

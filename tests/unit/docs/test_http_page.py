@@ -33,8 +33,8 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[App]:
 
 
 def test_the_example_keeps_the_contract(app: App) -> None:
-    (report,) = check_app(app, cases=20)
-    assert report.ok, report
+    reports = check_app(app, cases=20)
+    assert [report.ok for report in reports] == [True, True], reports
 
 
 def test_the_request_in_the_manual_is_the_one_that_is_sent() -> None:

@@ -19,7 +19,7 @@ YES, NO = {"approved": True}, {"approved": False}
 SOLD = {"lamp-1": "sold", "vase-1": "sold", "desk-1": "sold"}
 # The text to replace, its replacement, and mypy's error code
 MISTAKES = {
-    "request": ("post.prepare_book, order.address", "post.prepare_book, order", "arg-type"),
+    "request": ("post.transact_book, order.address", "post.transact_book, order", "arg-type"),
     "result": ("if charge.verify_at:", "if charge.verify_url:", "attr-defined"),
     "value": ("outcome.value.tracking", "outcome.value.number", "attr-defined"),
     "sent_event": ("signal(verification, verdict,", "signal(verification, example(0),", "misc"),
@@ -57,8 +57,9 @@ def test_a_small_order_has_a_step_for_each_seller_and_goes_by_courier(placed):
 
 
 def test_the_postal_service_delivers_where_the_courier_does_not(placed):
-    ended = placed(country="IE").expect("COMMITTED", book="REFUSED", **{"book.2": "COMMITTED"})
+    ended = placed(country="IE").expect("COMMITTED", **{"book.2": "COMMITTED"})
     assert ended.value().tracking == "post-IE"
+    assert (ended.stored("courier"), ended.stored("post")) == ({}, {"parcels/IE": 1})
 
 
 def test_an_order_that_both_carriers_refuse_leaves_no_hold(placed):
@@ -68,7 +69,7 @@ def test_an_order_that_both_carriers_refuse_leaves_no_hold(placed):
 def test_an_item_is_sold_once(market, placed):
     later = timedelta(minutes=1)
     ended = placed().submitted(market.checkout, order(card="other"), key="late", after=later).run()
-    assert (ended.outcome("late"), ended.state("late", "reserve")) == ("ABORTED", "REFUSED")
+    ended.expect("late", "ABORTED", "SOLD_OUT")
     assert (ended.stored("stock"), ended.stored("cards")) == (SOLD, {"plain": 4_000})
 
 
