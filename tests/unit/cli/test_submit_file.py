@@ -10,7 +10,7 @@ import pytest
 from pydantic import AliasChoices, BaseModel, ConfigDict, Field, StrictInt
 
 from raytx.actors.service import Service, State
-from raytx.cli.submit import read_submissions
+from raytx.cli.submit import Submission, read_submissions
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
@@ -92,10 +92,10 @@ def test_a_line_is_a_bare_input_or_an_input_with_options() -> None:
     stay, visit = {"guest": "Ann"}, {"Gast": "Ben"}
     assert read(
         f"{json.dumps(stay)}\n\n{json.dumps({'input': stay, 'key': 'k', 'deadline_ms': 5})}"
-    ) == [(1, "stay", stay, None, None), (3, "stay", stay, "k", 5)]
+    ) == [Submission(1, "stay", stay), Submission(3, "stay", stay, "k", 5)]
     assert read([visit, {"saga": "stay", "input": stay, "key": None}], "visit") == [
-        (1, "visit", visit, None, None),
-        (1, "stay", stay, None, None),
+        Submission(1, "visit", visit),
+        Submission(1, "stay", stay),
     ]
     assert (
         read({"key": "its own", "input": {"a": 1}, "sent": True}, "letter")[0][2]["key"]

@@ -58,6 +58,7 @@ async def test_a_submit_returns_the_outcome(client):
                 "key": "order-1",
                 "deadline_ms": None,
                 "traceparent": None,
+                "at": None,
             },
         )
     ]
