@@ -169,7 +169,7 @@ class DecisionCheck:
             yield Invariant.EXACTLY_ONCE, "it is there twice, or out of order"
         if (logged := self._found.get(row.transaction)) is not None:
             yield from self._against_decision(service, row, logged)
-            yield from ((Invariant.LEGAL, text) for text in self._wrong_times(row, logged))
+            yield from ((Invariant.LEGAL, text) for text in self._wrong_times(service, row, logged))
         elif row.transaction >= self._purged_below or row.state in _HELD:
             yield Invariant.KEPT, "the log has no such transaction"
 
@@ -198,8 +198,9 @@ class DecisionCheck:
         elif row.state in _HELD and is_over:
             yield Invariant.NO_ORPHAN, f"its transaction has ended {logged}"
 
-    def _wrong_times(self, row: LedgerRow, logged: Logged) -> Iterator[str]:
-        if (early_ms := logged.begun_ms - row.prepared_ms) > self._clock_ms:
+    def _wrong_times(self, service: str, row: LedgerRow, logged: Logged) -> Iterator[str]:
+        began_ms = logged.admitted_ms if service in self._locking else logged.begun_ms
+        if (early_ms := began_ms - row.prepared_ms) > self._clock_ms:
             yield f"it was written {early_ms} ms before its transaction began"
         held, is_reversed = row.state in _HELD, row.prepared_ms - row.finished_ms > self._clock_ms
         if (row.finished_ms == 0) is not held or (is_reversed and not held):
