@@ -45,7 +45,7 @@ def mentions(coroutines: Iterable[Any], kind: type) -> bool:
 
     Code names the class if its module has imported the class, or if it spells out the name.
     """
-    for frame in _frames(coroutines):
+    for frame in frames_of(coroutines):
         code, names = frame.f_code, frame.f_globals
         if str(names.get("__name__")).startswith("raytx.orchestrator."):
             continue
@@ -57,7 +57,7 @@ def mentions(coroutines: Iterable[Any], kind: type) -> bool:
     return False
 
 
-def _frames(awaitables: Iterable[Any]) -> Iterator[FrameType]:
+def frames_of(awaitables: Iterable[Any]) -> Iterator[FrameType]:
     for outer in awaitables:
         one = outer
         while frame := getattr(one, "cr_frame", None) or getattr(one, "gi_frame", None):

@@ -99,11 +99,14 @@ class LocalService:
         return {key: value for key, value, _ in self.tables.contents.state.values()}
 
     def lock_rows(self) -> list[LockRow]:
-        return self.store.lock_rows()
+        return self._runner.locks.rows() if self._runner.locks else []
 
     def query(self, name: str, request: bytes) -> bytes:
         return self._queries[name].reply(
-            QueryState(self.store.value, self.store.sorted_keys, self.store.scan), request
+            QueryState(
+                self.store.value, self.store.sorted_keys, self.store.scan, self._runner.held
+            ),
+            request,
         )
 
     def arrive(self, payload: bytes) -> None:

@@ -6,13 +6,13 @@ from functools import partial
 from math import inf
 from typing import Any, Self
 
-import msgspec
+from msgspec.structs import replace
 from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.batch import RefusedRequest, call_outside, run_handler
-from raytx.actors.runtime.locking.changes import applied
+from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.locking.keys_used import KeysUsed
-from raytx.actors.runtime.locking.locks import Entry, LockTable
+from raytx.actors.runtime.locking.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.locking.runner import lock_row
 from raytx.actors.runtime.query import find_query
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
@@ -35,7 +35,7 @@ from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
-from raytx.orchestrator.wire.messages import Caution, Command, Kind
+from raytx.orchestrator.wire.messages import RESUME, Caution, Command, Kind
 
 # The kind of message that runs an operation, by the ledger state that it leads to.
 _RUN_KINDS = {"PREPARED": Kind.PREPARE, "DONE": Kind.PERFORM}
@@ -56,6 +56,7 @@ class ServiceBench:
     its writes. If another transaction holds one of the locks, `prepare` returns a `NotYet` that
     names the key and the holder, and you may prepare the operation again later. `commit` and
     `rollback` end all operations of the transaction, as in a deployment. A refusal leaves no row.
+    `hold` lets a transaction wait, as a flow does.
 
     Args:
         service: the service to test.
@@ -72,6 +73,7 @@ class ServiceBench:
         self.rows: dict[tuple[str, str], LedgerRow] = {}
         self._payloads: dict[tuple[str, str], tuple[bytes, bytes]] = {}
         self._locks = LockTable(self.state.layer().value)
+        self._holds: dict[str, LockRow] = {}
         self._operations = service.bound
 
     def prepare(self, transaction: str, operation: str, request: Any) -> Any:
@@ -95,6 +97,22 @@ class ServiceBench:
     def perform(self, transaction: str, operation: str, request: Any) -> Any:
         """Perform an operation. The arguments, result and errors are the same as for `prepare`."""
         return self._run(transaction, operation, request, "DONE")
+
+    def hold(self, transaction: str) -> None:
+        """Let a transaction wait, as a flow does after its steps at a `SerializableService`.
+
+        Its locks are released, but its changes stay reserved: others are refused with E_HELD, and
+        see them in `state.held`. The transaction can still prepare, commit and roll back.
+
+        Raises:
+            KeyError: the transaction has prepared no `transact_` operation since it last waited.
+        """
+        if (entry := self._locks.entries.get(transaction)) is None:
+            raise KeyError(f"{transaction} has no prepared transact_ operation to hold")
+        hold = hold_of(entry.current_rows(), 1)
+        self._release(transaction)
+        self._holds[transaction] = hold
+        self._locks.add_hold(hold)
 
     def commit(self, transaction: str, operation: str) -> Refused | None:
         """Commit a prepared operation.
@@ -132,7 +150,8 @@ class ServiceBench:
             TypeError: the query writes, or returns a value that does not match its annotation.
         """
         query = find_query(self.service.bound_queries, self.service.name, name)
-        return query.ask(self.state.read_only(), query.read_request(_encoded(request)))[0]
+        state = self.state.read_only(self._locks.holds.amount)
+        return query.ask(state, query.read_request(_encoded(request)))[0]
 
     def migrate(self, old: Mapping[str, Any], *, applied: int = 0) -> None:
         """Replace the state with the result of migrating the entries of an earlier version.
@@ -161,7 +180,8 @@ class ServiceBench:
         """Run the service's own audit over state and ledger."""
         rows = [self.rows[key] for key in sorted(self.rows)]
         # A locking step is written to the ledger only when its transaction commits or rolls back.
-        ended = [row for row in rows if not self._locks.rows_of(row.transaction)]
+        unfinished = self._locks.entries.keys() | self._holds.keys()
+        ended = [row for row in rows if row.transaction not in unfinished]
         return self.service.audit(self.state, iter(ended), **options)
 
     def _check(self, service: Service) -> None:
@@ -200,6 +220,8 @@ class ServiceBench:
         entry = locks.entries.get(transaction) or Entry(
             transaction, 0, transaction, (0, "", transaction), "", Caution.ALONE, 0
         )
+        if transaction in self._holds and not entry.rows and (waits := self._resume(entry)):
+            return waits
         used = KeysUsed(committed, locks, entry, entry.held, thread_limit())
         try:
             result, encoded, _ = thread_limit().call(
@@ -211,10 +233,8 @@ class ServiceBench:
                 raise
             result, encoded = None, None
         needs = used.needs()
-        conflicts = locks.conflicts(entry, needs)
-        if blocker := locks.quantity_blocker(entry, needs) or locks.blocker(entry, conflicts):
-            holder = blocker.entry.transaction
-            return NotYet(f"waits for a lock on {blocker.key!r}, which {holder} holds")
+        if waits := self._blocked(entry, needs):
+            return waits
         if encoded is not None:
             lock = lock_row(command, encoded, needs, entry, 1)
             locks.entries[transaction] = entry
@@ -222,19 +242,42 @@ class ServiceBench:
             self._add_row(command, state, result, encoded)
         return result
 
+    def _resume(self, entry: Entry) -> NotYet | None:
+        """Lock a transaction's held changes again."""
+        hold = self._holds[entry.transaction]
+        resume = replace(hold, row=replace(hold.row, step=RESUME, operation=RESUME))
+        if (waits := self._blocked(entry, LockSet.of(resume))) is None:
+            self._locks.entries[entry.transaction] = entry
+            self._locks.hold(entry, resume, LockSet.of(resume), ())
+        return waits
+
+    def _blocked(self, entry: Entry, needs: LockSet) -> NotYet | None:
+        locks = self._locks
+        conflicts = locks.conflicts(entry, needs)
+        if blocker := locks.quantity_blocker(entry, needs) or locks.blocker(entry, conflicts):
+            holder = blocker.entry.transaction
+            return NotYet(f"waits for a lock on {blocker.key!r}, which {holder} holds")
+        return None
+
+    def _release(self, transaction: str) -> None:
+        if (hold := self._holds.pop(transaction, None)) is not None:
+            self._locks.remove_hold(hold)
+        if (entry := self._locks.entries.get(transaction)) is not None:
+            self._locks.remove(entry)
+        self._locks.settle()
+
     def _finish_locking(self, transaction: str, name: str, state: str) -> None:
         if (was := self.rows[transaction, name].state) not in ("PREPARED", state):
             raise KeyError(f"{name} of {transaction} is {was}, not PREPARED")
-        if (entry := self._locks.entries.get(transaction)) is None:
-            return
-        if state == "COMMITTED":
-            layer = self.state.layer()
-            layer.writes.update(applied(entry.held, layer.value))
-        for step in entry.rows:
-            key = (transaction, step)
-            self.rows[key] = msgspec.structs.replace(self.rows[key], state=state, finished_ms=1)
-        self._locks.remove(entry)
-        self._locks.settle()
+        entry, hold = self._locks.entries.get(transaction), self._holds.get(transaction)
+        rows = entry.current_rows() if entry else [hold] if hold else []
+        if state == "COMMITTED" and rows:
+            layer, changes = self.state.layer(), entry.held if entry else LockSet.of(rows[0])
+            layer.writes.update(applied(changes, layer.value))
+        for lock in steps_of(rows):
+            if (row := self.rows.get((transaction, lock.row.step))) is not None:
+                self.rows[transaction, lock.row.step] = replace(row, state=state, finished_ms=1)
+        self._release(transaction)
 
     def _add_row(self, command: Command, state: str, result: Any, encoded: bytes) -> None:
         transaction, name, refused = command.transaction, command.step, isinstance(result, Refused)
@@ -265,7 +308,7 @@ class ServiceBench:
         command = Command(transaction, name, kind, 1, 1, name)
         sent, returned = self._payloads[transaction, name]
         if operation.is_async:
-            call = call_outside(operation, msgspec.structs.replace(command, request=sent), returned)
+            call = call_outside(operation, replace(command, request=sent), returned)
             refused: Refused | None = fresh_context().run(run_on_app_loop, call)
             if refused is not None:
                 return refused
@@ -274,7 +317,7 @@ class ServiceBench:
             scratch = self._new_state()
             fresh_context().run(operation.finish, command, scratch, request, result)
             scratch.merge()
-        self.rows[transaction, name] = msgspec.structs.replace(row, state=state, finished_ms=1)
+        self.rows[transaction, name] = replace(row, state=state, finished_ms=1)
         return None
 
     def _new_state(self) -> OperationState:
@@ -300,10 +343,10 @@ class PlainState(OperationState):
         """Restore the state from a snapshot."""
         self._writes, self._index = dict(values), None
 
-    def read_only(self) -> State:
+    def read_only(self, held: Callable[[str], int] | None = None) -> State:
         """Return the state as a query sees it."""
         layer = self.layer()
-        return QueryState(layer.value, layer.keys, layer.scan)
+        return QueryState(layer.value, layer.keys, layer.scan, held)
 
     def layer(self) -> BatchState:
         """Return a batch state on top of the current values."""

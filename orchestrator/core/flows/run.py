@@ -161,7 +161,12 @@ class FlowRun:
         Code that predates `StepError` relies on such a failure aborting the flow, whatever its bare
         `except:` and `finally:` clauses say.
         """
-        return mentions([self._function, *self._asked.branches], StepError)
+        return mentions(self.suspended, StepError)
+
+    @property
+    def suspended(self) -> list[Any]:
+        """The coroutines of the function and of the branches of its gathers."""
+        return [self._function, *self._asked.branches]
 
     def start(self, wall_ms: int) -> Next:
         """Run the function from its first line, through the logged stages."""

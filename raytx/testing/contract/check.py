@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+import msgspec
 from pydantic import BaseModel
 
 from raytx.orchestrator.core.flows.run import Commit, Fail, Next
@@ -34,8 +35,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, Participant, refuse_own_tables
 from raytx.orchestrator.values.codec import encode_data
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
-from raytx.orchestrator.wire.records import LoggedStep, StepAnswer
+from raytx.orchestrator.wire.messages import NO_FIELDS, UNDO, Kind, Reply, Status
+from raytx.orchestrator.wire.records import LoggedStep, Staged, StepAnswer
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.flows import FlowCheck
 from raytx.testing.contract.harness import ContractHarness, Sample, Setup, transaction_id
@@ -52,7 +53,7 @@ from raytx.testing.contract.rules import (
     sample_queries,
     takes_snapshots,
 )
-from raytx.testing.contract.slow_patterns import PreparedStep, slow_patterns
+from raytx.testing.contract.slow_patterns import PreparedStep, SlowPatterns
 
 if TYPE_CHECKING:
     from raytx.testing.scratch_database import ScratchDatabase
@@ -80,8 +81,9 @@ def check_app(
     """Check an app's flows and services, using the requests that its examples produce.
 
     Each check begins with the state after the app's opening transactions. A flow is run several
-    times, so that the requests of its fallbacks are checked too. In these runs each compensating
-    step is refused in turn, and each wait gets every sample body and also times out.
+    times, so that the requests of its fallbacks are checked too. In these runs each step whose
+    failure the flow may see is refused in turn, and each wait gets every sample body and also
+    times out.
 
     Args:
         app: the app to check; its sagas need an `example`.
@@ -322,9 +324,12 @@ class _CleanRun:
         }
         self._number = OPENING
         self._held: list[_Held] = []
-        # The saga whose examples are running, and the steps of the current transaction.
+        # The saga whose examples are running, the steps of the current transaction's running part,
+        # and those of its earlier parts.
         self._example: Saga | None = None
         self._prepared: dict[str, PreparedStep] = {}
+        self._earlier: dict[str, PreparedStep] = {}
+        self._patterns = SlowPatterns()
 
     def run_opening(self) -> dict[str, list[Any]]:
         """Run the app's opening transactions, and return each service's journal."""
@@ -351,19 +356,22 @@ class _CleanRun:
         checks = {}
         for saga in (saga for saga in self._app.sagas if saga.example):
             self._example = saga
-            inputs = (_sent(saga, saga.sample(number)) for number in range(count))
             if isinstance(saga, Flow):
                 checks[saga] = FlowCheck(self._app, saga, self, self._seed)
-                for given in inputs:
+            for number in range(count):
+                given = _sent(saga, saga.sample(number))
+                self._patterns.begin(saga.name, number)
+                if isinstance(saga, Flow):
                     checks[saga].explore(saga.encode_input(given))
-            else:
-                for given in inputs:
+                else:
                     self._transact(saga, given)
+        for name, recorded in self.recorded.items():
+            recorded.slow = dict.fromkeys(self._patterns.notes(name))
         return checks
 
     def begin(self) -> str:
         self._number += 1
-        self._held, self._prepared, self._has_abandoned = [], {}, False
+        self._held, self._prepared, self._earlier, self._has_abandoned = [], {}, {}, False
         for harness in self._harnesses.values():
             harness.sent.clear()
         return transaction_id(self._number)
@@ -381,7 +389,28 @@ class _CleanRun:
         code = reply.code if reply.status is Status.NO else ErrorCode.TIMEOUT
         return StepAnswer(step.name, b"", code, reply.message)
 
-    def abandon(self, steps: Collection[str]) -> None:
+    def run_built_in(self, step: FlowStep) -> StepAnswer:
+        """No other transaction is open, so an entry can keep its locks instead of being held."""
+        harness = self._harnesses[step.service]
+        names = decode_plain(step.request) if step.operation == UNDO else ()
+        # A step that the test has refused never reached the service.
+        if sent := [name for name in names if name in harness.lock_rows(self._number)]:
+            for name in sent:
+                self._prepared.pop(name, None)
+                self._earlier.pop(name, None)
+            undo = Sample(UNDO, prepares=True, request=msgspec.msgpack.encode(sent))
+            reply = harness.send(Kind.PREPARE, self._number, undo, step.name)
+            return StepAnswer(step.name, reply.result, reply.code, reply.message)
+        return StepAnswer(step.name, NO_FIELDS)
+
+    def on_stage(self, stage: Staged) -> None:
+        self._abandon(stage.abandoned)
+        if stage.part is not None:
+            self._earlier, self._prepared = self._earlier | self._prepared, {}
+        if stage.wait is not None:
+            self._patterns.waits(self._earlier.values())
+
+    def _abandon(self, steps: Collection[str]) -> None:
         for step, sample, _ in reversed(self._held):
             if step.name in steps:
                 self._send(Kind.ROLLBACK, step, sample)
@@ -459,13 +488,18 @@ class _CleanRun:
             return
         names = self._prepared if isinstance(saga, Flow) else saga.ancestors[step.name]
         earlier = [one for name, one in self._prepared.items() if name in names]
-        prepared = self._prepared[step.name] = PreparedStep(step.service, step.operation, lock)
-        for service, note in slow_patterns(saga.name, prepared, earlier):
-            self.recorded[service].slow[note] = None
+        prepared = PreparedStep(step.service, step.operation, lock, self._held[-1].before)
+        self._prepared[step.name] = prepared
+        self._patterns.prepared(prepared, earlier)
 
     def _finish(self, commits: Collection[str]) -> None:
+        committing = {step.service for step, _, _ in self._held if step.name in commits}
         for step, sample, _ in self._held:
-            self._send(Kind.COMMIT if step.name in commits else Kind.ROLLBACK, step, sample)
+            if step.name in commits:
+                self._send(Kind.COMMIT, step, sample)
+            # The rollback of a locking step would drop the other steps at its service too.
+            elif not (step.service in committing and self._harnesses[step.service].locks):
+                self._send(Kind.ROLLBACK, step, sample)
 
     def _roll_back(self) -> None:
         is_restored = not self._has_abandoned

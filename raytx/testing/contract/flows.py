@@ -1,7 +1,7 @@
 """The contract check of a flow, which explores and replays the paths through its function.
 
-A path is a sequence of choices: each compensating step is sent or refused, and each wait gets one
-of its events' sample bodies or times out. The production `FlowRun` drives the function.
+A path is a sequence of choices: each step is sent or refused, and each wait gets one of its events'
+sample bodies or times out. The production `FlowRun` drives the function.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import subprocess
 import sys
 import warnings
 from collections import deque
-from collections.abc import Collection, Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import chain
@@ -37,9 +37,10 @@ from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.user_code import location_of
-from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Staged, StepAnswer, Woken
 from raytx.testing.contract.events import HOW_TO_GIVE_EXAMPLES, bodies_of, sample_item
+from raytx.testing.contract.except_clauses import passed_clause
 from raytx.testing.contract.harness import BEGAN_MS
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts, short
 from raytx.testing.contract.side_effects import NondeterminismCheck, collector_paused
@@ -74,8 +75,11 @@ class Services(Protocol):
     def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
         """Send a step. `unconditional` means that no refusal or wait preceded the step."""
 
-    def abandon(self, steps: Collection[str]) -> None:
-        """Roll back these steps before the transaction ends."""
+    def run_built_in(self, step: FlowStep) -> StepAnswer:
+        """Resume a hold, or undo locking steps."""
+
+    def on_stage(self, stage: Staged) -> None:
+        """Roll back the steps that a stage abandons, and note the end of its part."""
 
     def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
         """End the transaction as the flow decided. If `keep` is false, always roll it back."""
@@ -125,6 +129,8 @@ class FlowCheck:
         self._flow, self._services, self._verdicts = flow, services, Verdicts(seed)
         self._nondeterminism = NondeterminismCheck(sleeps=True)
         self._paths: list[Path] = []
+        # Notes on the `except` clauses that the failure of a locking step would pass.
+        self._passed: dict[str, None] = {}
 
     def transact(self, payload: bytes) -> Next:
         """Run one transaction without refusals, answering each wait with its first sample body."""
@@ -152,7 +158,7 @@ class FlowCheck:
         verdicts = self._verdicts
         notes = () if verdicts.found else (*self._unreached_events(), *self._replay_elsewhere(app))
         name, paths = self._flow.name, len(self._paths)
-        return verdicts.report(name, paths, answers={}, notes=notes, is_flow=True)
+        return verdicts.report(name, paths, answers={}, notes=(*self._passed, *notes), is_flow=True)
 
     def _run(self, payload: bytes, choices: _Choices, *, keep: bool) -> Next:
         flow, transaction = self._flow, self._services.begin()
@@ -183,9 +189,9 @@ class FlowCheck:
         while isinstance(move, Send | Sleep):
             if move.record is not None:
                 path.records.append(move.record)
-                self._services.abandon(move.record.abandoned)
+                self._services.on_stage(move.record)
             if isinstance(move, Send):
-                answers = [self._answer(step, path, choices) for step in move.steps]
+                answers = [self._answer(run, step, path, choices) for step in move.steps]
                 move = watched(partial(run.answer, answers, now_ms))
             elif sum(isinstance(record, Woken) for record in path.records) == WAITS_MAX:
                 break
@@ -198,9 +204,14 @@ class FlowCheck:
                 move = watched(partial(run.start, now_ms))
         return move
 
-    def _answer(self, step: FlowStep, path: Path, choices: _Choices) -> StepAnswer:
-        # The function never sees the failure of a locking step.
-        codes = [""] if step.locking else ["", *refusal_codes(step)]
+    def _answer(self, run: FlowRun, step: FlowStep, path: Path, choices: _Choices) -> StepAnswer:
+        if step.operation in BUILT_IN:
+            answer = self._services.run_built_in(step)
+            path.asked[step.name], path.answers[step.name] = _request_of(step), answer
+            return answer
+        if step.locking and (note := passed_clause(run.suspended, step)):
+            self._passed[note] = None
+        codes = ["", *refusal_codes(step)] if not step.locking or run.may_catch else [""]
         code = choices.choose((step.site, step.service, step.operation), codes)
         refusal = StepAnswer(step.name, b"", code, "refused by the test")
         is_plain = not any(one.code for one in path.answers.values()) and not any(

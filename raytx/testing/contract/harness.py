@@ -21,6 +21,7 @@ from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     SCHEMA_VERSION,
+    Caution,
     Command,
     CommandBatch,
     Kind,
@@ -307,6 +308,8 @@ class ContractHarness:
             message.sample.operation,
             request,
             execution=execution if self.locks else 0,
+            # The votes are stored, so that they survive `reopen`.
+            caution=Caution.ALONE if self.locks else Caution.NONE,
             position=self._position_of(message) if self.locks else 0,
         )
 

@@ -1,9 +1,13 @@
-"""Finds the patterns in which a popular key passes to only one transaction per commit."""
+"""Finds the ways in which an app's examples make other transactions wait for a popular key."""
 
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.quantities import shown
+from raytx.actors.runtime.state import decode_value
 
 
 class PreparedStep(NamedTuple):
@@ -12,31 +16,103 @@ class PreparedStep(NamedTuple):
     service: str
     operation: str
     lock: LockRow | None
+    # The service's committed state when the step ran.
+    before: Mapping[str, bytes]
 
 
-def slow_patterns(
-    saga: str, step: PreparedStep, earlier: Sequence[PreparedStep]
-) -> Iterator[tuple[str, str]]:
-    """Yield a service and a note for each slow pattern that a step forms with an earlier step."""
-    for other in earlier:
-        if other.lock is None:
-            continue
-        first = f"transact_{other.operation}"
-        if step.lock is None:
-            note = (
-                f"{saga} calls {step.service}.{step.operation} while it holds the locks of "
-                f"{first}, so transactions that share those keys run one at a time: if the keys "
-                f"are popular, call {step.service} first, or after the commit"
+class _Suspect(NamedTuple):
+    """A pattern that is slow only if several examples share one of its keys."""
+
+    service: str
+    # The note, in which KEY stands for the key.
+    note: str
+    # Whether only takes and adds count as sharing the key.
+    is_quantity: bool = False
+
+
+class SlowPatterns:
+    """Watches the steps of all examples, one transaction at a time."""
+
+    def __init__(self) -> None:
+        self._saga = ""
+        self._example: Hashable = None
+        # The examples that use each (service, key) in any way, and those that take or add.
+        self._users: defaultdict[tuple[str, str], set[Hashable]] = defaultdict(set)
+        self._changers: defaultdict[tuple[str, str], set[Hashable]] = defaultdict(set)
+        self._suspects: defaultdict[_Suspect, set[str]] = defaultdict(set)
+
+    def begin(self, saga: str, number: int) -> None:
+        """Attribute the following steps to an example of a saga."""
+        self._saga, self._example = saga, (saga, number)
+
+    def prepared(self, step: PreparedStep, earlier: Sequence[PreparedStep]) -> None:
+        """Note a step that has run while the `earlier` steps had their locks."""
+        if step.lock is not None:
+            self._note_keys(step, step.lock)
+        for other in earlier:
+            if other.lock is None:
+                continue
+            first = f"transact_{other.operation}"
+            if step.lock is None:
+                note = (
+                    f"{self._saga} calls {step.service}.{step.operation} while it holds the locks "
+                    f"of {first}, so transactions that share key KEY run one at a time: if it is a "
+                    f"count, use state.take and state.add; otherwise call {step.service} first"
+                )
+                self._suspect(_Suspect(other.service, note), other.lock.writes)
+            elif other.service == step.service:
+                note = (
+                    f"{self._saga} reads a key in {first} and writes it later in "
+                    f"transact_{step.operation}, so transactions that share key KEY run one at a "
+                    "time: if the key is popular, read and write it in one handler"
+                )
+                upgraded = (key for key in step.lock.writes if key in other.lock.modes)
+                self._suspect(_Suspect(step.service, note), upgraded)
+
+    def waits(self, held: Iterable[PreparedStep]) -> None:
+        """Note that the flow waits while it holds the changes of these steps."""
+        for step in held:
+            writes = step.lock.writes if step.lock else {}
+            counts = (
+                key
+                for key, value in writes.items()
+                if value != step.before.get(key)
+                and _is_int(value)
+                and _is_int(step.before.get(key))
             )
-            yield other.service, note
-        elif other.service == step.service and _writes_what_was_read(step.lock, other.lock):
             note = (
-                f"{saga} reads a key in {first} and writes it later in transact_{step.operation}, "
-                "so transactions that share the key run one at a time: if the key is popular, read "
-                "and write it in one handler"
+                f"{self._saga} rewrites the int under key KEY in transact_{step.operation} and "
+                "then waits, so other transactions that need the key are refused with E_HELD: if "
+                "it is a count, use state.take and state.add"
             )
-            yield other.service, note
+            self._suspect(_Suspect(step.service, note), counts)
+
+    def notes(self, service: str) -> Iterator[str]:
+        for suspect, keys in self._suspects.items():
+            sharing = self._changers if suspect.is_quantity else self._users
+            shared = [key for key in keys if len(sharing.get((service, key), ())) > 1]
+            if suspect.service == service and shared:
+                before, _, after = suspect.note.rpartition("KEY")
+                yield f"{before}{shown(min(shared))!r}{after}"
+
+    def _note_keys(self, step: PreparedStep, lock: LockRow) -> None:
+        reads = [key for key in lock.modes if key is not None]
+        for key in (*reads, *lock.writes, *lock.taken):
+            self._users[step.service, key].add(self._example)
+        for key in lock.taken:
+            self._changers[step.service, key].add(self._example)
+        # A take that finds too little reads its key, and nobody can avoid that.
+        if lock.row.state is RowState.PREPARED:
+            note = (
+                f"transact_{step.operation} reads the quantity KEY, which many transactions take "
+                "from or add to, so they wait for each other's commits: read it in a query, or "
+                "let state.take check that there is enough"
+            )
+            self._suspect(_Suspect(step.service, note, is_quantity=True), reads)
+
+    def _suspect(self, suspect: _Suspect, keys: Iterable[str]) -> None:
+        self._suspects[suspect].update(keys)
 
 
-def _writes_what_was_read(later: LockRow, earlier: LockRow) -> bool:
-    return not earlier.modes.keys().isdisjoint(later.writes)
+def _is_int(stored: bytes | None) -> bool:
+    return stored is not None and type(decode_value(stored)) is int

@@ -21,7 +21,7 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, Decision, Staged, StoredTransaction
 from raytx.testing.simulation.cluster import BOOT_MS
 from raytx.testing.simulation.process import PROVIDER_FAULTS
@@ -315,8 +315,9 @@ class Scenario:
             status: "COMMITTED", "ABORTED" or "REJECTED".
             code: if given, the code with which the transaction must have aborted.
             states: the expected state of each named step: "COMMITTED", "ROLLED_BACK", "REFUSED",
-                "DONE", or "" if the step has no row. A refused locking step is "ROLLED_BACK". Give
-                a numbered step of a flow as `**{"book.2": "COMMITTED"}`.
+                "DONE", or "" if the step has no row. A refused locking step is "ROLLED_BACK" if its
+                transaction aborts at once. Give a numbered step of a flow as
+                `**{"book.2": "COMMITTED"}`.
 
         Raises:
             AssertionError: the outcome differs. The message includes the trace.
@@ -415,7 +416,7 @@ class Ended:
         transaction, cluster = self._outcome(key).transaction, self._cluster
         # After a long wait, the ledgers may have purged the rows already.
         rows = (cluster.stores.history_of(name, transaction) for name in cluster.app.by_service)
-        states = {row.step: row.state for row in chain(*rows)}
+        states = {row.step: row.state for row in chain(*rows) if row.operation not in BUILT_IN}
         for step in sends_of(self._stored[transaction]) if transaction in self._stored else ():
             states[step] = str(cluster.resolved_sends.get((transaction, step), "DONE"))
         return states
