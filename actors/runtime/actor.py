@@ -22,6 +22,7 @@ from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.inquirer import Inquirer, first_open_steps
 from raytx.actors.runtime.ledger import Key, answer
+from raytx.actors.runtime.locking.reports import HeldRefusals, carried_locks
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.locking.wounds import WoundSender
 from raytx.actors.runtime.metrics import ServiceMeter
@@ -125,6 +126,7 @@ class ServiceActor(Actor):
         # These two attributes are set only for a serializable service.
         self._locking: SerializableRunner | None = None
         self._wounds: WoundSender | None = None
+        self._held_refusals = HeldRefusals()
         self._inquirer: Inquirer
         self._call_thread = process.make_call_thread(spec.name)
         self._async_calls: AsyncCalls
@@ -222,6 +224,7 @@ class ServiceActor(Actor):
             restarts=self._store.tables.restarts if opened else 0,
             waiting_for=self._store.tables.waiting_for if opened else "",
             lock_waits=self._oldest_waits() if opened else [],
+            **self._locks_in_memory(),
             is_migrating=self._is_migrating,
             breakers={name: one._asdict() for name, one in self._provider.report().items()},
         )
@@ -230,6 +233,13 @@ class ServiceActor(Actor):
         store = self._store if self._state == "serving" else None
         self._meter.is_provider_down = bool(self._provider.report())
         return self._meter.snapshot(store, self._in_doubt, len(self._pending), self._locking)
+
+    def _locks_in_memory(self) -> dict[str, Any]:
+        if self._state != "serving" or self._locking is None:
+            return {}
+        locks, now_ms = self._locking.locks, _in_ms(self._monotonic_s())
+        refusals = self._held_refusals.report(locks.holds, now_ms)
+        return {"carried_locks": carried_locks(locks), "held_refusals": refusals}
 
     def _oldest_waits(self) -> list[dict[str, Any]]:
         return self._wounds.oldest_waits(is_batch_running=self._running) if self._wounds else []
@@ -441,6 +451,8 @@ class ServiceActor(Actor):
         self._report(outcomes)
         if self._wounds is not None:
             self._track_kept_rows(outcomes)
+            if self._locking is not None and self._locking.locks.holds.executions:
+                self._held_refusals.note(outcomes, _in_ms(self._monotonic_s()))
             self._wounds.send_new()
         self._running = False
         self._server.idle()

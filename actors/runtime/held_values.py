@@ -4,7 +4,7 @@ A held change is applied later under its own key, without the app's code. A migr
 give a held value a new form, but must leave its key and any held quantity as they are.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -39,7 +39,7 @@ class HeldValues:
                 for key, delta in step.deltas.items():
                     self._deltas.setdefault(key, {})[delta] = None
 
-    def check(self, source: str, stored: bytes, entries: Mapping[str, bytes | None]) -> None:
+    def check(self, source: str, stored: bytes, entries: Writes) -> None:
         """Raise `HeldKeyError` if the migration of a committed entry disturbs a hold."""
         self._check_keys(source, entries)
         if source in self._deltas:
@@ -68,7 +68,7 @@ class HeldValues:
                 writes[key] = entries[key]
         return replace(step, writes=writes)
 
-    def _check_keys(self, source: str, entries: Mapping[str, bytes | None]) -> None:
+    def _check_keys(self, source: str, entries: Writes) -> None:
         if source in self._holders and entries.keys() != {source}:
             verb = "splits" if len(entries) > 1 else "renames" if entries else "deletes"
             raise self._error(f"{verb} the key", source)

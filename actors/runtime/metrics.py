@@ -51,7 +51,7 @@ class ServiceMeter:
         metrics.value("breaker", 2 if self.is_provider_down else 0, service=service)
         metrics.value("pending", pending, service=service)
         # A locking step has no ledger row before its decision, so count the tracked steps instead.
-        # All locking steps are tracked, because a sleeping flow has none.
+        # All locking steps are tracked, except those of holds, which have their own metric.
         held = store.open_rows.count if locking is None else len(in_doubt)
         metrics.value("held", held, service=service)
         metrics.value("in_doubt", in_doubt.in_doubt, service=service)
@@ -61,6 +61,7 @@ class ServiceMeter:
         metrics.histogram("commit_ms", store.tables.commit_ms)
         metrics.value("database_bytes", store.tables.size_bytes)
         if locking is not None:
+            metrics.value("holds", len(locking.locks.holds.executions), service=service)
             metrics.value("lock_holders", locking.locks.holding, service=service)
             metrics.value("lock_waiters", locking.locks.waiting, service=service)
             metrics.value("locked_keys", locking.locks.locked_keys, service=service)

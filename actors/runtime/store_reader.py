@@ -228,13 +228,18 @@ def locked_steps(lock: LockRow) -> list[LockedStep]:
     return [replace(_locked_step(one), locks={}, is_held=True) for one in lock.earlier]
 
 
-def _locked_step(lock: LockRow) -> LockedStep:
+def lock_modes(lock: LockRow) -> dict[str | None, str]:
+    """Return the value of `LockedStep.locks`."""
     modes: dict[str | None, str] = dict.fromkeys(lock.taken, "quantity")
     modes |= {key: _MODE_NAMES[mode] for key, mode in lock.modes.items()}
     modes |= dict.fromkeys(lock.writes, _MODE_NAMES[EXCLUSIVE])
     if lock.ranges:
         modes[None] = _MODE_NAMES[SHARED]
-    row = _plain_row(lock.row)
+    return modes
+
+
+def _locked_step(lock: LockRow) -> LockedStep:
+    row, modes = _plain_row(lock.row), lock_modes(lock)
     return LockedStep(row, lock.execution, lock.position, modes, list(lock.writes), lock.deltas)
 
 

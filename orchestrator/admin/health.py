@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.failing_steps import Failing, failing_in
-from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.admin.number_text import format_duration, plural
 from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.undone_work import undone_work
-from raytx.orchestrator.admin.waits import lock_waiters
+from raytx.orchestrator.admin.waits import awaited, lock_waiters
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
@@ -28,7 +28,7 @@ from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import COMPACTION
-from raytx.orchestrator.wire.records import Pause, Pin
+from raytx.orchestrator.wire.records import Pause, Pin, StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 FREE_BYTES_MIN = 1 << 30
@@ -81,6 +81,8 @@ class Observed:
     losses: Sequence[Loss] = ()
     unreadable: str = ""
     is_inspected: bool = False
+    # The transactions whose holds have refused steps.
+    holders: Sequence[StoredTransaction] = ()
 
 
 def observe(
@@ -90,6 +92,8 @@ def observe(
     try:
         with open_log(place) as log:
             backlog, pauses = log.backlog(now_ms), log.pauses()
+            reports = filter(None, (actor.get("held_refusals") for actor in actors))
+            holders = list(filter(None, (log.stored(one["holder"]) for one in reports)))
         losses = place.losses()
     except IndefiniteError as error:
         return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
@@ -103,6 +107,7 @@ def observe(
         paused=[describe_pause(pause) for pause in pauses.paused],
         pins=pauses.pins,
         losses=losses,
+        holders=holders,
         is_inspected=bool(record.all_settings.get("paused")),
     )
 
@@ -362,6 +367,24 @@ def lock_waits(observed: Observed) -> Iterator[Advice]:
             )
 
 
+def held_keys(observed: Observed) -> Iterator[Advice]:
+    holders = {one.begun.transaction: one for one in observed.holders}
+    for actor in observed.actors:
+        if not (found := actor.get("held_refusals")):
+            continue
+        holder, about = found["holder"], ""
+        if (stored := holders.get(holder)) is not None:
+            about = f" ({stored.begun.saga})"
+            if wait := stored.flow and stored.flow.wait:
+                waited = format_duration(max(observed.now_ms - wait.since_ms, 0))
+                about = f" ({stored.begun.saga}, waiting for {awaited(wait)} for {waited})"
+        yield warning(
+            f"{_log_role(actor)} refused {plural(found['steps'], 'step')} in "
+            f"{found['within_ms'] // 60_000} min: {holder}{about} holds key {found['key']}",
+            f"if this is a count, use state.take and state.add; `raytx cancel {holder}` frees it",
+        )
+
+
 def unfinished(observed: Observed) -> Iterator[Advice]:
     count = observed.backlog.unfinished
     awake = " --no-sleeping" if observed.backlog.sleepers else ""
@@ -432,6 +455,7 @@ RULES = (
     undone,
     in_doubt,
     lock_waits,
+    held_keys,
     unfinished,
     restarting,
     paused,

@@ -17,6 +17,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from raytx.actors.runtime.store import decode_lock
+from raytx.actors.runtime.store_reader import locked_steps
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json
@@ -34,7 +36,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import ERASED
-from raytx.orchestrator.wire.messages import FlowWait, Parent, Tick
+from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     WAKE_DEADLINE_MS,
@@ -48,6 +50,7 @@ from raytx.orchestrator.wire.records import (
     FlowRecords,
     LoggedStep,
     Parked,
+    Part,
     Resolved,
     Sent,
     Signalled,
@@ -68,7 +71,7 @@ _BEGUN, _PREPARED, _DECIDED, _FINISHED, _ENDED = range(5)
 _SKEWED = 12
 _NAMES_CHARS_MAX = 60
 LOCKS_SHOWN_MAX = 20
-_ROW_FIELDS = ("operation", "state", "attempts", "prepared_ms", "finished_ms")
+_ROW_FIELDS = ("operation", "state", "attempts", "prepared_ms")
 
 
 class TimelineEvent(msgspec.Struct, frozen=True):
@@ -92,8 +95,22 @@ Ranked = tuple[int, TimelineEvent]
 class HeldLock(msgspec.Struct, frozen=True):
     # None stands for the ranges that the step has scanned.
     key: str | None
-    # The mode is "shared", "exclusive" or "insert".
+    # The mode is "shared", "exclusive", "quantity" or "insert".
     mode: str
+
+
+class HeldKey(msgspec.Struct, frozen=True):
+    """A change that stays reserved for a flow between its parts."""
+
+    key: str
+    # The amount by which a quantity will change; None for a write or a deletion.
+    amount: int | None = None
+
+    @property
+    def change(self) -> str:
+        if self.amount is None:
+            return "written"
+        return f"takes {-self.amount:,}" if self.amount < 0 else f"adds {self.amount:,}"
 
 
 class StepView(msgspec.Struct, frozen=True):
@@ -132,6 +149,11 @@ class StepView(msgspec.Struct, frozen=True):
     lock_count: int = 0
     # The transaction that a start or signal has reached.
     target: str = ""
+    # For a locking step whose part has ended, the stage that logged the part, the first few of the
+    # changes that the step holds, and their total number.
+    part: int | None = None
+    holds: list[HeldKey] = []
+    hold_count: int = 0
 
     @property
     def is_send(self) -> bool:
@@ -277,7 +299,8 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
             except DefiniteError as error:
                 notes.append(f"the ledger of {name} cannot be read: {error}")
         log = stack.enter_context(open_log(place))
-        found = join_timeline(app, log, ledgers, transaction, notes)
+        carried = _logged_locks(log, transaction)
+        found = join_timeline(app, log, ledgers, transaction, notes, carried=carried)
     return replace(found, notes=found.notes + _notes_on_losses(found, place.losses()))
 
 
@@ -287,9 +310,15 @@ def join_timeline(
     ledgers: Mapping[str, LedgerReader],
     transaction: str,
     notes: Sequence[str] = (),
+    *,
+    carried: Sequence[tuple[str, LockedStep]] = (),
 ) -> Timeline:
+    """Join the log's and the ledgers' view; `carried` has the transaction's votes in the log."""
     rows = [(name, row) for name, reader in ledgers.items() for row in reader.rows(transaction)]
     locks = [(name, one) for name, reader in ledgers.items() for one in reader.locks(transaction)]
+    applied = {(name, row.step) for name, row in rows}
+    locks += [(name, one) for name, one in carried if (name, one.row.step) not in applied]
+    locks = [(name, one) for name, one in locks if one.row.operation not in BUILT_IN]
     rows += [(name, one.row) for name, one in locks]
     stored = log.stored(transaction)
     if stored is None:
@@ -333,7 +362,7 @@ def join_timeline(
 
 
 def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:
-    """Add the lock waits and the failing steps, which only the running actors know."""
+    """Add the carried locks, lock waits and failing steps, which only the running actors know."""
     waiters = [] if view.ended_ms else lock_waiters(statuses)
     own = [one for one in waiters if one.transaction == view.transaction]
     caused = [one for one in waiters if one.holder == view.transaction]
@@ -342,7 +371,7 @@ def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Ti
         replace(step, attempts=one.attempts, code=one.code, message=one.message)
         if (one := failing.get(step.step))
         else step
-        for step in view.steps
+        for step in (view.steps if view.decision else _with_carried_locks(view, statuses))
     ]
     lock_waits = own + caused[:LOCKS_SHOWN_MAX]
     return replace(view, lock_waits=lock_waits, failing=list(failing.values()), steps=steps)
@@ -354,6 +383,32 @@ def _with_step(wait: Parked) -> Parked:
         return wait
     message = f"deferred until its service has room ({wait.message})"
     return msgspec.structs.replace(wait, step=wait.deferral.step, message=message, deferral=None)
+
+
+def _with_carried_locks(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> list[StepView]:
+    steps = {(one.step, one.service): one for one in view.steps}
+    for status in statuses:
+        for lock in status.get("carried_locks") or ():
+            if lock["transaction"] == view.transaction:
+                key = lock["step"], status["role"]
+                steps[key] = replace(
+                    steps.get(key) or StepView(*key, lock["operation"]),
+                    locks=[HeldLock(*one) for one in lock["locks"]],
+                    **{name: lock[name] for name in ("state", "code", "prepared_ms", "lock_count")},
+                )
+    return sorted(steps.values(), key=lambda one: bool(view.flow and one.is_performed))
+
+
+def _logged_locks(log: LogReader, transaction: str) -> list[tuple[str, LockedStep]]:
+    entries = (
+        entry for one in log.votes() if one.transaction == transaction for entry in one.entries
+    )
+    return [
+        (entry.service, step)
+        for entry in entries
+        for row in entry.rows
+        for step in locked_steps(decode_lock(row))
+    ]
 
 
 def _notes_on_losses(view: Timeline, losses: Iterable[Loss]) -> list[str]:
@@ -409,12 +464,18 @@ def _flow_event(record: Staged | Signalled | Woken) -> str:
     if isinstance(record, Signalled):
         sender = f" from {redact(record.sender)}" if record.sender else ""
         return f"event {event_name(record.event, record.item)}{sender}"
-    if record.wait is not None:
-        return f"stage {record.number}: wait for {awaited(record.wait)}"
-    names = ", ".join(step.name for step in record.steps)
-    if record.abandoned:
-        names = "; ".join(filter(None, (f"roll back {', '.join(record.abandoned)}", names)))
-    return f"stage {record.number}: {clipped(names, _NAMES_CHARS_MAX)}"
+    part = record.part or Part(0, [])
+    held = [one.step.name for one in part.steps if not one.answer.code]
+    lists = {
+        "roll back ": record.abandoned,
+        "undo ": part.undone,
+        "hold ": [name for name in held if name not in part.undone],
+        "": [step.name for step in record.steps],
+    }
+    text = "; ".join(verb + ", ".join(names) for verb, names in lists.items() if names)
+    wait = f"wait for {awaited(record.wait)}" if record.wait else ""
+    actions = "; ".join(filter(None, (clipped(text, _NAMES_CHARS_MAX), wait)))
+    return f"stage {record.number}: {actions or 'end a part'}"
 
 
 def _identified(log: LogReader, text: str, notes: list[str]) -> str:
@@ -503,16 +564,23 @@ def _steps(
             message=redact(row.message) or planned.message,
             request=redact(_json(row.request)),
             result=redact(_json(to_plain(row.result))),
+            finished_ms=planned.finished_ms or row.finished_ms,
             **{name: getattr(row, name) for name in _ROW_FIELDS},
         )
     for service, lock in locks:
-        held = [
-            HeldLock(redact(key), mode) for key, mode in islice(lock.locks.items(), LOCKS_SHOWN_MAX)
-        ]
-        key = lock.row.step, service
-        views[key] = replace(views[key], locks=held, lock_count=len(lock.locks))
+        views[lock.row.step, service] = _with_locks(views[lock.row.step, service], lock)
     found = list(views.values())
     return _in_flow_order(found, stored.flow, begun.began_ms) if stored.flow else found
+
+
+def _with_locks(step: StepView, lock: LockedStep) -> StepView:
+    if not lock.is_held:
+        first = islice(lock.locks.items(), LOCKS_SHOWN_MAX)
+        locks = [HeldLock(redact(key), mode) for key, mode in first]
+        return replace(step, locks=locks, lock_count=len(lock.locks))
+    changes: dict[str, int | None] = {**lock.amounts, **dict.fromkeys(lock.writes)}
+    holds = [HeldKey(redact(key), one) for key, one in islice(changes.items(), LOCKS_SHOWN_MAX)]
+    return replace(step, holds=holds, hold_count=len(changes))
 
 
 def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> list[StepView]:
@@ -521,9 +589,14 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
     The log still has the steps after their ledger rows have been purged.
     """
     end = (decided and decided.flow) or FlowEnd()
-    answers = {one.step: one for one in (*logged_answers(records), *end.answers)}
+    left_out = [one for stage in records.stages for one in stage.left_out]
+    answers = {one.step.name: one.answer for one in left_out}
+    answers |= {one.step: one for one in (*logged_answers(records), *end.answers)}
+    parts = [(stage, stage.part) for stage in records.stages if stage.part is not None]
+    undone_ms = {name: stage.at_ms for stage, part in parts for name in part.undone}
     answered_ms = {one.step: stage.at_ms for stage in records.stages for one in stage.answers}
-    abandoned, sent = records.abandoned(), {one.step: one for one in records.sent}
+    answered_ms |= {one.step.name: stage.at_ms for stage, part in parts for one in part.steps}
+    abandoned, sent = {*records.abandoned(), *undone_ms}, {one.step: one for one in records.sent}
     commits = None if decided is None or decided.commits is None else set(decided.commits)
 
     def view(step: LoggedStep, **more: Any) -> StepView:
@@ -537,6 +610,7 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
             request=redact(_plain(step.request)),
             result=redact(_plain(answer.result)),
             answered_ms=answered_ms.get(step.name, 0),
+            finished_ms=undone_ms.get(step.name, 0),
             **more,
         )
 
@@ -549,7 +623,17 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
             for stage in records.stages
             for step in stage.steps
         ),
-        *(view(step, abandoned=is_abandoned(step)) for step in end.locking),
+        *(view(one.step, abandoned=True) for one in left_out),
+        *(
+            view(one.step, part=stage.number, abandoned=is_abandoned(one.step))
+            for stage, part in parts
+            for one in part.steps
+        ),
+        *(
+            view(step, abandoned=is_abandoned(step))
+            for step in end.locking
+            if step.operation not in BUILT_IN
+        ),
         *(
             _send_view(step, sent.get(step.name))
             if step.service == OWN_SERVICE
@@ -588,14 +672,16 @@ def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -
     known = sorted({began_ms, *(one.at_ms for one in records.wakes), *votes} - {0})
     started = []
     for step in steps:
-        earlier = known[: bisect_left(known, step.prepared_ms)] if step.prepared_ms else known
+        voted_ms = step.prepared_ms or step.answered_ms
+        earlier = known[: bisect_left(known, voted_ms)] if voted_ms else known
         if step.prepared_ms and step.prepared_ms in staged_votes:
             earlier = [step.prepared_ms]
         started_ms = step.started_ms or max(earlier[-1:], default=began_ms)
         started.append(replace(step, started_ms=started_ms))
+    waits = [stage.number for stage in records.stages if stage.wait is not None]
     prepared = sorted(
         (one for one in started if not one.is_performed),
-        key=lambda one: (one.started_ms, one.stage is None),
+        key=lambda one: (bisect_left(waits, _place(one)), one.started_ms, one.stage is None),
     )
     return prepared + [one for one in started if one.is_performed]
 
@@ -724,11 +810,12 @@ def times_of(view: Timeline, drawn: Sequence[TimelineLane]) -> set[int]:
 
 
 def _follows(step: StepView, wait: StageView) -> bool:
-    """Return whether a step comes after a wait.
+    return _place(step) > wait.number
 
-    Locking steps and performs have no stage, and always come after every wait.
-    """
-    return step.stage is None or step.stage > wait.number
+
+def _place(step: StepView) -> float:
+    """Return the stage that logged a step. The last part and the performs follow every stage."""
+    return next((number for number in (step.stage, step.part) if number is not None), inf)
 
 
 def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) -> Iterator[Span]:

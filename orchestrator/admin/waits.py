@@ -75,6 +75,16 @@ def lock_wait_lines(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> list[
     return [f"{plural(count, 'step')} waiting for a lock{longest}:", *lines]
 
 
+def hold_lines(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
+    counts = sorted(holds_by_service(statuses).items())
+    return [f"{plural(count, 'flow')} with holds at {service}" for service, count in counts]
+
+
+def holds_by_service(statuses: Iterable[Mapping[str, Any]]) -> dict[str, int]:
+    counts = {one["role"]: int(total(one.get("figures"), "holds")) for one in statuses}
+    return {service: count for service, count in counts.items() if count}
+
+
 def describe_lock(key: str | None) -> str:
     return "a range of keys" if key is None else f"key {quoted(key)}"
 

@@ -17,7 +17,7 @@ from typing import Any, Generic, Protocol, Self, cast
 from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeVar
 
-from raytx.orchestrator.core.flows.progress import logged_answers
+from raytx.orchestrator.core.flows.progress import results_so_far
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -607,7 +607,7 @@ def waiting_in(stored: StoredTransaction) -> Waiting | None:
     flow = stored.flow
     if flow is None or flow.wait is None or flow.awaited(flow.wait):
         return None
-    results = [StepResult(one.step, one.result) for one in logged_answers(flow) if not one.code]
+    results = results_so_far(flow)
     return _waiting(stored.begun.transaction, flow.wait, results)
 
 

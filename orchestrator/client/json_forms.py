@@ -247,6 +247,7 @@ def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
     end = stored.decided and stored.decided.flow
     steps = [step for stage in stored.flow.stages for step in stage.steps]
     steps += [one.step for part in stored.flow.parts for one in part.steps]
+    steps += [one.step for part in stored.flow.parts for one in part.steps]
     return {step.name: step for step in (*steps, *(end.locking if end else ()))}
 
 

@@ -25,6 +25,7 @@ from raytx.orchestrator.core.effects import Effects, LogEvent
 from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, failed, open_tracer
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import (
+    BUILT_IN,
     Command,
     Kind,
     Parent,
@@ -142,6 +143,10 @@ class _Traced:
         for stage in records.stages:
             for step in stage.steps:
                 self.step(step.name, step.service, stage.at_ms * 1_000_000)
+            for one in stage.part.steps if stage.part else ():
+                span = self.step(one.step.name, one.step.service, stage.at_ms * 1_000_000)
+                if one.answer.code:
+                    span.attributes["raytx.code"] = one.answer.code
             if stage.wait is not None:
                 self.root.happened("slept", stage.at_ms * 1_000_000, event=stage.wait.event)
             if (woken := wakes.get(stage.number)) is not None:
@@ -298,6 +303,8 @@ class ShardSpans:
     def _sent(self, traced: _Traced, service: str, command: Command, now_ns: int) -> Command:
         step = traced.step(command.step, service, now_ns)
         step.attributes["raytx.attempt"] = command.attempt
+        if command.operation in BUILT_IN:
+            step.attributes["raytx.built_in"] = True
         self._attempt_ended(traced, command.step, UNANSWERED, "")
         place = traced.under.under(span_id_of(command.transaction, command.step))
         span = self._tracer.start(

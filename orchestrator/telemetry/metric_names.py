@@ -112,11 +112,10 @@ _SERVICE = (
     _histogram("batch_messages", "Messages per database transaction", "service"),
     _histogram("batch_ms", "Duration of a batch, including handlers and commit", "service"),
     _gauge("pending", "Messages waiting for a service's next batch", "service"),
-    _gauge(
-        "held", "Prepared steps without a decision, including those of sleeping flows", "service"
-    ),
+    _gauge("held", "Prepared steps without a decision, except those counted in holds", "service"),
     _gauge("in_doubt", "Prepared steps whose decision is overdue", "service"),
     _counter("inquiries", "Requests for overdue decisions", "service"),
+    _gauge("holds", "Flows that hold changes of their earlier parts", "service"),
     _gauge("lock_holders", "Transactions that hold locks", "service"),
     _gauge("lock_waiters", "Steps waiting for a lock", "service"),
     _gauge("locked_keys", "Keys that are locked", "service"),

@@ -71,7 +71,7 @@ def show(
     """Show the timeline of one transaction, and the traceback if a service's code raised.
 
     For a flow, the command also shows the waits, the events received and the returned value. The
-    deployment need not be running, but lock waits and failing steps are shown only while it runs.
+    deployment need not be running, but most locks, and failing steps, are shown only while it runs.
 
     Example: raytx show 01a20528b877ed0000000100000003e2
     """
@@ -181,6 +181,10 @@ def _lock_lines(view: Timeline) -> Iterator[Text]:
             more = step.lock_count - len(held)
             rest = f" and {more:,} more" if more else ""
             yield Text(f"step {step.step} holds locks at {step.service}: {', '.join(held)}{rest}")
+        if step.holds:
+            held = [f"{describe_lock(one.key)} ({one.change})" for one in step.holds]
+            rest = f" and {more:,} more" if (more := step.hold_count - len(held)) else ""
+            yield Text(f"step {step.step} holds at {step.service}: {', '.join(held)}{rest}")
 
 
 def _send_lines(view: Timeline) -> Iterator[Text]:

@@ -16,7 +16,12 @@ from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
 from raytx.orchestrator.admin.number_text import number, plural
 from raytx.orchestrator.admin.schedules import schedule_reports
-from raytx.orchestrator.admin.waits import lock_wait_lines, lock_waiters
+from raytx.orchestrator.admin.waits import (
+    hold_lines,
+    holds_by_service,
+    lock_wait_lines,
+    lock_waiters,
+)
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.deploy.code_copy import read_code
 from raytx.orchestrator.storage.engines import place_at
@@ -74,6 +79,7 @@ def status(
             for (saga, version), count in sorted(observed.backlog.sleepers.items())
         ],
         "deferred": dict(observed.backlog.deferred),
+        "holds": holds_by_service(actors),
         "lock_waits": [one._asdict() for one in lock_waiters(actors)],
         "schedules": [one._asdict() for one in schedule_reports(actors)],
     }
@@ -125,13 +131,16 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
         )
     for (saga, version), count in sorted(backlog.sleepers.items()):
         yield f"{plural(count, 'sleeping flow')} of {saga} version {version}"
+    yield from hold_lines(observed.actors)
     yield from (one.describe() for one in schedule_reports(observed.actors))
     yield from lock_wait_lines(observed.actors, observed.now_ms)
 
 
 def _without_keys(actor: dict[str, Any]) -> dict[str, Any]:
-    """Remove the lock waits from a status, because their keys are not redacted yet."""
-    return {name: value for name, value in actor.items() if name != "lock_waits"}
+    """Remove the lock waits, whose keys are not redacted yet, and the locks for `raytx show`."""
+    return {
+        name: value for name, value in actor.items() if name not in ("lock_waits", "carried_locks")
+    }
 
 
 def _pauses_json(place: Place) -> list[dict[str, Any]]:

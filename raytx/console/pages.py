@@ -309,6 +309,7 @@ def _service_metrics(window: MetricsWindow, name: str, *, has_locks: bool) -> di
         "Retries/s": number(shards.rate("retries", service=name)),
         "Held": number(own.total("held")),
         "Undecided": number(own.total("in_doubt")),
+        **({"Flows with holds": number(own.total("holds"))} if has_locks else {}),
         **({"Lock waiters": number(own.total("lock_waiters"))} if has_locks else {}),
     }
 

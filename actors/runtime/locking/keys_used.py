@@ -14,6 +14,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import RefusedRequest, run_handler
+from raytx.actors.runtime.locking.holds import held_message
 from raytx.actors.runtime.locking.locks import (
     ALL_KEYS,
     EXCLUSIVE,
@@ -316,7 +317,7 @@ class KeysUsed:
                 self._refuse(key, holder, ": use state.take or state.add")
 
     def _refuse(self, key: str, holder: str, remedy: str = "") -> NoReturn:
-        message = f"key {shown(key)!r} is held by transaction {holder}{remedy}"
+        message = held_message(key, holder) + remedy
         self._held = self._held or (key, Refused(ErrorCode.HELD, message))
         raise KeyIsHeld
 

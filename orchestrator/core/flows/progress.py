@@ -178,6 +178,13 @@ def logged_answers(records: FlowRecords) -> Iterator[StepAnswer]:
             yield from (one.answer for one in stage.part.steps)
 
 
+def results_so_far(records: FlowRecords) -> list[StepResult]:
+    """The results of a sleeping flow's steps, except those that were refused or undone."""
+    undone = {name for part in records.parts for name in part.undone}
+    answers = (one for one in logged_answers(records) if not (one.code or one.step in undone))
+    return [StepResult(one.step, one.result) for one in answers]
+
+
 def needless_steps(decided: Decided) -> list[str]:
     """Return the locking steps of a COMMIT that get no message, because they do not commit.
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall, Subscriber
-from raytx.orchestrator.core.flows.progress import logged_answers
+from raytx.orchestrator.core.flows.progress import results_so_far
 from raytx.orchestrator.core.flows.resident_flows import Resident, ResidentFlows
 from raytx.orchestrator.core.flows.wake_quota import WakeQuota
 from raytx.orchestrator.core.open_transactions import OpenTransactions
@@ -29,7 +29,7 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
     AppendResult,
@@ -299,7 +299,7 @@ class Sleepers:
     def _report_waiting(
         self, identity: str, records: FlowRecords, wait: FlowWait, callers: Sequence[Subscriber]
     ) -> None:
-        results = [StepResult(a.step, a.result) for a in logged_answers(records) if not a.code]
+        results = results_so_far(records)
         for caller in (subscriber.caller for subscriber in callers):
             self._call.answer(
                 caller,

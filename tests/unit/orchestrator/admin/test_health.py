@@ -25,6 +25,7 @@ from raytx.orchestrator.transaction_log.queries import Backlog
 from raytx.orchestrator.wire.records import Pause, Pin
 
 NOW_MS = 1_000_000
+HELD_REFUSALS = {"steps": 412, "within_ms": 300_000, "key": "'tea'", "holder": "01ab"}
 LOCK_WAIT = {"transaction": "a", "step": "pay", "key": "ann", "holder": "b", "since_ms": 988_000}
 
 FAILING = {"transaction": "a", "step": "mail", "service": "post", "attempts": 14, "code": "BOUNCED"}
@@ -174,6 +175,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "warn",
             "3 prepared but undecided at payment",
             "asks for the decision automatically",
+        ),
+        (
+            {"actors": [actor("service-stock", held_refusals=HELD_REFUSALS)]},
+            "warn",
+            "stock refused 412 steps in 5 min: 01ab holds key 'tea'",
+            "use state.take and state.add; `raytx cancel 01ab` frees it",
         ),
         ({"unauthenticated": "192.0.2.7:6379"}, "warn", "192.0.2.7:6379", "RAY_AUTH_MODE=token"),
         (

@@ -1,0 +1,73 @@
+"""What a serializable service's status says about the locks and holds that are only in memory."""
+
+from collections import Counter
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any, Final
+
+from raytx.actors.runtime.batch import Handled
+from raytx.actors.runtime.ledger import Key
+from raytx.actors.runtime.locking.holds import Holds, holder_in
+from raytx.actors.runtime.locking.locks import LockTable
+from raytx.actors.runtime.quantities import shown
+from raytx.actors.runtime.store_reader import lock_modes
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import BUILT_IN
+
+# The status lists at most this many carried rows, the oldest first, and this many keys of each.
+ROWS_SHOWN_MAX: Final = 200
+KEYS_SHOWN_MAX: Final = 20
+REFUSALS_MS: Final = 300_000
+REFUSALS_MAX: Final = 10_000
+_HELD: Final = ErrorCode.HELD.value
+
+
+def carried_locks(locks: LockTable) -> list[dict[str, Any]]:
+    """Describe the oldest carried rows. A batch may be running in another thread."""
+    # Copying a dict's values is atomic, and lock rows are immutable.
+    entries = list(locks.entries.values())
+    rows = (lock for entry in entries for lock in list(entry.rows.values()))
+    own = (lock for lock in rows if lock.is_carried and lock.row.operation not in BUILT_IN)
+    found = []
+    for lock in islice(own, ROWS_SHOWN_MAX):
+        row, modes = lock.row, lock_modes(lock)
+        first = islice(modes.items(), KEYS_SHOWN_MAX)
+        found.append(
+            {
+                "transaction": row.transaction,
+                "step": row.step,
+                "operation": row.operation,
+                "state": row.state.name,
+                "code": row.code,
+                "prepared_ms": row.prepared_ms,
+                "locks": [(key and shown(key), mode) for key, mode in first],
+                "lock_count": len(modes),
+            }
+        )
+    return found
+
+
+class HeldRefusals:
+    """The steps that were recently refused with E_HELD; used from the event loop."""
+
+    def __init__(self) -> None:
+        # The time and message of each step's refusal, oldest first.
+        self._recent: dict[Key, tuple[int, str]] = {}
+
+    def note(self, outcomes: Iterable[Handled], now_ms: int) -> None:
+        for outcome in outcomes:
+            if (reply := outcome.reply) is not None and reply.code == _HELD:
+                key = reply.transaction, reply.step
+                self._recent.pop(key, None)
+                self._recent[key] = now_ms, reply.message
+                if len(self._recent) > REFUSALS_MAX:
+                    del self._recent[next(iter(self._recent))]
+
+    def report(self, holds: Holds, now_ms: int) -> dict[str, Any] | None:
+        """Describe the hold that has refused the most steps, among those that still exist."""
+        self._recent = {k: one for k, one in self._recent.items() if now_ms - one[0] < REFUSALS_MS}
+        for message, count in Counter(one for _, one in self._recent.values()).most_common():
+            key, holder = holder_in(message)
+            if holder in holds.executions:
+                return {"steps": count, "within_ms": REFUSALS_MS, "key": key, "holder": holder}
+        return None
