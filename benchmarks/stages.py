@@ -90,7 +90,8 @@ class Stages:
         while waiting:
             effects = waiting.popleft()
             records = [*self._lazy, *effects.records]
-            if all(isinstance(record, Ended) for record in records):
+            early = set(effects.early)
+            if all(isinstance(one, Ended) or one.transaction in early for one in records):
                 self._lazy = records
             else:
                 self._lazy = []

@@ -28,6 +28,7 @@ from raytx.orchestrator.wire.records import (
     Ended,
     EpochRecord,
     Record,
+    RedoRequest,
     TakeRequest,
 )
 
@@ -69,6 +70,8 @@ class BaselineStores:
             name: runner_of(services[name], services[name].bound, store)
             for name, store in self.services.items()
         }
+        for name in self.app.serializable:
+            self.log.redo(RedoRequest(name, self.services[name].tables.epoch))
         self._incarnation = f"direct-{os.getpid()}-{time.time_ns()}"
         self._sequence = self._counter = 0
         partitions = list(range(PARTITIONS))

@@ -45,6 +45,7 @@ from raytx.testing.simulation.invariants import findings
 from raytx.testing.simulation.operator import LATER_MS, SimulatedOperator
 from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
 from raytx.testing.simulation.seeded_random import Draw, SeededRandom
+from raytx.testing.simulation.service import SimulatedService
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.waits import EventSender
@@ -290,11 +291,13 @@ def _log(cluster: SimulatedCluster) -> LogContents:
 
 
 def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
-    """Return the lock rows. A late prepare can leave a lock row behind until the next inquiry."""
+    """Return the stored and carried lock rows. A late prepare leaves one until the next inquiry."""
     found = []
     for name in sorted(cluster.app.serializable):
         with closing(cluster.stores.read_service(name)) as reader:
             found += [(name, one.row.transaction, one.row.step) for one in reader.locks()]
+        if isinstance(service := cluster.roles.get(name), SimulatedService) and service.serving:
+            found += [(name, *key) for key in service.carried_steps()]
     return found
 
 

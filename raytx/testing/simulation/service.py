@@ -155,6 +155,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self.cluster.coverage.fire("service_rebuilt")
         self._check_redone()
 
+    def carried_steps(self) -> list[tuple[str, str]]:
+        """Return the transaction and step of each lock row that exists only in memory."""
+        locks = self.actor._runner.locks  # noqa: SLF001
+        entries = locks.entries.items() if locks else ()
+        return [(txn, step) for txn, one in entries if one.is_carried for step in one.rows]
+
     def _check_redone(self) -> None:
         """Check that queries will see every commit that a predecessor has reported as applied."""
         for txn, step in self.actor._runner.open_keys(ALL_ROWS) if self.cluster.applied else ():  # noqa: SLF001
