@@ -125,4 +125,3 @@ nav:
   - Contributing:
       - contributing/index.md
       - contributing/verification.md
-      - contributing/benchmarks.md

@@ -3,6 +3,18 @@
 This app takes the same orders and returns as `raytx.actors.shop:app`. Cards are charged at a
 payment provider, and confirmations go out by e-mail. docs/reference/example-shop.md lists the
 environment variables.
+
+Limits of the two integrations:
+
+- Requests pin `Stripe-Version`. A gateway must pass on the `Request-Id` and `Idempotent-Replayed`
+  headers, or a rollback relies on a search that can miss a hold.
+- If the provider replays a stored 500 for a new payment, the order aborts at its deadline without
+  touching the card.
+- A pending refund is checked every minute. A refund that fails after it succeeded goes unnoticed.
+- Up to 16 e-mails are sent at once, waiting up to 10 minutes for each SMTP reply. A message that is
+  resent after a crash keeps its Message-ID.
+- A non-ASCII local part needs a server with SMTPUTF8. Addresses cannot contain `=?`, and the SMTP
+  login must be ASCII.
 """
 
 from dataclasses import replace

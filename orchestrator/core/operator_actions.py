@@ -4,7 +4,8 @@ An action is performed only after its record (who, when, why) is durable, so eve
 record. *Retry* only brings the next attempt forward. *Cancel* proposes ABORT, which any caller may
 also do. *Resolve* declares that a parked step has reached the state that the durable decision
 requires. A resolve is validated both here and by the log, which checks the stored decision and
-parked steps inside the append's transaction.
+parked steps inside the append's transaction. Otherwise a payment could be resolved as rolled back,
+and then be committed.
 """
 
 from __future__ import annotations

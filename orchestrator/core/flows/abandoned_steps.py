@@ -4,7 +4,7 @@ A step is rolled back only after a durable stage names it as abandoned, so that 
 can commit the step. The flow continues meanwhile. Its later steps at the same service wait, because
 the old hold might cause them to be refused. Each stage records the rollbacks acknowledged since the
 previous stage. The remaining rollbacks are resent after a restart or wake, and in reply to a
-service's inquiry.
+service's inquiry. With `RollbackOrder.REVERSED`, earlier stages wait for that wake.
 """
 
 from __future__ import annotations
