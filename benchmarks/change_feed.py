@@ -61,7 +61,7 @@ def follower(folder: Path, options: argparse.Namespace) -> None:
         def rate(*, is_followed: bool) -> float:
             with following(folder / "shop") if is_followed else nullcontext():
                 placed = orders.place(client, workload, next(firsts), size, IN_FLIGHT)
-                return size / float(placed.wall_s)
+                return float(size / placed.wall_s)
 
         Driver(client, workload.opening(), concurrency=8, patience_s=orders.PATIENCE_S).run()
         rate(is_followed=False)

@@ -22,6 +22,8 @@ from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
 SIMULATED_DECLINE = "SIMULATED_DECLINE"
+# The message of a refusal that a test has injected under a code of its choice.
+REFUSED_BY_TEST = "refused by the test"
 SIMULATED_FAILURE = "a simulated transient failure: nothing was done"
 _DRAW_RANGE = 1 << 32
 # Exit without running exit handlers, as with kill -9.

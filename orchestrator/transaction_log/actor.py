@@ -105,6 +105,9 @@ class LogProcess(Process):
         """Take a snapshot of the log, which includes any writes of this process's successor."""
         return SqlLookups(place_at(spec.data_dir).read_log())
 
+    def losses(self, spec: LogSpec) -> list[Loss]:
+        return place_at(spec.data_dir).losses()
+
     def load(self, spec: LogSpec, request: LoadRequest) -> list[StoredTransaction | str] | None:
         """Load the requested transactions.
 
@@ -481,7 +484,7 @@ class TransactionLog(Actor):
     async def _read_losses(self) -> None:
         """Read the recorded data losses. Once is enough, as a new loss makes this process exit."""
         self._losses = await call_until_answered(
-            lambda: asyncio.to_thread(place_at(self._spec.data_dir).losses), OPEN_RETRY_S
+            lambda: asyncio.to_thread(self._process.losses, self._spec), OPEN_RETRY_S
         )
 
     def _load(self, request: LoadRequest) -> bytes:

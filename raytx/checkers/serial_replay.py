@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
 from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.state import BatchState, Items, QueryState, decode_value
 from raytx.actors.service import NotYet, Refused, Service
@@ -557,7 +557,9 @@ class _Attempt:
 
     def _is_external(self, step: FlowStep, recorded: StepAnswer) -> bool:
         """Whether a step was refused by an injected fault, or for a hold that may have ended."""
-        if recorded.code == SIMULATED_DECLINE and step.locking:
+        if step.locking and (
+            recorded.code == SIMULATED_DECLINE or recorded.message == REFUSED_BY_TEST
+        ):
             return True
         if recorded.code != ErrorCode.HELD or step.service not in self._states:
             return False
@@ -583,9 +585,9 @@ class _Attempt:
                 raise _EndError("" if is_same else f"it gives {answer.code} ({answer.message})")
             return answer
         if answer.code != code:
-            due = f"refuses step {call.step}: {answer.message}"
+            refuses = f"refuses step {call.step}: {answer.message}"
             accepts = f"accepts step {call.step}, which was refused with {code}"
-            raise _EndError(f"a serial run {due if answer.code else accepts}")
+            raise _EndError(f"a serial run {refuses if answer.code else accepts}")
         if recorded and code:
             # The message may depend on how much was held.
             if answer.message != recorded.message and not self.is_inexact:

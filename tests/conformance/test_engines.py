@@ -161,7 +161,7 @@ def log_calls(batches) -> dict[str, list[tuple]]:
     ]
     plain = (
         "iterate pauses resolved records renew epochs verify counts open_count sleeper_counts"
-        " label_names"
+        " label_names votes"
     )
     return {name: [()] for name in plain.split()} | {
         "find": [*zip(queries)],

@@ -23,7 +23,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuer
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 
 _DOWNGRADE = (
-    "DROP TABLE flow_records, sleepers, raytx_labels, s1_stock_locks",
+    "DROP TABLE flow_records, sleepers, raytx_labels, raytx_votes, s1_stock_locks",
     "UPDATE deployment SET schema = 1",
     "UPDATE catalog SET table_ids = '{}'",
 )

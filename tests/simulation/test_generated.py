@@ -46,7 +46,7 @@ def test_a_few_schedules_cover_every_situation(monkeypatch) -> None:
     options = replace(options, retention_ms=1_000)
     expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "clock", "purged"}
     expected |= {"event accepted", "migration", "reshard", "relayed", "loop"}
-    for seed in range(30):
+    for seed in range(90):
         assert simulator().run(seed, replace(options, first_example=100 * seed)).violation is None
         if set(+reached) >= expected:
             return
@@ -75,7 +75,7 @@ async def _keep_lock_rows(*_) -> None: ...
             Migrator,
             "_finish_locking_steps",
             _keep_lock_rows,
-            {"migrations": 1, "lose": 0.3, "phase_ms": 1_500},
+            {"migrations": 1, "lose": 0.3, "phase_ms": 1_500, "transactions": 16},
         ),
     ],
 )

@@ -66,7 +66,7 @@ def test_each_checker_independently_detects_reads_without_locks(silenced: str, m
     saga = replace(list_append.app.saga(list_append.SAGA), example=few_keys)
     simulator = Simulator(Workload(App(list_append.app.services, [saga]), saga.name))
     where = "raytx.actors.runtime.locking.keys_used:KeysUsed.needs"
-    with Edit(where, "if key not in writes}", "if False}").applied():
+    with Edit(where, "in reads if key not in writes}", "in ()}").applied():
         runs = (simulator.run(0, Options(transactions=4, first_example=n)) for n in range(20))
         letter, text = next(run.violation for run in runs if run.violation)
     assert letter == Guarantee.SERIALIZABLE

@@ -386,7 +386,9 @@ def test_a_script_that_cannot_confirm_is_told_to_pass_yes(client, data) -> None:
 KEPT = {
     *("transaction", "key", "fingerprint", "saga", "traceparent", "outline", "commits", "code"),
     *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
-    *("any_of", "schedule", "target", "relies_on"),
+    *("any_of", "schedule", "target", "relies_on", "lane", "undone"),
+    # The log removes carried votes from a decision before it stores the record.
+    "rows",
 }
 
 

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
 from raytx.orchestrator.core.flows.run import (
     Commit,
     Fail,
@@ -213,7 +213,7 @@ class FlowCheck:
             self._passed[note] = None
         codes = ["", *refusal_codes(step)] if not step.locking or run.may_catch else [""]
         code = choices.choose((step.site, step.service, step.operation), codes)
-        refusal = StepAnswer(step.name, b"", code, "refused by the test")
+        refusal = StepAnswer(step.name, b"", code, REFUSED_BY_TEST)
         is_plain = not any(one.code for one in path.answers.values()) and not any(
             isinstance(record, Woken) for record in path.records
         )

@@ -22,8 +22,8 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Point
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import Begun, Staged
+from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
+from raytx.orchestrator.wire.records import Begun, LoggedStep, Staged
 from raytx.testing.contract.events import bodies_of, sample_item
 from raytx.testing.contract.report import short
 from raytx.testing.contract.side_effects import collector_paused
@@ -308,11 +308,15 @@ class _Follower:
         decided = self._cluster.decisions.get(self._transaction)
         if decided is None or decided.flow is None:
             return
-        self.reached += [Reached(s.name, s.service, s.operation) for s in decided.flow.locking]
+        self._reach_locking(decided.flow.locking)
         # This includes the transactions that the flow has started.
         for one in self._cluster.decisions.values():
             if one.code == ErrorCode.FLOW_FAILED:
                 self._cluster.violation(Guarantee.NO_BUG, one.message)
+
+    def _reach_locking(self, steps: Iterable[LoggedStep]) -> None:
+        own = (step for step in steps if step.operation not in BUILT_IN)
+        self.reached += [Reached(step.name, step.service, step.operation) for step in own]
 
     def _stored(self, key: str, record: Milestone) -> None:
         cluster = self._cluster
@@ -338,6 +342,7 @@ class _Follower:
     def _staged(self, stage: Staged) -> None:
         cluster, wait = self._cluster, stage.wait
         at = len(cluster.points), cluster.messages
+        self._reach_locking(one.step for one in (stage.part.steps if stage.part else ()))
         self.reached += [Reached(s.name, s.service, s.operation, *at) for s in stage.steps]
         for step in stage.steps:
             if step.name == self._trial.case.cancelled:

@@ -13,6 +13,7 @@ import msgspec
 
 from raytx.orchestrator.storage.log_rows import LogLookups
 from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.tables import Owner, StoreFullError
 from raytx.orchestrator.transaction_log.actor import (
     PURGE_LIMIT,
@@ -76,6 +77,10 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         # that died before reporting them.
         self._note_decisions(cluster.stores.read_log().transactions.values())
         return cluster.stores.log_lookups(None)
+
+    def losses(self, _spec: LogSpec) -> list[Loss]:
+        """A simulation has no failovers."""
+        return []
 
     def owner(self, partition: int) -> Owner:
         """Return the owner of a partition. The shard is -1 if the partition has no owner."""

@@ -14,7 +14,7 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, CallThread
-from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
+from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
 from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.state import State
@@ -478,7 +478,7 @@ class _SimulatedOperation(Operation):
         if command.kind is not Kind.PREPARE or command.step not in cluster.refusals:
             return None
         cluster.refused.add(command.step)
-        return Refused(cluster.refusals[command.step], "refused by the test")
+        return Refused(cluster.refusals[command.step], REFUSED_BY_TEST)
 
 
 class _Request:

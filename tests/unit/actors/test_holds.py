@@ -47,7 +47,7 @@ def test_a_hold_is_invisible_survives_a_restart_and_commits_once(any_rig):
     assert statuses(rig, resume(1, 3, 2)) == ["YES"]
     assert statuses(rig, commit(1, "(resume)", 3)) == statuses(rig, commit(1, "(resume)", 3))
     assert rig.state == {"q": 7, "seat": 7}
-    assert rig.ledger(1) == dict.fromkeys(("s", "t", "(resume)"), "COMMITTED")
+    assert rig.ledger(1) == dict.fromkeys(("s", "t"), "COMMITTED")
     assert rig.runner.held("q") == rig.runner.held("seat") == 0
     rig.assert_nothing_held()
 

@@ -261,6 +261,12 @@ def test_miles_are_earned_with_either_airline_but_not_without_a_seat(examples: P
     assert (ended.stored("south"), ended.stored("miles")) == ({"7": ["ada"]}, {"ada": 5_000})
 
 
+def test_a_scenario_can_refuse_a_step_that_the_flow_catches(examples: Path) -> None:
+    scenario = given(importlib.import_module("flexible").app).refused_at("book", "FULL")
+    ended = scenario.submitted("home", {"flight": "7", "traveller": "ada"}).expect("COMMITTED")
+    assert (ended.stored("south"), ended.stored("north")) == ({}, {"7": ["ada"]})
+
+
 def test_the_saga_pays_and_sends_its_receipt(examples: Path) -> None:
     scenario = given(importlib.import_module("payments").app)
     ended = scenario.submitted("pay", {"owner": "ann", "amount_minor": 30}).expect("COMMITTED")

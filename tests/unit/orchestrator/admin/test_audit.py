@@ -98,6 +98,9 @@ class FakeLog:
     records: dict[str, StoredTransaction] = field(default_factory=dict)
     last_record: int = 0
 
+    def votes(self) -> list[Any]:
+        return []
+
     def load(self, keys: list[str], transactions: list[str]) -> list[StoredTransaction]:
         return list(filter(None, map(self.stored, transactions)))
 
