@@ -232,11 +232,11 @@ class Finishing:
         )
 
     def _tell_log(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        """Record the acknowledgement of a start, a signal, or the last locking commit."""
+        """Record the acknowledgement of a start, a signal, or a COMMIT's last locking step."""
         if not progress.execution and reply.result:
             # The log lacks this record if the step has joined an existing transaction or event.
             self._call.append(Sent(txn.id, reply.step, reply.result.decode(), self._call.wall_ms))
-        elif progress.kind is _COMMIT:
+        elif progress.execution and txn.state is _COMMITTING:
             txn.votes_in_log -= 1
             # An Ended record deletes the carried votes too.
             if not (txn.votes_in_log or txn.is_finished or txn.ended):
@@ -357,7 +357,7 @@ class Finishing:
         execution = progress.execution
         if step.service in self._serializable and txn.decided is not None:
             execution = finishing_execution(txn.decided, kind)
-            txn.votes_in_log += execution > 0 and kind is _COMMIT
+            txn.votes_in_log += execution > 0 and txn.state is _COMMITTING
         progress.begin_finish(kind, request, execution)
         if txn.callers and self.apply_wait_ms and not step.is_performed:
             self._call.effects.urgent.add(step.service)

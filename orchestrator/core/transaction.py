@@ -107,7 +107,7 @@ class Transaction(msgspec.Struct, eq=False):
     unfinished: int = 0
     # The number of steps whose commit or rollback has been neither applied nor acknowledged.
     unapplied: int = 0
-    # The number of locking steps that have not acknowledged a commit.
+    # The number of locking steps of a committed transaction that are not acknowledged.
     votes_in_log: int = 0
     # Whether the transaction has begun to run before its Begun record was durable.
     is_early: bool = False

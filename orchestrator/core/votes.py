@@ -21,7 +21,7 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
-from raytx.orchestrator.wire.messages import Reply, Status
+from raytx.orchestrator.wire.messages import RESUME, Reply, Status
 from raytx.orchestrator.wire.records import TransactionState
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -96,6 +96,10 @@ class Votes:
         A transaction without a caller is given more time or is parked instead, unless it has polled
         on `NotYet` until a deadline that its saga sets explicitly.
         """
+        if self._call.now_ms < txn.deadline_ms and _has_only_resumed(txn):
+            # These keys were reserved anyway, and the flow gives way if others wait for them.
+            execution_of(txn).expires_ms = self._call.now_ms + LOCK_MS_MAX
+            return
         # Find the steps that were sent or are being held back.
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
         # Blame the timeout on an abandoned step's rollback only if a prepare was waiting for that
@@ -159,6 +163,12 @@ class Votes:
         elif not self._parking.park_if_failing(txn, progress):
             delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
             self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
+
+
+def _has_only_resumed(txn: Transaction) -> bool:
+    """Whether a flow has locked nothing but the changes that it was holding."""
+    sent = txn.execution.sent if txn.execution else ()
+    return {one.step.operation for one in sent if one.has_voted} == {RESUME}
 
 
 def _timeout_of(

@@ -198,12 +198,15 @@ class KeysUsed:
         return self._with_deltas(key, value)
 
     def take(self, key: str, amount: int) -> bool:
-        """Take from a quantity. Return False if its key must be read and written instead."""
+        """Take from a quantity. Return False if its key must be read and written instead.
+
+        That includes a transaction whose amounts add up to more than a lock row can store.
+        """
         if (value := self._quantity(key)) is None:
             return False
         own, total = self._own.taken.get(key, 0), self._taken.get(key, 0) + amount
-        if total > AMOUNT_MAX:
-            check_amount("take", key, total)
+        if own + total > AMOUNT_MAX:
+            return False
         left = value - own - total
         if left < self._locks.taken.get(key, 0) + self._holds.taken.get(key, 0):
             self._check_fit(key, amount, left)
@@ -214,8 +217,9 @@ class KeysUsed:
         """Like `take`, for an add."""
         if self._quantity(key) is None:
             return False
-        if (delta := self._deltas.get(key, 0) + amount) > AMOUNT_MAX:
-            check_amount("add", key, delta)
+        delta = self._deltas.get(key, 0) + amount
+        if self._own.deltas.get(key, 0) + delta > AMOUNT_MAX:
+            return False
         self._deltas[key] = delta
         if key not in self._taken:
             self._taken[key] = 0

@@ -1,11 +1,14 @@
 """Flows that fall back, wait or call a provider between locking steps, on real services."""
 
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 from pydantic import BaseModel
 
 from raytx import Abort, Flow, StepError, StepFailed
+from raytx.actors.runtime.quantities import AMOUNT_MAX
+from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import Kind
 from unit.actors.scripted_services import Script
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Provider, Right
@@ -23,10 +26,10 @@ def step(tx, text, **more):
     return tx.step(f"{service}.run", Script(lines=lines.split("; ")), **more)
 
 
-def bench_of(function, *lines):
+def bench_of(function, *lines, **more):
     """Run a function as the transaction "it", after `lines` at the service "left"."""
     services = [Left(), Right(), Provider()]
-    bench = ChainBench(Flow(name="it", input=Steps, run=function, services=services))
+    bench = ChainBench(Flow(name="it", input=Steps, run=function, services=services, **more))
     if lines:
         bench.submit(seed=["left: " + "; ".join(lines)])
     return bench
@@ -67,6 +70,38 @@ def test_a_flow_that_does_not_name_step_error_aborts_as_before(function):
     assert {service for service, _ in bench.sent} == {"left"}
 
 
+RELEASED_MODULE = """
+{head}
+
+async def function(tx, _):
+    try:
+        await step(tx, "left: need x")
+    except {clause}:
+        return
+    except BaseException:
+        await step(tx, "right: put order 1")
+"""
+
+
+@pytest.mark.parametrize(
+    ("head", "clause", "said"),
+    [
+        ("from raytx import *", "Abort", "MISSING"),
+        ("class StepError(Exception): ...", "StepError", "MISSING"),
+        ("import os; own = type(os)('own'); own.StepError = KeyError", "own.StepError", "MISSING"),
+        ("import raytx; StepError = KeyError", "(raytx.Abort, StepError)", "MISSING"),
+        ("from raytx import *", "StepError", []),
+        ("from raytx import StepError as Failed", "Failed", []),
+        ("import raytx; StepError = KeyError", "raytx.StepError", []),
+    ],
+)
+def test_only_a_deliberate_use_of_step_error_makes_a_refusal_catchable(head, clause, said):
+    module = {"__name__": "app", "step": step}
+    exec(RELEASED_MODULE.format(head=head, clause=clause), module)
+    bench = run(module["function"])
+    assert (bench.said("it"), bench.state("right")) == (said, {})
+
+
 @pytest.mark.parametrize("clause", [Exception, StepFailed, Abort])
 def test_no_older_clause_catches_the_failure_of_a_locking_step(clause):
     async def function(tx, _):
@@ -92,6 +127,32 @@ def test_a_failed_gather_is_undone_and_its_provider_is_never_called():
     assert (bench.said("it"), bench.state("left")) == ([None, 4], {"q": 4})
     assert "provider" not in {service for service, _ in bench.sent}
     assert_clean(bench)
+
+
+@pytest.mark.parametrize(("verb", "left"), [("give", 6), ("take", 0)])
+def test_an_undo_keeps_amounts_whose_sum_exceeds_64_bits(verb, left):
+    async def function(tx, _):
+        for _ in range(3):
+            await step(tx, f"left: {verb} q {AMOUNT_MAX}")
+        with suppress(StepError):
+            await tx.gather(step(tx, "left: put a 1"), step(tx, "right: need x"))
+
+    bench = run(function, f"put q {3 * AMOUNT_MAX}")
+    assert (bench.said("it"), bench.state("left")) == ([], {"q": left * AMOUNT_MAX})
+
+
+def test_the_log_drops_refused_votes_while_other_steps_are_unfinished():
+    async def function(tx, _):
+        await step(tx, "provider: charge")
+        with suppress(StepError):
+            await step(tx, "left: need x")
+
+    bench = bench_of(function)
+    bench.holds = lambda command: command.kind is Kind.COMMIT
+    bench.submit("it", it=[])
+    assert len(bench.log.tables.vote_rows()) == 1
+    bench.wait(300)
+    assert (bench.core.open_count, bench.log.tables.vote_rows()) == (1, [])
 
 
 def test_a_gather_is_undone_after_its_provider_has_answered():
@@ -189,6 +250,40 @@ def test_a_provider_between_locking_steps_ends_a_part():
         {"b": 1},
     )
     assert_clean(bench)
+
+
+def between_parts(*more):
+    """Return a bench whose flow continues its holds for two minutes while "right" is silent."""
+
+    async def function(tx, _):
+        await tx.gather(step(tx, "left: take q 1"), step(tx, "right: put b 1"))
+        await step(tx, "provider: charge")
+        for text in (*more, "right: put c 1"):
+            await step(tx, text)
+
+    bench = bench_of(function, "put q 5", deadline_ms=10 * LOCK_MS_MAX)
+    silent = b"put c" if more else b"(resume right)"
+    bench.holds = lambda command: silent in command.step.encode() + command.request
+    bench.submit("it", it=[])
+    for _ in range(2):
+        bench.now_ms += LOCK_MS_MAX
+        bench.wait(500)
+    return bench
+
+
+def test_a_flow_that_has_only_resumed_its_holds_outlasts_an_outage():
+    bench = between_parts()
+    bench.submit(reader=["left: get q"])
+    bench.wait(20_000)
+    assert (bench.said("it"), bench.said("reader")) == (None, [5])
+    bench.release()
+    bench.wait(20_000)
+    assert (bench.said("it"), bench.state("left")) == ([], {"q": 4})
+    assert_clean(bench)
+
+
+def test_the_locks_of_a_later_part_still_expire():
+    assert between_parts("left: put a 1").said("it") == "E_TIMEOUT"
 
 
 def test_a_provider_after_the_last_part_keeps_all_locks():
