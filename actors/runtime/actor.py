@@ -180,7 +180,7 @@ class ServiceActor(Actor):
         request = msgspec.msgpack.decode(payload, type=EraseRequest)
         if self._state != "serving" and not await self._serves():
             return self._why_not_serving()[1].encode()
-        return (await erase(self._store, self._writer, request)).encode()
+        return (await erase(self._store, self._runner, self._writer, request)).encode()
 
     async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
         if self._state != "serving" and not await self._serves():

@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import closing
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
-from conformance.engines import MemoryEngine
+from conformance.engines import MemoryEngine, SqliteEngine
+from raytx.actors.runtime.erasure import erase
 from raytx.actors.runtime.unsynced import UNSYNCED_MESSAGES_MAX, commits_to_redo
 from raytx.orchestrator.storage.tables import SupersededError
+from raytx.orchestrator.storage.writer_thread import Writer
+from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.messages import Caution, Committing, Position, first_execution
 from unit.actors.locking_rig import Rig
 from unit.actors.scripted_services import commit, prepare, rollback, txn
@@ -108,3 +114,13 @@ def test_an_entry_stays_stored_when_the_next_shard_runs_it_again(rig):
     again = prepare(1, "put a 1", caution=Caution.NONE, epoch=2, execution=first_execution(2))
     (vote,) = rig.replies(again)
     assert (vote.carried, rig.store.lock_rows()[0].execution) == (None, first_execution(2))
+
+
+async def test_an_erasure_waits_for_a_carried_vote_whose_rollback_would_store_it():
+    rig, writer = Rig(engine := SqliteEngine()), Writer("test", pytest.fail)
+    with closing(engine), closing(rig.store), closing(writer):
+        rig.send(prepare(1, "put a 1", caution=Caution.NONE))
+        erasing = partial(erase, rig.store, rig.runner, writer, EraseRequest([txn(1)]))
+        assert await erasing() == f"it has not released the locks of {txn(1)} yet"
+        rig.send(rollback(1))
+        assert await erasing() == ""
