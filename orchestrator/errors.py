@@ -206,7 +206,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "split the transaction, or return less data",
     ),
     ErrorCode.TOO_LITTLE: CatalogueEntry(
-        "`state.take` found less than it needs, not counting what other flows hold",
+        "`state.take` found less than it needs, after subtracting what other flows hold",
         "add to the quantity, or catch `TooLittle` in the handler to refuse with your own code",
     ),
     ErrorCode.HELD: CatalogueEntry(

@@ -19,6 +19,11 @@ if TYPE_CHECKING:
     from raytx.orchestrator.runtime.app import App
 
 
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """Skip data directories, whose copy of the app's code links to the project's tests."""
+    return all((collection_path / name).exists() for name in ("deployment.json", "code")) or None
+
+
 @pytest.fixture
 def raytx_client(raytx_app: App | str, raytx_connect: Callable[..., Client]) -> Client:
     """A client of a new deployment of the app that your fixture `raytx_app` returns."""

@@ -101,8 +101,8 @@ def code_advice(
     if not changed:
         return []
     if is_rolled_back:
-        what = f"the app's files, such as {changed[0]}, have the release that ran before this one"
-        do = "after a rollback, revert or fix them: the next reload or start deploys them again"
+        what = f"{changed[0]} still contains the release that was rolled back"
+        do = "revert or fix the app's files, or the next reload or start deploys them again"
         return [Advice(Severity.WARN, what, do)]
     more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
     what = f"changed since it was deployed: {changed[0]}{more}; the deployed code keeps running"

@@ -44,6 +44,23 @@ def test_the_fixtures_give_each_test_a_fresh_deployment(tmp_path: Path) -> None:
     assert list(tmp_path.rglob("*.ballast")) == []
 
 
+def test_the_tests_in_a_data_directorys_copy_of_the_code_are_not_collected(tmp_path: Path) -> None:
+    (tmp_path / "data/code").mkdir(parents=True)
+    (tmp_path / "data/deployment.json").touch()
+    for name in ("test_own.py", "data/code/test_copied.py"):
+        (tmp_path / name).write_text("def test_one(): ...")
+    ended = subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "raytx.pytest_plugin", "--collect-only"],
+        cwd=tmp_path,
+        env=inn.environment(PYTEST_ADDOPTS="", PYTEST_DISABLE_PLUGIN_AUTOLOAD="1"),
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+    assert "1 test collected" in ended.stdout, ended.stdout
+
+
 def test_loading_the_plugin_imports_no_library_and_no_other_part_of_raytx() -> None:
     program = (
         "import sys, pytest; before = set(sys.modules); import raytx.pytest_plugin; "

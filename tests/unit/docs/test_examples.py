@@ -262,7 +262,7 @@ def test_miles_are_earned_with_either_airline_but_not_without_a_seat(examples: P
 
 
 def test_a_scenario_can_refuse_a_step_that_the_flow_catches(examples: Path) -> None:
-    scenario = given(importlib.import_module("flexible").app).refused_at("book", "FULL")
+    scenario = given(importlib.import_module("flexible").app).refused_at("book", "E_TOO_LITTLE")
     ended = scenario.submitted("home", {"flight": "7", "traveller": "ada"}).expect("COMMITTED")
     assert (ended.stored("south"), ended.stored("north")) == ({}, {"7": ["ada"]})
 
