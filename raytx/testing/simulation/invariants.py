@@ -173,7 +173,13 @@ def _isolation_and_waits(
     records = [
         cluster.erasures.records.get(one.sequence, one) for one in cluster.stores.read_records()
     ]
-    yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, cluster.signals))
+    # After an erasure, a repeated event cannot be compared with the first one, so it is too late.
+    answers = [
+        (signal, code)
+        for signal, code in cluster.signals
+        if code != ErrorCode.TOO_LATE or signal.transaction not in cluster.erasures.rows
+    ]
+    yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, answers))
     # A replay needs the whole history, which a database no longer has after a purge.
     if len(records) == log.meta["last_record"]:
         states = {
