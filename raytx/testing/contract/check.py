@@ -475,7 +475,7 @@ class _CleanRun:
 
     def _prepare(self, step: Step | FlowStep, sample: Sample) -> Reply:
         self.recorded[step.service].samples.setdefault(sample)
-        self._held.append(_Held(step, sample, self._harnesses[step.service].state()))
+        self._held.append(_Held(step, sample, self._harnesses[step.service].fresh_state()))
         reply = self._send(Kind.PREPARE, step, sample)
         if self._example is not None and self._app.serializable:
             self._note_slow_patterns(self._example, step)

@@ -243,6 +243,12 @@ class ContractHarness:
         values = self._participant.values if self._database is None else self._cells
         return {key: value for key, value in values.items() if not key.startswith(self._ignored)}
 
+    def fresh_state(self) -> dict[str, bytes]:
+        """Like `state`, but read a `SqlService`'s tables, which others may have changed."""
+        if self._database is not None:
+            self._cells = self._database.cells(self._ignored)
+        return self.state()
+
     def check_end(self, sample: Sample, reply: Reply) -> None:
         if reply.kind in (Kind.COMMIT, Kind.ROLLBACK):
             handler = f"{reply.kind.name.lower()}_{sample.operation}"
