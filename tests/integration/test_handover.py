@@ -77,7 +77,7 @@ def test_callers_are_served_through_a_reload_and_a_rollback(releases: Releases) 
         assert release_of(client) == 1
     status = releases.raytx("status")
     assert status["healthy"]
-    assert any("after a rollback" in one["do"] for one in status["advice"])
+    assert any("rolled back" in one["what"] for one in status["advice"])
 
 
 def test_transactions_that_the_new_code_would_change_are_waited_for(releases: Releases) -> None:

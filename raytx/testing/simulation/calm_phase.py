@@ -75,7 +75,7 @@ class CalmPhase:
         self._sent: Counter[Hashable] = Counter()
         self._keys: set[str] = set()
         # The number of requests that reuse a key. Each may make a shard send a commit again in
-        # order to read the results.
+        # order to read the results, or finish a transaction again whose Ended is not stored yet.
         self._rereads = 0
         # Callers without an answer, and decided transactions that have not ended.
         self._callers = 0
@@ -179,7 +179,7 @@ class CalmPhase:
                 # timeout.
                 continue
             attempt = command.attempt if step in self._slow else 0
-            more = self._rereads if command.kind is Kind.COMMIT else 0
+            more = self._rereads if command.kind is not Kind.PREPARE else 0
             execution = (command.execution,) if command.execution else ()
             repeat = ("repeat",) if step in self._applied else ()
             self._once((command.kind.name, *step, attempt, *execution, *repeat), more)
