@@ -66,7 +66,7 @@ class Warehouse:
 
     def check(self, **options):
         with scratch_database(find_url(self.url), self.schema) as database:
-            (report,) = check_app(self.app, examples=2, cases=2, database=database, **options)
+            report, _ = check_app(self.app, examples=2, cases=2, database=database, **options)
         return report
 
 
