@@ -12,7 +12,7 @@ from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
-from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
 
 
 class Claims(msgspec.Struct):
@@ -199,7 +199,8 @@ class DecisionCheck:
             yield Invariant.NO_ORPHAN, f"its transaction has ended {logged}"
 
     def _wrong_times(self, service: str, row: LedgerRow, logged: Logged) -> Iterator[str]:
-        began_ms = logged.admitted_ms if service in self._locking else logged.begun_ms
+        # Locking steps may vote before their transaction's Begun is stored.
+        began_ms = began_ms_of(row.transaction) if service in self._locking else logged.begun_ms
         if (early_ms := began_ms - row.prepared_ms) > self._clock_ms:
             yield f"it was written {early_ms} ms before its transaction began"
         held, is_reversed = row.state in _HELD, row.prepared_ms - row.finished_ms > self._clock_ms

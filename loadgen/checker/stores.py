@@ -153,8 +153,6 @@ class Logged(msgspec.Struct, gc=False):
     flow: FlowFacts | None = None
     # Whether the transaction sleeps before its first step, which a saga can do too.
     is_delayed: bool = False
-    # When the shard began the transaction. Locking steps may vote before its Begun is stored.
-    admitted_ms: int = 0
 
     @property
     def committed(self) -> bool:
@@ -277,7 +275,7 @@ class _Reading:
         business_key = record.key if record.business_key == record.key else record.business_key
         logged = Logged(transaction, record.key, saga, business_key, stored.at_ms)
         logged.flow = FlowFacts() if record.is_flow else None
-        logged.is_delayed, logged.admitted_ms = record.start_ms > 0, record.began_ms
+        logged.is_delayed = record.start_ms > 0
         other = self.found.by_key.setdefault(record.key, logged)
         if other is not logged:
             text = f"key {record.key!r} is bound to {other.transaction} and to {transaction}"

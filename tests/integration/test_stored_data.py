@@ -10,9 +10,8 @@ import pytest
 
 from integration.test_reload import raytx
 from raytx import connect
-from raytx.orchestrator.storage.engines import place_at
 from stored_data import clinic
-from stored_data.clinic import ANN, BOB, settle, until
+from stored_data.clinic import ANN, BOB, settle
 from stored_data.test_forget import places_of
 
 pytestmark = pytest.mark.slow
@@ -25,7 +24,7 @@ Till.state_migrations = [to_cents]
 """
 # The service passes the deploy check, and fails only in its own actor, after `till` has migrated.
 FAILS_LATE = """
-def check_settings(self):
+def late(key, value):
     import ray
     from raytx.orchestrator.deploy.migration_check import applied_migrations
     from raytx.orchestrator.errors import config_error
@@ -34,8 +33,9 @@ def check_settings(self):
     if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
         until(lambda: len(applied_migrations(place_at({data!r}))["till"]) == 2)
         raise config_error("a setting is missing")
+    return {{key: value}}
 
-Post.check_settings = check_settings
+Rooms.state_migrations = [late]
 Till.state_migrations = [to_cents, lambda key, value: {{key: value + 1}}]
 """
 
@@ -75,8 +75,8 @@ def test_state_is_migrated_exported_and_erased_on_ray(
 
         app.write_text(source + MIGRATION + FAILS_LATE.format(data=str(data)))
         message = raytx(data, "reload", expect=2)["error"]["message"]
-        assert "had migrated the state of till" in message
+        assert "the new code is deployed, but not all of it is serving: service-rooms" in message
         assert "a setting is missing" in message
-        until(lambda: place_at(data).running() is None)
+        assert exported(data, "late") == {"key": "cents", "value": 3_981}
     finally:
         raytx(data, "down")

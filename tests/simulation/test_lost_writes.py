@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raytx.actors.shop.serializable import app
@@ -70,9 +72,13 @@ def test_lost_commits_are_redone(monkeypatch, scope) -> None:
 )
 def test_losses_on_the_simulated_disk_expose_mistakes_of_the_sqlite_engine(edits) -> None:
     on_disk = generated.simulator(on_disk=True)
+    runs = (
+        on_disk.run(seed, replace(LOSSES, losses=0.4, first_example=100 * seed))
+        for seed in range(60)
+    )
     with Bug("", "", tuple(edits)).applied():
-        seed = next(seed for seed in range(60) if on_disk.run(seed, LOSSES).violation)
-    assert on_disk.run(seed, LOSSES).violation is None
+        failed = next(run for run in runs if run.violation)
+    assert on_disk.run(failed.seed, failed.options).violation is None
 
 
 def test_a_log_that_cannot_be_replayed_is_a_finding() -> None:
