@@ -54,7 +54,12 @@ class Deferrals:
     def note_reply(self, txn: Transaction, reply: Reply) -> None:
         """Count the success or failure of a perform."""
         progress = txn.steps.get(reply.step)
-        if progress is None or not progress.step.after_commit:
+        # Starts and signals have no lane, or one paused saga would hold back those of all others.
+        if (
+            progress is None
+            or not progress.step.after_commit
+            or progress.step.service == OWN_SERVICE
+        ):
             return
         if reply.status is Status.ACK:
             self._lanes.note_success(txn.id, progress.step, has_woken=txn.recovered)

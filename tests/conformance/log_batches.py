@@ -32,6 +32,7 @@ from raytx.orchestrator.wire.records import (
     Signalled,
     Staged,
     TakeRequest,
+    TransactionState,
     Woken,
 )
 
@@ -384,7 +385,9 @@ class FlowTraffic:
                     False,
                     rng.choice([[], [], ["pay"]]),
                 ),
-                7: Woken(txn, number - 1, now_ms, rng.random() < 0.5, rng.choice([None, 0, 1])),
+                7: Woken(
+                    txn, max(number - 1, 0), now_ms, rng.random() < 0.5, rng.choice([None, 0, 1])
+                ),
                 4: Signalled(txn, event, item, rng.choice([b"a", b"b"]), "who", now_ms),
                 0.7: Decided(txn, decision, now_ms, "E_X" * decision, execution=5, commits=["pay"]),
                 1.5: Ended(txn, now_ms),
@@ -416,7 +419,11 @@ def _check_reader(reader, expected: list) -> None:
     )
     sleepers = [one for one in expected if one.flow and one.flow.wait]
     found = reader.find(TransactionQuery(sleeping=True, limit=10_000))
-    same("waits", [one.wait for one in reversed(found)], [one.flow.wait for one in sleepers])
+    # A committed transaction sleeps only while it is deferred, so it shows no wait.
+    waits = [
+        None if one.state is TransactionState.COMMITTING else one.flow.wait for one in sleepers
+    ]
+    same("waits", [one.wait for one in reversed(found)], waits)
     same("sleepers", reader.sleeper_counts(), Counter((one.begun.saga, 1) for one in sleepers))
     for sleeping in (None, False):
         found = reader.find(TransactionQuery(state="open", sleeping=sleeping, limit=10_000))

@@ -117,7 +117,7 @@ def test_a_migration_keeps_the_decided_part_of_a_chain(rig) -> None:
     rig.upgrade()
     inquiries = list(rig.runner.still_open(rig.runner.open_keys(10)).values())
     position = Position(1, "", [Committing(txn(3), 1), Committing(txn(2), 1)])
-    rig.replies(*_decisions(inquiries, position))
+    rig.replies(*_decisions(inquiries, position, {}))
     assert rig.state == {"a": 11}
     assert [rig.ledger(n) for n in (1, 2, 4)] == [{}, {"s": "COMMITTED"}, {}]
     rig.assert_nothing_held()
