@@ -260,6 +260,9 @@ class Owner:
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         return ""
 
+    async def redo(self, name: str, epoch: int) -> list:
+        return []
+
     async def ask(self, inquiries: list) -> list[Command]:
         return []
 
