@@ -4,6 +4,10 @@ The audit reads the log and the ledgers in id order, judges one transaction at a
 service's conservation checks. It trusts nothing but the databases, and works whether or not the
 deployment is running. For a running deployment, the report lists anything that could not be
 checked.
+
+It reads the log, the ledgers, and the log again. The second read is newer than every ledger, so a
+row that it does not explain is a real violation and not a race. The first read bounds how far a
+ledger may lag. Open transactions are left out of the totals.
 """
 
 from array import array
