@@ -24,7 +24,7 @@ class Standby:
         self._is_closed = False
 
     def take_over(self, fail: Callable[[str], None]) -> None:
-        """Start the deployment in the background; `fail` is told if this program cannot run it."""
+        """Start the deployment in the background, and report a failed start to `fail`."""
         if self._is_closed or self._share is not None or (self._thread and self._thread.is_alive()):
             return
         self._thread = threading.Thread(
