@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from raytx.orchestrator.errors import IndefiniteError
+from raytx.orchestrator.rpc.deadlines import Deadlines
 from raytx.orchestrator.rpc.transport import ActorPort
 
 CALLS_IN_FLIGHT = 2
@@ -175,7 +176,7 @@ class BatchingClient(Generic[Op, Result]):
         await asyncio.gather(*self._calls, return_exceptions=True)
 
     def _pump(self) -> None:
-        if self._closed or self._broken:
+        if self._closed or self._broken or not self._outstanding:
             return
         while self._unsent and len(self._calls) < CALLS_IN_FLIGHT:
             if not self._urgent:
@@ -183,7 +184,9 @@ class BatchingClient(Generic[Op, Result]):
                     DEFER_S, self._end_deferral
                 )
                 break
-            is_gathering = any(batch is not self._collector for batch in self._carrying.values())
+            is_gathering = self._carrying and any(
+                batch is not self._collector for batch in self._carrying.values()
+            )
             if is_gathering and len(self._unsent) < BATCH_MAX:
                 delay_s = min(max(2 * self._round_s, GATHER_S_MIN), self._channel.gather_s_max)
                 self._gathered = self._gathered or asyncio.get_running_loop().call_later(
@@ -370,6 +373,7 @@ class BatchingServer(Generic[Result]):
         self.busy = False
         self._size, self._new_id = size, new_id
         self._peers: dict[str, _Peer[Result]] = {}
+        self._deadlines = Deadlines[list[Result]](_release)
 
     def open(self, peer_name: str) -> None:
         """Register a client before handling its operations, so that it receives early refusals."""
@@ -403,12 +407,12 @@ class BatchingServer(Generic[Result]):
             return self._portion(peer)
         waiter: asyncio.Future[list[Result]] = loop.create_future()
         peer.waiting.append(waiter)
-        timer = loop.call_later(HOLD_S_MAX, _release, waiter)
+        self._deadlines.add(waiter, HOLD_S_MAX)
         self._release_older(peer)
         try:
             return await waiter
         finally:
-            timer.cancel()
+            self._deadlines.discard(waiter)
             if waiter in peer.waiting:
                 peer.waiting.remove(waiter)
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Protocol, cast
 
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
+from raytx.orchestrator.rpc.deadlines import Deadlines
 from raytx.orchestrator.rpc.framing import (
     ADDRESSES,
     ENVELOPE_BYTES,
@@ -102,8 +103,7 @@ class SocketPort:
         if session is None:
             return await self._fallback.call(payload)
         try:
-            async with asyncio.timeout(self._fallback.timeout_s):
-                return await session.call(self._name, payload)
+            return await session.call(self._name, payload, self._fallback.timeout_s)
         except _TooLongError:
             self._fallback_until_s = time.monotonic() + FALLBACK_S
             raise
@@ -179,13 +179,16 @@ class Session(asyncio.Protocol):
         self._buffer = FrameBuffer(frame_bytes_max)
         self._numbers = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
+        self._deadlines = Deadlines[bytes](lambda answer: answer.set_exception(TimeoutError()))
         self._transport: asyncio.Transport
+        self._loop: asyncio.AbstractEventLoop
         self.open = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Accept calls from now on, unless the peer is another user's process."""
         # uvloop's transports do not inherit from asyncio's.
         self._transport = cast("asyncio.Transport", transport)
+        self._loop = asyncio.get_running_loop()
         _SESSIONS.add(self)
         if is_same_user(transport.get_extra_info("socket")):
             detect_lost_host(self._transport)
@@ -217,17 +220,21 @@ class Session(asyncio.Protocol):
                 answer.set_exception(_unreachable(self._actor, "the connection broke"))
         self._ended()
 
-    async def call(self, method: str, payload: Payload) -> bytes:
+    async def call(self, method: str, payload: Payload, timeout_s: float | None = None) -> bytes:
+        """Call a method; raises `TimeoutError` if it has not answered after `timeout_s`."""
         if not self.open:
             raise _unreachable(self._actor, "the connection broke")
         number = next(self._numbers)
-        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[bytes] = self._loop.create_future()
         self._waiting[number] = answer
+        if timeout_s is not None:
+            self._deadlines.add(answer, timeout_s)
         try:
             self.send(Request(number, method, payload))
             return await answer
         finally:
             self._waiting.pop(number, None)
+            self._deadlines.discard(answer)
 
     def send(self, message: Handshake | Request) -> None:
         """Send a message; callers limit how many are in flight."""
