@@ -11,19 +11,23 @@ from operator import itemgetter
 from typing import Any, Final, NoReturn, Protocol
 
 import msgspec
+from msgspec import to_builtins
 from ormsgpack import packb
 
 from raytx.actors.runtime.quantities import TooLittle, check_amount, checked_quantity
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.tables import ALL_ROWS, ANY_LENGTH, key_range
-from raytx.orchestrator.values.value_types import NATIVE_ONLY, read_extension, with_extensions
+from raytx.orchestrator.values.value_types import (
+    NATIVE_ONLY,
+    may_contain_bytes,
+    read_extension,
+    with_extensions,
+)
 
 _encode = msgspec.msgpack.Encoder().encode
 decode_value = msgspec.msgpack.Decoder(ext_hook=read_extension).decode
 # This sentinel cannot be an encoded value, because msgpack never uses this byte.
 _UNREAD: Final = b"\xc1"
-# The msgpack type markers for binary data of up to 255 bytes, up to 65,535 bytes, and more.
-_BIN_8, _BIN_16, _BIN_32 = 0xC4, 0xC5, 0xC6
 # Up to this many new keys are inserted into a sorted list one by one.
 _INSERTS_MAX = 64
 # A scan without a limit begins with a short page, because the caller may stop early.
@@ -440,10 +444,9 @@ class OperationState(State):
         except TypeError:
             packed = encode_value(key, value)
         else:
-            # msgpack packs a bytearray as bytes, so a bytearray needs an extension type in order to
-            # be decoded as a bytearray. Searching for each of the three binary markers is faster
-            # than using a regular expression.
-            if _BIN_8 in packed or _BIN_16 in packed or _BIN_32 in packed:
+            # msgpack packs a bytearray as bytes, so a bytearray needs an extension type. The bytes
+            # of a number can look like binary data, but `to_builtins` changes only a bytearray.
+            if may_contain_bytes(packed) and to_builtins(value, builtin_types=(bytes,)) != value:
                 packed = encode_value(key, value)
         self._writes[key] = packed
 

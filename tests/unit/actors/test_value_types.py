@@ -76,6 +76,8 @@ EXACT = [
     2**64 - 1,
     -(2**63),
     bytearray(b"\xff"),
+    {"numbers": [196, 197], "data": [b"a", bytearray(b"a")]},
+    {"numbers": [196, 197], "data": [b"a"]},
     b"\xff",
     "\x00é",
     True,
