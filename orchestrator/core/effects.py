@@ -11,8 +11,10 @@ order.
 from __future__ import annotations
 
 from collections import defaultdict
-from dataclasses import dataclass, field
+from functools import partial
 from typing import NamedTuple
+
+import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.time_limit import NO_LIMIT, TimeLimit
@@ -34,8 +36,7 @@ DATABASE_RETRY_MS = 1_000
 NOT_THE_OWNER = "this shard does not currently own the partition"
 
 
-@dataclass(slots=True)
-class Effects:
+class Effects(msgspec.Struct):
     """What one call of the core asks its shell to do.
 
     Attributes:
@@ -50,16 +51,18 @@ class Effects:
         due: a query for the sleepers that are due; the log's reply goes to `Coordinator.wake`.
     """
 
-    records: list[Record] = field(default_factory=list)
-    commands: defaultdict[str, list[Command]] = field(default_factory=lambda: defaultdict(list))
-    urgent: set[str] = field(default_factory=set)
-    outcomes: list[tuple[ReplyTo, OutcomeMessage]] = field(default_factory=list)
-    lookups: list[Lookup] = field(default_factory=list)
-    log_events: list[LogEvent] = field(default_factory=list)
-    fenced: set[int] = field(default_factory=set)
-    withdrawn: list[tuple[str, str, str]] = field(default_factory=list)
+    records: list[Record] = []
+    commands: defaultdict[str, list[Command]] = msgspec.field(
+        default_factory=partial(defaultdict, list)
+    )
+    urgent: set[str] = set()
+    outcomes: list[tuple[ReplyTo, OutcomeMessage]] = []
+    lookups: list[Lookup] = []
+    log_events: list[LogEvent] = []
+    fenced: set[int] = set()
+    withdrawn: list[tuple[str, str, str]] = []
     due: DueRequest | None = None
-    early: list[str] = field(default_factory=list)
+    early: list[str] = []
     needs_append: bool = False
 
     def include(self, other: Effects) -> None:

@@ -180,15 +180,25 @@ def _count_that_fits(queue: list[Record]) -> int:
     return count_that_fits(queue[:BATCH_MAX], _length, BATCH_BYTES_MAX)
 
 
+def _length_of_decision(record: Decided) -> int:
+    length = 0
+    for votes in record.votes:
+        for row in votes.rows:
+            length += len(row)
+    if (end := record.flow) is None:
+        return length
+    for step in end.performs:
+        length += len(step.request)
+    for answer in end.answers:
+        length += len(answer.result)
+    return length + len(end.value)
+
+
 def _length(record: Record) -> int:
     if isinstance(record, Begun):
         return len(record.input)
     if isinstance(record, Decided):
-        end, votes = record.flow, sum(len(row) for one in record.votes for row in one.rows)
-        if end is None:
-            return votes
-        requests = sum(len(step.request) for step in end.performs)
-        return votes + len(end.value) + requests + sum(len(answer.result) for answer in end.answers)
+        return _length_of_decision(record)
     if isinstance(record, Staged):
         return sum(len(answer.result) for answer in record.answers)
     return len(record.body) if isinstance(record, Signalled) else 0

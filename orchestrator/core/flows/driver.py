@@ -302,7 +302,7 @@ class FlowDriver(Driver[Transaction]):
             txn.remove_step(name)
 
     def unlisted_steps(self, txn: Transaction, decided: Decided) -> list[StagedStep]:
-        return _flow_of(txn).finish(decided, () if txn.saga else txn.begun.after_abort)
+        return _flow_of(txn).finish(decided, () if txn.saga else txn.begun.after_abort, txn.steps)
 
     def may_hold(self, _progress: StepProgress) -> bool:
         # The step may have been sent before the flow slept.
@@ -509,7 +509,8 @@ class FlowDriver(Driver[Transaction]):
             )
             progress = txn.add_step(staged)
             # After recovery, a step that was waiting on `NotYet` continues to wait.
-            progress.set_waiting(waits=step.name in txn.waits)
+            if step.name in txn.waits:
+                progress.set_waiting(waits=True)
             if step.timeout_ms:
                 progress.set_timeout(self._call.now_ms + step.timeout_ms)
                 self._delivery.arm(txn, progress.timeout_ms)

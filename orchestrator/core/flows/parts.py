@@ -132,6 +132,12 @@ def logged_step_of(step: FlowStep) -> LoggedStep:
     return LoggedStep(step.name, step.service, step.operation, fingerprint, policy)
 
 
+def final_step_of(step: FlowStep) -> LoggedStep:
+    """Return a locking step for a decision. It is never replayed, so it needs no fingerprint."""
+    policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
+    return LoggedStep(step.name, step.service, step.operation, b"", policy)
+
+
 def identity_of(step: LoggedStep) -> StepIdentity:
     """Return the fields that a replay must reproduce; retries and timeouts may change."""
     return step.name, step.service, step.operation, step.fingerprint

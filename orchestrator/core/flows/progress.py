@@ -5,7 +5,7 @@ Nothing here runs the flow's function, because the log names every step that has
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 import msgspec
 
@@ -130,8 +130,10 @@ class FlowProgress:
             for step in stage.steps:
                 yield logged_step(step, stage.number)
 
-    def finish(self, decided: Decided, after_abort: Iterable[LoggedStep]) -> list[StagedStep]:
-        """Stop the flow's function, and return the unlogged steps that the decision must finish."""
+    def finish(
+        self, decided: Decided, after_abort: Iterable[LoggedStep], known: Container[str]
+    ) -> list[StagedStep]:
+        """Stop the function, and return the steps to finish that are neither staged nor known."""
         self.stop()
         stages, end = self.records.stages, decided.flow or FlowEnd()
         if self.rolls_back_in_reverse:
@@ -142,7 +144,7 @@ class FlowProgress:
                 for step in stage.steps
                 if step.name not in commits
             ]
-        added = [logged_step(step, UNLOGGED) for step in end.locking]
+        added = [logged_step(step, UNLOGGED) for step in end.locking if step.name not in known]
         if decided.decision is Decision.COMMIT:
             added += [_performed(step, after_commit=True) for step in end.performs]
         else:

@@ -18,7 +18,13 @@ from typing import Any
 import msgspec
 
 from raytx.orchestrator.core.flows.inbox import Inbox
-from raytx.orchestrator.core.flows.parts import Parts, StepIdentity, identity_of, logged_step_of
+from raytx.orchestrator.core.flows.parts import (
+    Parts,
+    StepIdentity,
+    final_step_of,
+    identity_of,
+    logged_step_of,
+)
 from raytx.orchestrator.coroutines import (
     ASYNCIO_IN_A_FLOW,
     CallSite,
@@ -260,8 +266,8 @@ class FlowRun:
         """Return the flow's data that is stored with an ABORT."""
         answers = self._answers.get(len(self.stages) - 1, [])
         return FlowEnd(
-            [*answers, *(step.answer for step in self._parts.steps if step.answer)],
-            [logged_step_of(step) for step in self._parts.steps],
+            answers + [step.answer for step in self._parts.steps if step.answer],
+            [final_step_of(step) for step in self._parts.steps],
             taken=[*self._inbox.unlogged] if self._inbox else [],
         )
 
