@@ -69,7 +69,9 @@ if TYPE_CHECKING:
 REGISTER_S = 5.0
 REGISTER_RETRY_S_MIN = 0.05
 REGISTER_RETRY_S_MAX = 2.0
-_ROLLBACK = Kind.ROLLBACK
+# These members are cached, because looking up an enum member costs as much as a function call.
+_ROLLBACK, _YES, _NO = Kind.ROLLBACK, Status.YES, Status.NO
+_ACK, _APPLIED = Status.ACK, Status.APPLIED
 _COMMANDS = msgspec.msgpack.Decoder(CommandBatch)
 _QUERIES = msgspec.msgpack.Decoder(QueryBatch)
 
@@ -155,6 +157,8 @@ class ServiceActor(Actor):
             return _encode_replies(
                 [answer(command, Status.NOT_SERVING, *why) for command in batch.commands]
             )
+        if batch.epochs and self._state == "serving":
+            self._runner.announced = {**self._runner.announced, **batch.epochs}
         peer = f"{batch.sender}/{batch.incarnation}"
         retention = self._retention.joined(batch.watermark_ms, batch.exempt)
         if retention is not self._retention and self._may_purge_by(batch):
@@ -464,9 +468,10 @@ class ServiceActor(Actor):
 
         The rollback of an earlier execution does not remove the rows of a later execution.
         """
-        commands = (outcome.work.command for outcome in outcomes)
-        rolled_back = [(one.transaction, one.step) for one in commands if one.kind is _ROLLBACK]
-        for key in self._runner.still_open(rolled_back):
+        rollbacks = [one.work.command for one in outcomes if one.work.command.kind is _ROLLBACK]
+        if not rollbacks:
+            return
+        for key in self._runner.still_open((one.transaction, one.step) for one in rollbacks):
             self._in_doubt.refresh(key, _in_ms(self._monotonic_s()))
 
     def _report(self, outcomes: list[Handled]) -> None:
@@ -496,9 +501,9 @@ class ServiceActor(Actor):
                 continue
             key, status = (reply.transaction, reply.step), reply.status
             answers[reply.kind][status] += 1
-            if status is Status.YES or (reply.ticket and status is Status.NO):
+            if status is _YES or (reply.ticket and status is _NO):
                 self._in_doubt.refresh(key, now_ms)
-            elif status is Status.ACK or status is Status.APPLIED:
+            elif status is _ACK or status is _APPLIED:
                 self._in_doubt.remove(key)
                 self._async_calls.finished(key)
             elif status is Status.VIOLATION:

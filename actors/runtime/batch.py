@@ -7,6 +7,7 @@ module does not use Ray, read a clock or wait.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any, ClassVar, Final
 
 import msgspec
@@ -23,7 +24,7 @@ from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store, decode_lock
-from raytx.actors.runtime.unsynced import may_skip_sync, not_yet_durable
+from raytx.actors.runtime.unsynced import asks_for_few_votes, may_skip_sync, not_yet_durable
 from raytx.actors.runtime.views import Before, UndoLog
 from raytx.orchestrator.definitions.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
@@ -49,6 +50,8 @@ UNASKED: Final = object()
 # These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
 _NO_RESULTS: Final = (Refused, NotYet)
+_key_of = attrgetter("command.transaction", "command.step")
+_kind_of = attrgetter("command.kind")
 
 
 class Work(msgspec.Struct, frozen=True, gc=False):
@@ -113,6 +116,9 @@ def why_no_snapshots(operations: Mapping[str, Operation]) -> str:
 
 def finish_first(works: Iterable[Work]) -> list[Work]:
     """Put commits and rollbacks first; messages of one (transaction, step) keep their order."""
+    works = list(works)
+    if len(set(map(_kind_of, works))) == 1:
+        return works
     first: list[Work] = []
     later: list[Work] = []
     waiting: set[Key] = set()
@@ -132,7 +138,8 @@ class BatchRunner:
     """Runs the batches of one service; used from one thread.
 
     The actor sets `quarantine` if the service has crashed before, and `undo` while snapshots are
-    being taken. Only a serializable service has `locks`.
+    being taken. It replaces `announced` when a shard announces its partitions' epochs. Only a
+    serializable service has `locks`.
     """
 
     batch_max = BATCH_MAX
@@ -150,6 +157,7 @@ class BatchRunner:
         self._provider = provider
         self.quarantine: Quarantine | None = None
         self.undo: UndoLog | None = None
+        self.announced: Mapping[int, int] = {}
         self._state_of: Callable[[BatchState], OperationState] = OperationState
         self._outcomes: list[Handled] = []
         # The row, request and result of each prepared step. The request is None if a handler may
@@ -177,21 +185,29 @@ class BatchRunner:
             StoreError: the outcome is unknown; the process must exit without replying.
         """
         works, tables = list(works), self._store.tables
-        skips_sync = self.locks is not None and may_skip_sync(
-            [work.command for work in works], self.locks
-        )
-        self._store.begin()
+        commands = [work.command for work in works]
+        skips_sync = self.locks is not None and may_skip_sync(commands, self.locks)
+        # Carried votes write nothing, so such a batch begins its transaction only if it needs one.
+        begins_late = skips_sync and asks_for_few_votes(commands) and self._store.has(retention)
+        if not begins_late:
+            self._store.begin()
         try:
-            retained = self._store.retain(retention)
+            retained = not begins_late and self._store.retain(retention)
             outcomes, batch = self._run(works, now_ms, self._runs if admitting else _RUNS_DISK_FULL)
             epochs = self.fence.take_raised()
             if self.undo is not None:
                 self.undo.add(batch.before(self._store), now_ms)
-            self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)
+            has_changes = retained or batch.changed or epochs or batch.stored_locks
+            # The log itself refuses the carried votes of a process that has been replaced.
+            must_own = has_changes or not (skips_sync and all(map(_is_carried, outcomes)))
+            if begins_late and must_own:
+                self._store.begin()
+            if has_changes:
+                self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)
         except BaseException:
             self._store.rollback()
             raise
-        if retained or batch.changed or epochs or batch.stored_locks:
+        if has_changes:
             # A stored lock row that changes without a ledger row belongs to a vote or a hold.
             is_finishing = batch.stored_locks.keys() <= batch.changed.keys()
             skips_sync = skips_sync and not epochs and is_finishing
@@ -199,9 +215,8 @@ class BatchRunner:
         else:
             self._store.rollback()
             # The replies are based on caches, which are valid only while this process owns the
-            # store. A ledger row that is found there may not be durable yet. The log itself
-            # refuses the carried votes of a process that has been replaced.
-            if not (skips_sync and all(one.reply and one.reply.carried for one in outcomes)):
+            # store. A ledger row that is found there may not be durable yet.
+            if must_own:
                 (tables.confirm if skips_sync else tables.sync)()
         if self.quarantine is not None:
             self.quarantine.note_replies(outcome.reply for outcome in outcomes)
@@ -266,14 +281,13 @@ class BatchRunner:
         self.fence = Fence(self._store.epochs())
 
     def _run(
-        self, works: Iterable[Work], now_ms: int, runs: Runs
+        self, works: list[Work], now_ms: int, runs: Runs
     ) -> tuple[list[Handled], ServiceBatch]:
         admitted, outcomes = self._admit(works)
         self._outcomes = outcomes
-        batch = ServiceBatch(
-            self._store, {(w.command.transaction, w.command.step) for w in admitted}, now_ms
-        )
-        self._store.expect(_requests(admitted, batch.loaded))
+        batch = ServiceBatch(self._store, set(map(_key_of, admitted)), now_ms)
+        if self._store.tables.is_remote:
+            self._store.expect(_requests(admitted, batch.loaded))
         self._handle_all(finish_first(admitted), batch, runs)
         if batch.waiting:
             outcomes[:] = [_with_call(outcome, batch.waiting) for outcome in outcomes]
@@ -282,18 +296,19 @@ class BatchRunner:
     def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
         self._outcomes.extend(Handled(work, self._handle(work, batch, runs)) for work in works)
 
-    def _admit(self, works: Iterable[Work]) -> tuple[list[Work], list[Handled]]:
+    def _admit(self, works: list[Work]) -> tuple[list[Work], list[Handled]]:
         """Reject the messages whose epoch is outdated, and return the other messages.
 
         All epochs in the batch are read first, so that the order of the messages does not matter.
         """
         epochs = self.fence.epochs
-        works = list(works)
         commands = [work.command for work in works]
         partitions = partitions_in([command.transaction for command in commands])
         if list(map(epochs.get, partitions)) == [command.epoch for command in commands]:
             # Usually no message has a new epoch.
             return works, []
+        for partition, epoch in self.announced.items():
+            self.fence.see(partition, epoch)
         valid, outcomes = [], []
         for partition, work in zip(partitions, works, strict=True):
             if partition >= 0:
@@ -721,6 +736,10 @@ def _requests(works: Iterable[Work], rows: Mapping[Key, Row]) -> Iterator[bytes]
     for work in works:
         row = rows.get((work.command.transaction, work.command.step))
         yield work.command.request if row is None else row.request
+
+
+def _is_carried(outcome: Handled) -> bool:
+    return outcome.reply is not None and bool(outcome.reply.carried)
 
 
 def _with_call(outcome: Handled, waiting: Mapping[Key, Work]) -> Handled:

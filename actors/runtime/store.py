@@ -173,8 +173,7 @@ class Store:
 
     def expect(self, requests: Iterable[bytes]) -> None:
         """Record a batch's requests, so that a remote store can prefetch the keys they need."""
-        if self.tables.is_remote:
-            self._guesser = KeyGuesser(requests)
+        self._guesser = KeyGuesser(requests)
 
     def load(self, keys: Iterable[Key]) -> dict[Key, Row]:
         """Load the rows that exist for these keys, in at most one query."""
@@ -254,21 +253,20 @@ class Store:
         # Binary values are passed as bytearrays. For bytes, Python's sqlite3 looks for an adapter
         # first, which takes much longer than the copy.
         new = [_columns(row) for key, row in rows.items() if key not in was]
-        changed = [
-            _transition(row)
-            for key, row in rows.items()
-            if key in was and was[key].state is not _ASKED
-        ]
-        voted = [
-            _columns(row) for key, row in rows.items() if key in was and was[key].state is _ASKED
-        ]
+        changed, voted = [], []
+        for key in filter(was.__contains__, rows):
+            if was[key].state is _ASKED:
+                voted.append(_columns(rows[key]))
+            else:
+                changed.append(_transition(rows[key]))
         # Writing in key order is faster, and `value_crc` is inlined for speed.
         put = [
             (key, bytearray(value), zlib.crc32(value, zlib.crc32(key.encode())))
             for key in sorted(values)
             if (value := values[key]) is not None
         ]
-        gone = [(key,) for key, value in values.items() if value is None]
+        has_deletions = len(put) < len(values)
+        gone = [(key,) for key, value in values.items() if value is None] if has_deletions else []
         changes = ServiceChanges(new, voted, changed, put, gone, list(epochs.items()))
         if self.retention is not self._stored_retention:
             retention = self.retention.watermark_ms, sorted(self.retention.exempt)
@@ -303,9 +301,15 @@ class Store:
         held = {
             key: row for key, row in rows.items() if row.state is _PREPARED or row.state is _ASKED
         }
-        self._prepared.update(held)
-        for key in rows.keys() - held.keys():
-            self._prepared.forget(key)
+        # A serializable service has no open ledger rows.
+        if held or self._prepared:
+            self._prepared.update(held)
+            for key in rows.keys() - held.keys():
+                self._prepared.forget(key)
+
+    def has(self, retention: Retention) -> bool:
+        """Whether `retain` would store nothing new."""
+        return self.retention.joined(retention.watermark_ms, retention.exempt) is self.retention
 
     def retain(self, retention: Retention) -> bool:
         """Store the retention and purge some rows. Return whether a commit is needed."""

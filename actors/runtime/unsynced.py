@@ -9,7 +9,7 @@ decided lock rows again, and then the carried votes in the order of the log. A s
 together with everything before it, so none rests on a lost commit.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -27,14 +27,27 @@ from raytx.orchestrator.wire.messages import (
 
 # A larger batch is synced at once, because repeating its messages would cost more than the sync.
 UNSYNCED_MESSAGES_MAX: Final = 16
-_PREPARE = Kind.PREPARE
+_PREPARE, _ROLLBACK = Kind.PREPARE, Kind.ROLLBACK
 
 
 def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
     """Whether a batch has only a few commits and final rollbacks, which will all be repeated."""
-    finishing = [one for one in commands if one.kind is not _PREPARE and not _is_release(one)]
-    return len(finishing) <= UNSYNCED_MESSAGES_MAX and all(
-        command.may_skip_sync and not _frees_successors(command, locks) for command in finishing
+    finishing = 0
+    for command in commands:
+        if command.kind is _PREPARE or _is_release(command):
+            continue
+        finishing += 1
+        if finishing > UNSYNCED_MESSAGES_MAX or not command.may_skip_sync:
+            return False
+        if command.kind is _ROLLBACK and _frees_successors(command, locks):
+            return False
+    return True
+
+
+def asks_for_few_votes(commands: Collection[Command]) -> bool:
+    """Whether a batch has only a few prepares, and their votes will be carried."""
+    return len(commands) <= UNSYNCED_MESSAGES_MAX and all(
+        one.kind is _PREPARE and not one.caution for one in commands
     )
 
 
@@ -60,14 +73,13 @@ def commits_to_redo(held: Iterable[Inquiry], position: Position) -> Iterator[Com
 
 
 def _is_release(command: Command) -> bool:
-    return command.kind is Kind.ROLLBACK and 0 < command.execution < ALL_EXECUTIONS
+    return command.kind is _ROLLBACK and 0 < command.execution < ALL_EXECUTIONS
 
 
 def _frees_successors(command: Command, locks: LockTable) -> bool:
-    """Whether this is the rollback of a stored entry with entries behind it.
+    """Whether a rollback drops a stored entry with entries behind it.
 
     Such a rollback must not be lost. Only commits are redone, and they would wait for its entry.
     """
     entry = locks.entries.get(command.transaction)
-    is_stored = entry is not None and not entry.is_carried and bool(entry.behind)
-    return command.kind is Kind.ROLLBACK and is_stored
+    return entry is not None and not entry.is_carried and bool(entry.behind)

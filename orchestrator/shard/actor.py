@@ -420,7 +420,8 @@ class Shard(Actor):
             self._appender.add(effects.records, set(effects.early))
         if effects.needs_append:
             self._appender.hurry()
-        self._send_commands(effects)
+        if effects.commands or effects.withdrawn:
+            self._send_commands(effects)
         if effects.outcomes:
             self._send_outcomes(effects.outcomes)
         if effects.lookups:
@@ -689,6 +690,7 @@ class ServiceChannel(Channel[Command, Reply]):
 
     def __init__(self, shard: Shard, service: str) -> None:
         self._shard, self._service = shard, service
+        self._knows_epochs = False
 
     def encode(self, operations: list[Command]) -> bytes:
         shard = self._shard
@@ -702,11 +704,13 @@ class ServiceChannel(Channel[Command, Reply]):
                 shard._exempt,
                 shard._stamp,
                 shard._history,
+                epochs={} if self._knows_epochs else dict(shard._core.epochs),
             )
         )
 
     def decode(self, answer: bytes) -> tuple[str, list[Reply], int]:
         batch = _REPLIES.decode(answer)
+        self._knows_epochs = bool(batch.conversation)
         return batch.conversation, batch.replies, 0
 
     def deliver(self, results: list[Reply]) -> None:
@@ -736,6 +740,7 @@ class ServiceChannel(Channel[Command, Reply]):
         return operation.kind is not _PREPARE
 
     def lost(self, error: IndefiniteError) -> None:
+        self._knows_epochs = False
         self._shard._meter.lost(self._service)
         log_event(
             "service_lost",

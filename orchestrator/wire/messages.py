@@ -200,6 +200,9 @@ class CommandBatch(Wire, frozen=True):
     # In a reply to inquiries, the flows that are asleep. The service stops asking about their
     # holds.
     asleep: list[str] = []
+    # The epoch of each of the shard's partitions, sent until the service has answered a call. The
+    # service stores them all with one sync, instead of one sync for each partition.
+    epochs: dict[int, int] = {}
 
 
 class ReplyBatch(Wire, frozen=True):

@@ -6,9 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from raytx.actors.shop.examples import sample_order
 from raytx.actors.shop.serializable import app
 from raytx.orchestrator.storage.memory.tables import Turn
-from raytx.testing import Options
+from raytx.orchestrator.wire.ids import PARTITIONS
+from raytx.testing import Options, given
 from raytx.testing.simulation import process
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.schedule import at_rest
@@ -90,3 +92,9 @@ def test_a_log_that_cannot_be_replayed_is_a_finding() -> None:
     with pytest.raises(ViolationError, match="'never begun' had been deleted"):
         at_rest(cluster)
     cluster.stop()
+
+
+def test_a_service_stores_the_epochs_of_all_partitions_with_its_first_vote() -> None:
+    cluster = given(app).submitted("place_order", sample_order(0)).expect("COMMITTED")._cluster
+    changes = [turn.changes for turn in cluster.stores.journals["shipping"].entries if turn.changes]
+    assert [len(one.epochs) for one in changes if one.epochs] == [PARTITIONS]

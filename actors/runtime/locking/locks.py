@@ -226,6 +226,7 @@ class LockTable:
         voided: the entries that were voided since the caller last emptied this list.
         has_freed: whether any lock was released since the caller last reset this flag.
         changed: the previous row of each step whose row has changed since `settle`.
+        has_changed_stored: whether any of these changes concerns a stored row.
     """
 
     def __init__(self, committed: Callable[[str], bytes | None], first_ticket: int = 1) -> None:
@@ -239,6 +240,7 @@ class LockTable:
         self.voided: list[Entry] = []
         self.has_freed = False
         self.changed: dict[Key, LockRow | None] = {}
+        self.has_changed_stored = False
         self.tickets = count(first_ticket)
         self._readers: dict[str, dict[Entry, None]] = {}
         self._scanners: dict[Entry, None] = {}
@@ -310,7 +312,7 @@ class LockTable:
             (taken, self._readers),
         )
         for keys, holders in sides:
-            for key in filter(holders.__contains__, keys):
+            for key in filter(holders.__contains__, keys) if keys and holders else ():
                 for other in holders[key]:
                     if other is not entry:
                         return Blocker(key, other)
@@ -391,6 +393,7 @@ class LockTable:
         """Give an entry's next step its locks, behind the entries that the step conflicts with."""
         step, writers, readers = lock.row.step, self.writers, self._readers
         self.changed.setdefault((entry.transaction, step), entry.rows.get(step))
+        self.has_changed_stored |= not entry.is_carried
         entry.rows[step], entry.held = lock, entry.held.joined(needs)
         entry.placed += 1
         if needs.taken:
@@ -413,6 +416,7 @@ class LockTable:
     def supersede(self, entry: Entry, execution: int) -> None:
         """Begin a new execution that keeps the entry's locks, but does not see its writes."""
         self.void(entry.behind)
+        self.has_changed_stored = True
         entry.execution, entry.ticket = execution, next(self.tickets)
         entry.works, entry.placed, entry.unanswered = [], 0, {}
         entry.is_wounded = False
@@ -466,7 +470,7 @@ class LockTable:
 
     def settle(self) -> None:
         """Clear the record of changes, once the changes are durable."""
-        self.changed = {}
+        self.changed, self.has_changed_stored = {}, False
 
     def _reserve(self, entry: Entry, keys: Iterable[str]) -> None:
         """Bring an entry's reservations of these quantities up to its takes."""
@@ -520,4 +524,5 @@ class LockTable:
         for step, lock in entry.rows.items():
             self.changed.setdefault((entry.transaction, step), lock)
         self.has_freed = True
+        self.has_changed_stored |= not entry.is_carried
         return behind

@@ -112,6 +112,8 @@ class SerializableRunner(BatchRunner):
         super().__init__(service, operations, store, provider)
         self.wait_ms, self.reruns, self._steps_run = Histogram(), 0, 0
         self._trial: _Trial
+        # A serializable operation makes an asynchronous call only to simulate latency.
+        self._with_latency = {name for name, operation in operations.items() if operation.asks}
         # The entries that may have unanswered prepares or commits in this batch.
         self._touched: dict[Entry, None] = {}
         # The flows that have ended a part in this batch.
@@ -172,9 +174,10 @@ class SerializableRunner(BatchRunner):
         locks, add, has_prepares = self.locks, self._outcomes.append, False
         locks.committed, self._steps_run = batch.state.value, 0
         for work in works:
-            if work.command.held and self._holds.convert(work.command, batch.now_ms):
-                self._continuing.append(work.command.transaction)
-            if work.command.kind is _PREPARE:
+            command = work.command
+            if command.held and self._holds.convert(command, batch.now_ms):
+                self._continuing.append(command.transaction)
+            if command.kind is _PREPARE:
                 has_prepares = True
                 self._accept(work, batch)
                 continue
@@ -184,12 +187,12 @@ class SerializableRunner(BatchRunner):
                 self._answer_touched()
             if (reply := self._handle(work, batch, runs)) is not _HAS_RUN:
                 add(Handled(work, reply))
-        if has_prepares or locks.has_freed:
+        if has_prepares or (locks.has_freed and (locks.waiters or self._continuing)):
             self._run_waiters(batch, runs)
         self._answer_touched()
         locks.committed, batch.locks = self._store.value, locks.changed
         stored = batch.stored_locks = self._holds.take_changed()
-        for key, before in locks.changed.items():
+        for key, before in locks.changed.items() if locks.has_changed_stored else ():
             was, now = _if_stored(before), _if_stored(locks.rows_of(key[0]).get(key[1]))
             if now is not was:
                 stored[key] = now
@@ -221,7 +224,7 @@ class SerializableRunner(BatchRunner):
         elif entry is not None and command.position < known:
             self._accept_again(entry, work)
             return
-        elif work.answer is UNASKED and self._has_latency(command):
+        elif command.operation in self._with_latency and work.answer is UNASKED:
             reply = None
         elif command.position > known:
             # An earlier step has not arrived, or was lost when the service restarted.
@@ -235,11 +238,6 @@ class SerializableRunner(BatchRunner):
             locks.waiters[command.transaction] = entry
             return
         self._outcomes.append(Handled(work, reply))
-
-    def _has_latency(self, command: Command) -> bool:
-        """A serializable operation makes an asynchronous call only to simulate latency."""
-        operation = self._operations.get(command.operation)
-        return operation is not None and operation.asks
 
     def _accept_again(self, entry: Entry, work: Work) -> None:
         """Answer a repeated prepare, and address later votes to its latest attempt."""
@@ -296,7 +294,8 @@ class SerializableRunner(BatchRunner):
         locks.has_freed = True
         while locks.has_freed:
             locks.has_freed, claims = False, Claims(locks, batch.now_ms)
-            self._take_voided()
+            if locks.voided:
+                self._take_voided()
             queue = [(entry.age, entry.ticket, entry) for entry in locks.waiters.values()]
             heapify(queue)
             while queue:
@@ -454,7 +453,8 @@ class SerializableRunner(BatchRunner):
     def _answer_touched(self) -> None:
         """Answer the prepares with their entries' final state in this batch."""
         add, entries = self._outcomes.append, self.locks.entries
-        self._take_voided()
+        if self.locks.voided:
+            self._take_voided()
         touched, self._touched = self._touched, {}
         for entry in touched:
             positions, entry.unanswered = entry.unanswered, {}

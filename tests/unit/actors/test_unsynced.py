@@ -124,3 +124,20 @@ async def test_an_erasure_waits_for_a_carried_vote_whose_rollback_would_store_it
         assert await erasing() == f"it has not released the locks of {txn(1)} yet"
         rig.send(rollback(1))
         assert await erasing() == ""
+
+
+def test_announced_epochs_are_stored_with_the_first_one_that_a_message_raises(rig):
+    rig.runner.announced = {3: 2, 4: 7}
+    rig.send(prepare(1, "put a 1", caution=Caution.NONE, epoch=2))
+    rig.restart()
+    assert rig.store.epochs() == {3: 2, 4: 7}
+
+
+def test_a_replaced_service_can_give_a_carried_vote_but_no_other_answer(rig):
+    rig.seed("put a 0")
+    rig.engine.open_service()
+    (vote,) = rig.replies(prepare(1, "put b 1", caution=Caution.NONE))
+    assert vote.carried
+    # The ledger answers this prepare, and the successor may have changed the ledger.
+    with pytest.raises(SupersededError):
+        rig.send(prepare(0, "put a 0", caution=Caution.NONE))
