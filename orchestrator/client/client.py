@@ -4,7 +4,6 @@ import asyncio
 import atexit
 import decimal
 import logging
-import operator
 import os
 import threading
 import time
@@ -20,6 +19,18 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.operation import Refused
 from raytx.actors.runtime.query import query_named_by
+from raytx.orchestrator.client.arguments import (
+    check_size,
+    check_timeout,
+    checked_deadline,
+    checked_identity,
+    checked_key,
+    checked_start,
+    checked_wait,
+    encoded_data,
+    encoded_event,
+)
+from raytx.orchestrator.client.array_values import as_python
 from raytx.orchestrator.client.changes import Changes
 from raytx.orchestrator.client.connection import Connection, InheritedConnection, open_connection
 from raytx.orchestrator.client.green_threads import refuse_green_threads
@@ -32,12 +43,10 @@ from raytx.orchestrator.client.locate import (
 )
 from raytx.orchestrator.client.query_sender import QUERY_S_DEFAULT, SnapshotQuery
 from raytx.orchestrator.client.standby import Standby
-from raytx.orchestrator.core.admission import check_deadline
 from raytx.orchestrator.core.operator_actions import check_act
-from raytx.orchestrator.definitions.asked import EPOCH, MS
 from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, NAME, Saga, check_key, in_ms
+from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.attachment import (
     END_S_MAX,
@@ -58,16 +67,8 @@ from raytx.orchestrator.errors import (
     config_error,
     invalid_input,
     unreachable_error,
-    wrong_type,
 )
-from raytx.orchestrator.limits import (
-    ECHO_CHARS_MAX,
-    EVENT_BYTES_MAX,
-    FLOW_WAIT_DAYS_MAX,
-    FLOW_WAIT_MS_MAX,
-    clipped,
-    is_encodable,
-)
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_encodable
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded, decimals_of
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
@@ -82,10 +83,8 @@ from raytx.orchestrator.transaction_log.queries import (
     check_query,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.user_code import fresh_context, use_decimal_context, with_decimal_context
+from raytx.orchestrator.user_code import use_decimal_context, with_decimal_context
 from raytx.orchestrator.values.class_names import with_classes_of
-from raytx.orchestrator.values.codec import encode_data
-from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import (
     ActKind,
     ActRequest,
@@ -96,8 +95,6 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.trace_context import parse, problem_of
 
-WAIT_MS_MAX = 24 * 60 * 60 * 1000
-QUERY_S_MAX = 24 * 60 * 60
 SNAPSHOT_QUERIES_MAX = 10_000
 # The number of random bytes in a generated idempotency key.
 _KEY_BYTES = 16
@@ -244,13 +241,13 @@ class Client:
             IndefiniteError: E_UNREACHABLE: the client is closed.
         """
         used = self._deployed(saga)
-        key = os.urandom(_KEY_BYTES).hex() if key is None else _checked_key(key)
-        deadline = 0 if deadline_ms is None else _checked_deadline(deadline_ms)
-        wait = 0 if type(wait_ms) is int and not wait_ms else _checked_wait(wait_ms)
+        key = os.urandom(_KEY_BYTES).hex() if key is None else checked_key(key)
+        deadline = 0 if deadline_ms is None else checked_deadline(deadline_ms)
+        wait = 0 if type(wait_ms) is int and not wait_ms else checked_wait(wait_ms)
         untraced = traceparent is None and self._current_traceparent is None
         trace = "" if untraced else self._place_in_trace(traceparent)
         value_type = saga.value_type if isinstance(saga, Flow) else Any
-        start_ms = 0 if at is None else _checked_start(at)
+        start_ms = 0 if at is None else checked_start(at)
         return self._begin(used, data, key, deadline, trace, wait, value_type, start_ms)
 
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
@@ -320,17 +317,17 @@ class Client:
             DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_EVENT, E_TOO_LARGE; nothing was
                 sent.
         """
-        key, transaction = _checked_identity(key, transaction)
+        key, transaction = checked_identity(key, transaction)
         if problem := check_item(item):
             raise invalid_input(problem, "item")
         if not isinstance(sender, str) or not is_encodable(sender):
             raise invalid_input("sender: must be text", "sender")
         if timeout_s is not None:
-            _check_timeout(timeout_s)
-        name, payload = with_decimal_context(self._decimals(), partial(_encoded_event, event), body)
+            check_timeout(timeout_s)
+        name, payload = with_decimal_context(self._decimals(), partial(encoded_event, event), body)
         return self._connection.follower.signal(
             lambda number: SignalRequest(number, key, transaction, name, item, payload, sender),
-            _checked_wait(wait_ms),
+            checked_wait(wait_ms),
             timeout_s,
         )
 
@@ -443,7 +440,7 @@ class Client:
             IndefiniteError: E_UNREACHABLE: the client is closed.
         """
         query = self._checked_query(service, name, request)
-        _check_timeout(timeout_s)
+        check_timeout(timeout_s)
         return self._connection.queries.ask(query, timeout_s)
 
     def snapshot(
@@ -478,8 +475,8 @@ class Client:
                 "queries",
             )
         checked = {label: self._in_snapshot(label, query) for label, query in queries.items()}
-        _check_size("queries", sum(len(one.request) for one in checked.values()), INPUT_BYTES_MAX)
-        _check_timeout(timeout_s)
+        check_size("queries", sum(len(one.request) for one in checked.values()), INPUT_BYTES_MAX)
+        check_timeout(timeout_s)
         return self._connection.snapshot(checked, timeout_s)
 
     def act(
@@ -504,7 +501,7 @@ class Client:
             DefiniteError: E_INVALID_INPUT. The handle may raise E_UNKNOWN or E_NOT_RESOLVABLE. In
                 all these cases nothing was done.
         """
-        _checked_identity(None, transaction)
+        checked_identity(None, transaction)
         if (problem := check_act(who, reason, step)) is not None:
             raise invalid_input(problem)
         at_ms = time.time_ns() // 1_000_000
@@ -535,7 +532,7 @@ class Client:
         transaction: str | None,
         value_type: Any = Any,
     ) -> Handle:
-        key, transaction = _checked_identity(key, transaction)
+        key, transaction = checked_identity(key, transaction)
         make = partial(kind, key=key, transaction=transaction)
         return self._connection.request(key, make, self.cancel_handle, value_type=value_type)
 
@@ -557,7 +554,7 @@ class Client:
             raise unknown_name("service", str(service), services)
         if not isinstance(name, str) or not is_encodable(name):
             raise invalid_input(f"name: {name!r} is not the name of a query", "name")
-        payload = _encoded(f"{service}.{name}", request, INPUT_BYTES_MAX)
+        payload = encoded_data(f"{service}.{name}", request, INPUT_BYTES_MAX)
         return SnapshotQuery(service, name, payload, model)
 
     def _in_snapshot(self, label: str, query: QuerySpec) -> SnapshotQuery:
@@ -883,138 +880,3 @@ def _leave_all_to_parent() -> None:
 _CLIENTS: weakref.WeakSet[Client] = weakref.WeakSet()
 atexit.register(_close_all)
 os.register_at_fork(after_in_child=_leave_all_to_parent)
-
-
-def _checked_deadline(deadline: int | timedelta) -> int:
-    deadline_ms = in_ms(deadline)
-    # On the wire, 0 means the saga's own deadline.
-    check_deadline(deadline_ms or -1)
-    return deadline_ms
-
-
-def _checked_start(at: datetime) -> int:
-    if not isinstance(at, datetime) or at.utcoffset() is None:
-        raise invalid_input(
-            "at: must be a datetime with a time zone, such as datetime.now(UTC) + "
-            f"timedelta(days=1); got {clipped(repr(at), ECHO_CHARS_MAX)}",
-            "at",
-        )
-    start_ms = -((EPOCH - at) // MS)
-    if start_ms - time.time_ns() // 1_000_000 > FLOW_WAIT_MS_MAX:
-        raise invalid_input(f"at: {at} is more than {FLOW_WAIT_DAYS_MAX} days away", "at")
-    # On the wire, 0 means no delay.
-    return max(start_ms, 1)
-
-
-def _checked_wait(wait: int | timedelta) -> int:
-    wait_ms = in_ms(wait)
-    if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
-        raise invalid_input(
-            f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}", "wait_ms"
-        )
-    return wait_ms
-
-
-def _check_timeout(timeout_s: float) -> None:
-    if type(timeout_s) not in (int, float) or not 0 < timeout_s <= QUERY_S_MAX:
-        raise invalid_input(
-            f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}",
-            "timeout_s",
-        )
-
-
-def _encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
-    if isinstance(event, Event):
-        return event.name, event.encode({} if body is None else as_python(body))
-    if not isinstance(event, str) or not NAME.fullmatch(event):
-        raise DefiniteError(
-            ErrorCode.UNKNOWN_EVENT,
-            f"event: {clipped(repr(event), ECHO_CHARS_MAX)} is not an Event or the name of an "
-            "event",
-        )
-    return event, _encoded(f"event {event}", body, EVENT_BYTES_MAX)
-
-
-def _encoded(what: str, data: Any, bytes_max: int) -> bytes:
-    """Encode data without validating it, because the receiver validates it."""
-    try:
-        payload = fresh_context().run(encode_data, {} if data is None else as_python(data))
-    except ValueError as error:
-        raise invalid_input(f"{what}: {error}") from None
-    _check_size(what, len(payload), bytes_max)
-    return payload
-
-
-def _check_size(what: str, size: int, bytes_max: int) -> None:
-    if size > bytes_max:
-        raise DefiniteError(
-            ErrorCode.TOO_LARGE, f"{what}: the request has {size} bytes; the limit is {bytes_max}"
-        )
-
-
-def _checked_key(key: str) -> str:
-    if problem := check_key(key):
-        raise DefiniteError(ErrorCode.INVALID_KEY, problem)
-    return key
-
-
-def _checked_identity(key: str | None, transaction: str | None) -> tuple[str, str]:
-    if (key is None) == (transaction is None):
-        raise invalid_input("give either key or transaction")
-    if transaction is None:
-        assert key is not None
-        return _checked_key(key), ""
-    if not isinstance(transaction, str):
-        raise wrong_type("transaction", "text", transaction)
-    if not is_id(transaction):
-        raise invalid_input(
-            "transaction: an id must be 32 lower-case hexadecimal digits", "transaction"
-        )
-    return "", transaction
-
-
-def as_python(value: Any) -> Any:
-    """Convert numpy and pandas values to built-in types, without importing either library."""
-    try:
-        return _converted(value, {})
-    except RecursionError:
-        return value
-
-
-def _converted(value: Any, known: dict[int, Any]) -> Any:
-    if isinstance(value, (dict, list, tuple)):
-        if id(value) not in known:
-            # Register the value before converting it, because the value may contain itself.
-            known[id(value)] = value
-            known[id(value)] = _converted_parts(value, known)
-        return known[id(value)]
-    library = type(value).__module__.partition(".")[0]
-    if library == "numpy":
-        return _from_numpy(value)
-    return _from_pandas(value) if library == "pandas" else value
-
-
-def _converted_parts(value: Any, known: dict[int, Any]) -> Any:
-    is_dict = isinstance(value, dict)
-    old = [*value, *value.values()] if is_dict else value
-    new = [_converted(item, known) for item in old]
-    if all(map(operator.is_, new, old)):
-        return value
-    return dict(zip(new[: len(value)], new[len(value) :], strict=True)) if is_dict else new
-
-
-def _from_numpy(value: Any) -> Any:
-    kind = getattr(getattr(value, "dtype", None), "kind", "")
-    # Python's times have no nanoseconds, so numpy would return an integer for such a value.
-    if kind and kind in "mM":
-        value = value.astype(f"{'timedelta' if kind == 'm' else 'datetime'}64[us]")
-    return value.tolist() if hasattr(value, "tolist") else value
-
-
-def _from_pandas(value: Any) -> Any:
-    if type(value).__name__ in ("NaTType", "NAType"):
-        return None
-    for name in ("to_pydatetime", "to_pytimedelta"):
-        if hasattr(value, name):
-            return getattr(value, name)()
-    return value

@@ -12,7 +12,8 @@ import numpy as np
 import pytest
 from pydantic import BaseModel
 
-from raytx.orchestrator.client.client import _Used, as_python
+from raytx.orchestrator.client.array_values import as_python
+from raytx.orchestrator.client.client import _Used
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
 
