@@ -24,19 +24,15 @@ from raytx.orchestrator.admin.deployed import app_or_outline, existing
 from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import (
     FlowView,
-    LanePhase,
-    Scale,
     StageView,
     StepView,
     Timeline,
     TimelineEvent,
-    TimelineLane,
-    lanes,
     timeline,
-    times_of,
     tracebacks_of,
     with_live_state,
 )
+from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
 from raytx.orchestrator.admin.waits import awaited, describe_lock, event_name
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.event_log import Traceback, iso

@@ -13,14 +13,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.number_text import format_duration, plain_number, short_number
-from raytx.orchestrator.admin.timeline import (
-    LanePhase,
-    Scale,
-    Timeline,
-    TimelineLane,
-    lanes,
-    times_of,
-)
+from raytx.orchestrator.admin.timeline import Timeline
+from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
 # Rates and percentiles are computed over a window of this length.

@@ -10,7 +10,8 @@ from rich.console import Console
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.orchestrator.admin.health import advise, observe
-from raytx.orchestrator.admin.timeline import HeldKey, HeldLock, lanes, timeline, with_live_state
+from raytx.orchestrator.admin.timeline import HeldKey, HeldLock, timeline, with_live_state
+from raytx.orchestrator.admin.timeline_chart import lanes
 from raytx.orchestrator.client.changes import read_page
 from raytx.orchestrator.client.json_forms import json_commit
 from raytx.orchestrator.storage.engines import place_at

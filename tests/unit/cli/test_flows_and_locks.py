@@ -18,13 +18,8 @@ from raytx.cli.status import backlog_lines
 from raytx.cli.top import frame, view
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.admin.operator import Operator
-from raytx.orchestrator.admin.timeline import (
-    LanePhase,
-    join_timeline,
-    lanes,
-    timeline,
-    with_live_state,
-)
+from raytx.orchestrator.admin.timeline import join_timeline, timeline, with_live_state
+from raytx.orchestrator.admin.timeline_chart import LanePhase, lanes
 from raytx.orchestrator.admin.waits import lock_waiters
 from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -11,15 +11,8 @@ from rich.console import Console
 
 from raytx.cli.show import Waterfall
 from raytx.orchestrator.admin.number_text import format_duration
-from raytx.orchestrator.admin.timeline import (
-    LanePhase,
-    Scale,
-    Span,
-    StepView,
-    Timeline,
-    TimelineEvent,
-    lanes,
-)
+from raytx.orchestrator.admin.timeline import StepView, Timeline, TimelineEvent
+from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, Span, lanes
 from raytx.orchestrator.wire.records import Parked
 
 BEGAN = 1_700_000_000_000
