@@ -25,22 +25,24 @@ import msgspec
 
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.deploy.app_definitions import (
+    definitions_of,
+    is_unchanged,
+    stored_definitions,
+)
 from raytx.orchestrator.deploy.child_process import Child, Reporter, read_result, start_importer
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.orchestrator.deploy.deploy_check import (
-    NextRequests,
-    definitions_of,
-    is_unchanged,
     next_requests,
     obstacles_of,
     open_steps,
     progress_of,
-    stored_definitions,
     unfinished_in,
 )
 from raytx.orchestrator.deploy.migration_check import applied_migrations, migration_obstacles
 from raytx.orchestrator.deploy.obstacles import Obstacle, ending_soon, refuse
 from raytx.orchestrator.deploy.record import POLL_S, START_S_MAX
+from raytx.orchestrator.deploy.replay_check import NextRequests
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.import_path import code_path, import_path
 from raytx.orchestrator.runtime.app import App, load_app

@@ -20,35 +20,27 @@ read-only. The `check_process` module runs it.
 
 from __future__ import annotations
 
-import hashlib
-import inspect
-import sys
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
-from functools import partial
-from pathlib import Path
-from types import ModuleType
-from typing import Any, Final, NamedTuple, cast
+from contextlib import ExitStack, closing
+from typing import Final, NamedTuple
 
 import msgspec
-from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.locking.locks import LockRow
-from raytx.actors.runtime.migration_identity import identities_of
-from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.store import decode_lock, lock_of, row_of
-from raytx.orchestrator.core.executions import lock_plan
-from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
-from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
-from raytx.orchestrator.deploy.code_copy import fetch_code
+from raytx.orchestrator.deploy.app_definitions import is_unchanged, stored_definitions, version_key
 from raytx.orchestrator.deploy.obstacles import CHUNK_SIZE, Obstacle, refuse
+from raytx.orchestrator.deploy.replay_check import (
+    FlowReplay,
+    NextRequests,
+    Replay,
+    StoredRows,
+    saga_or_flow,
+    version_refusal,
+)
 from raytx.orchestrator.deploy.unapplied import logged_votes, stranded_commits
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
-from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import (
     PINS,
@@ -57,7 +49,7 @@ from raytx.orchestrator.storage.log_rows import (
     load_stored,
     sleepers_of,
 )
-from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
+from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition
 from raytx.orchestrator.storage.sql_tables import UNSETTLED, load_lock_rows
 from raytx.orchestrator.storage.tables import (
     LEDGER_COLUMNS,
@@ -67,62 +59,11 @@ from raytx.orchestrator.storage.tables import (
     StoreSnapshot,
 )
 from raytx.orchestrator.storage.vote_rows import StoredVotes
-from raytx.orchestrator.user_code import describe_failure, is_app_error
-from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
-from raytx.orchestrator.values.plain import encode_unchecked
-from raytx.orchestrator.values.value_types import BEGINS_EXACT
-from raytx.orchestrator.wire.ids import fingerprint_of
-from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, NO_FIELDS
-from raytx.orchestrator.wire.records import (
-    WHOLE_TRANSACTION,
-    Begun,
-    Decision,
-    FlowEnd,
-    FlowRecords,
-    LoggedStep,
-    StepAnswer,
-    StoredTransaction,
-)
-from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
+from raytx.orchestrator.wire.records import StoredTransaction
 
 # How many sleeping flows are replayed for each version. If a flow that was not checked fails later,
 # it is parked rather than aborted.
 SLEEPERS_MAX: Final = 1_000
-
-_NEW_VERSION = "keep version {version} as it was, and make the change in a new version beside it"
-_NEW_MODEL = "give new fields a default and keep the old ones, or use the new model in a new "
-_NEW_INPUT, _NEW_OPERATION = f"{_NEW_MODEL}version", f"{_NEW_MODEL}operation"
-_NEW_FUNCTION = f"change only the code after the point that the flow has reached, or {_NEW_VERSION}"
-_ABSENT: Final = object()
-# The after-abort requests of an undecided transaction are built with this abort reason, because any
-# transaction can be cancelled.
-_CANCELLED: Final = AbortReason(ErrorCode.CANCELLED, "cancelled by the caller")
-
-
-class Built(NamedTuple):
-    """The output of a request builder.
-
-    `results` is the number of step results that the builder was given. `request` is empty if the
-    builder raised an exception. `fits` says whether the request has the fields that the operation's
-    request model expects.
-    """
-
-    results: int
-    request: bytes
-    fits: bool
-
-
-class NextRequests(NamedTuple):
-    """The requests of a transaction that are not in any ledger yet.
-
-    `has_drifted` marks a flow or a decided transaction that fails the check even with the code that
-    built these requests. Either that code was edited after the transaction began, or the flow is
-    not deterministic.
-    """
-
-    transaction: str
-    by_step: dict[str, Built]
-    has_drifted: bool = False
 
 
 class Unfinished(NamedTuple):
@@ -131,29 +72,6 @@ class Unfinished(NamedTuple):
     id: str
     saga: str
     version: int
-
-
-class _Rows(NamedTuple):
-    """The ledger rows and lock rows of one transaction, each with its service."""
-
-    ledger: list[tuple[str, Row]]
-    locks: list[tuple[str, LockRow]]
-
-    def current(self, stored: StoredTransaction) -> list[tuple[str, Row]]:
-        """Return the rows of all steps that received a request.
-
-        Built-in steps and the rows of superseded executions are left out.
-        """
-        latest = max((lock.execution for _, lock in self.locks), default=0)
-        execution = (stored.decided.execution if stored.decided else 0) or latest
-        locking = {
-            step.row.step: (name, step.row)
-            for name, lock in sorted(self.locks, key=lambda one: one[1].execution)
-            if lock.is_hold or lock.execution == execution
-            for step in (*lock.earlier, lock)
-        }
-        rows = (*locking.values(), *self.ledger)
-        return [(name, row) for name, row in rows if row.operation not in (*BUILT_IN, HOLD)]
 
 
 def check_app(
@@ -303,20 +221,6 @@ def _broken_pins(
             )
 
 
-def _refusal(begun: Begun, problem: str, remedy: str = _NEW_VERSION) -> DefiniteError:
-    kind = _saga_or_flow(is_flow=begun.is_flow)
-    return config_error(
-        f"the new code would change open transaction {begun.transaction} of {kind} {begun.saga} "
-        f"version {begun.version}: {clipped(problem)}. To deploy the new code, "
-        f"{remedy.format(version=begun.version)}; or run the previous code until this {kind}'s "
-        f"transactions have finished (`raytx list --state open --saga {begun.saga}`)"
-    )
-
-
-def _saga_or_flow(*, is_flow: bool) -> str:
-    return "flow" if is_flow else "saga"
-
-
 def _selected(log: StoreSnapshot, only: Collection[str] | None) -> list[Unfinished]:
     wanted = None if only is None else set(only)
     return [one for one in unfinished_in(log) if wanted is None or one.id in wanted]
@@ -346,9 +250,9 @@ def _version_errors(
     if key in new.sagas:
         is_flow = isinstance(app.saga(begun.saga, begun.version), Flow)
         if is_flow != begun.is_flow:
-            yield _refusal(begun, f"this version is now a {_saga_or_flow(is_flow=is_flow)}")
+            yield version_refusal(begun, f"this version is now a {saga_or_flow(is_flow=is_flow)}")
         elif old is not None and (problems := list(_changed_steps(old, new.sagas[key]))):
-            yield _refusal(begun, "; ".join(problems))
+            yield version_refusal(begun, "; ".join(problems))
         return
     is_parked_for_it = any(one.code == ErrorCode.UNKNOWN_SAGA for one in oldest.parked)
     # If the last deployment also lacked this version, the missing version is no reason to refuse
@@ -358,7 +262,7 @@ def _version_errors(
         if begun.saga in app.by_saga and (kept := app.by_saga[begun.saga].version) < begun.version:
             pin = f"raytx pin {begun.saga} --version {kept} --reason rollback"
             remedy += f" (`{pin}` keeps new transactions off it)"
-        yield _refusal(begun, "the app no longer has this version", remedy)
+        yield version_refusal(begun, "the app no longer has this version", remedy)
 
 
 def _changed_steps(old: SagaDefinition, new: SagaDefinition) -> Iterator[str]:
@@ -379,7 +283,7 @@ def _replays(
     only: Collection[str] | None,
     after: str,
     starting: Callable[[str], None],
-) -> Iterator[_Replay]:
+) -> Iterator[Replay]:
     """Yield the unfinished transactions whose version the app has, by id."""
     if only is not None and not only:
         return
@@ -404,15 +308,15 @@ def _replays(
                 if saga is not None and isinstance(saga, Flow) == begun.is_flow:
                     old = before.sagas.get(version_key(saga.name, saga.version)) if before else None
                     starting(begun.transaction)
-                    replay = _FlowReplay if begun.is_flow else _Replay
+                    replay = FlowReplay if begun.is_flow else Replay
                     yield replay(app, saga, stored, rows[begun.transaction].current(stored), old)
             starting("")
 
 
 def _stored_rows(
     ledgers: Mapping[str, StoreSnapshot], votes: Mapping[str, StoredVotes], ids: Sequence[str]
-) -> dict[str, _Rows]:
-    found: dict[str, _Rows] = defaultdict(lambda: _Rows([], []))
+) -> dict[str, StoredRows]:
+    found: dict[str, StoredRows] = defaultdict(lambda: StoredRows([], []))
     for service, ledger in ledgers.items():
         query = f"SELECT {LEDGER_COLUMNS} FROM {ledger.prefix}ledger WHERE txn IN"  # noqa: S608 - constants
         for row in map(row_of, ledger.rows_in(query, ids)):
@@ -427,550 +331,3 @@ def _stored_rows(
             (entry.service, decode_lock(row)) for entry in carried.entries for row in entry.rows
         )
     return found
-
-
-class _Replay:
-    """Replays one transaction with an app, decoding the stored data and rebuilding the requests.
-
-    `definition` is None if no definition is stored for the transaction's version. The ledger rows
-    are then the only evidence of the transaction's steps. Those rows may come from code that was
-    replaced long ago, so the check reports only differences that would still harm the transaction.
-    """
-
-    def __init__(
-        self,
-        app: App,
-        saga: Saga,
-        stored: StoredTransaction,
-        rows: list[tuple[str, Row]],
-        definition: SagaDefinition | None,
-    ) -> None:
-        self.id, self.saga = stored.begun.transaction, saga.name
-        self._app, self._saga, self._stored = app, saga, stored
-        self._definition, self._is_defined = definition, definition is not None
-        self._service_rows, self._rows = rows, {row.step: row for _, row in rows}
-        self._refusal = partial(_refusal, stored.begun)
-        self._decision = stored.decided.decision if stored.decided else None
-        self._parked = {one.step for one in stored.parked} | {one.step for one in stored.resolved}
-        self._failing_services = {
-            one.service
-            for one in stored.parked
-            if (one.step, one.code) == (WHOLE_TRANSACTION, ErrorCode.SERVICE_ERROR)
-        }
-        self._is_quarantined = any(
-            one.code in (ErrorCode.QUARANTINED, ErrorCode.SUSPECT) for one in stored.parked
-        )
-
-    def check(self, previous: NextRequests) -> None:
-        if previous.has_drifted:
-            self._is_defined = False
-        self._check_steps()
-        if self._is_quarantined:
-            return
-        for service, row in self._service_rows:
-            if row.is_open:
-                self._check_held(service, row)
-        self._check_requests(previous)
-
-    def _check_requests(self, previous: NextRequests) -> None:
-        if self._is_defined or self._decision is None or any(map(self._is_next, self._saga.steps)):
-            for step, context in self._contexts():
-                if step.name in self._rows:
-                    self._check_sent(step, context, self._rows[step.name])
-                elif self._is_defined and self._is_next(step):
-                    self._check_next(step, context, previous.by_step.get(step.name))
-
-    def has_drifted(self, requests: NextRequests) -> bool:
-        try:
-            if self._decision is not None or self._stored.begun.is_flow:
-                self.check(requests)
-        except DefiniteError:
-            return True
-        return False
-
-    def next_requests(self) -> dict[str, Built]:
-        found = {}
-        with suppress(DefiniteError):
-            for step, context in () if self._is_quarantined else self._contexts():
-                if self._is_next(step):
-                    found[step.name] = self._try_build(step, context)
-        return found
-
-    def _try_build(self, step: Step, context: Context) -> Built:
-        request = b""
-        try:
-            request = self._build(step, context)
-            self._as_read(step, request, must_fit=True)
-        except DefiniteError:
-            return Built(len(context.results), request, fits=False)
-        return Built(len(context.results), request, fits=True)
-
-    def _is_next(self, step: Step) -> bool:
-        if step.name in self._rows or step.name in self._parked:
-            return False
-        if self._decision is None:
-            return True
-        return step.after_commit if self._decision is Decision.COMMIT else step.after_abort
-
-    def _read_input(self) -> BaseModel:
-        return self._read_whole(
-            "input", _NEW_INPUT, self._saga.decode_input, self._stored.begun.input
-        )
-
-    def _contexts(self) -> Iterator[tuple[Step, Context]]:
-        """Yield each step with the context for its request builder.
-
-        A context has only the results that are known so far. They may be all that the builder
-        needs.
-        """
-        data, abort = self._read_input(), _CANCELLED
-        if (decided := self._stored.decided) is not None:
-            abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
-        results = {
-            name: decode_plain(_as_reported(row.result))
-            for name, row in self._rows.items()
-            if row.result
-        }
-        for step in self._saga.steps:
-            known = {name: results[name] for name in self._saga.reads[step.name] if name in results}
-            yield step, Context(self.id, data, known, abort if step.after_abort else None)
-
-    def _has_all_results(self, step: Step, context: Context) -> bool:
-        return len(context.results) == len(self._saga.ancestors[step.name])
-
-    def _check_steps(self) -> None:
-        for service, row in self._service_rows:
-            step = self._saga.by_name.get(row.step)
-            if step is None:
-                raise self._refusal(f"step {row.step!r} was removed or renamed")
-            if (step.service, step.operation) != (service, row.operation):
-                raise self._refusal(
-                    f"step {row.step!r} ran {service}.{row.operation}, and now runs "
-                    f"{step.service}.{step.operation}"
-                )
-        if self._is_defined:
-            return
-        voted = {name for step in self._rows for name in self._saga.ancestors[step]}
-        for step in self._saga.prepares:
-            has_voted = self._decision is Decision.COMMIT or step.name in voted
-            if has_voted and step.name not in self._rows and step.name not in self._parked:
-                raise self._refusal(f"step {step.name!r} was added")
-
-    def _check_held(self, service: str, row: Row) -> None:
-        operation = operation_of(self._app, service, row.operation)
-        what = f"request of step {row.step!r}"
-        self._read(what, _NEW_OPERATION, operation.read_stored_request, row.request)
-        if row.result:
-            what = f"result of step {row.step!r}"
-            self._read_whole(what, _NEW_OPERATION, operation.read_result, row.result)
-
-    def _check_sent(self, step: Step, context: Context, row: Row) -> None:
-        """Check a request that was already sent against the request that the new code builds.
-
-        Before the decision, the two must be identical, because the prepare may be retried.
-        """
-        if not self._has_all_results(step, context) or self._may_be_outdated(step):
-            return
-        old, new = row.request, self._build(step, context)
-        if fingerprint_of(step.operation, new) == row.fingerprint or not self._is_pure(
-            step, context
-        ):
-            return
-        if self._decision is not None:
-            old, new = self._as_read(step, old), self._as_read(step, new)
-        if self._decision is None or decode_plain(old) != decode_plain(new):
-            raise self._other_request(step, "the one that was sent", old, new)
-
-    def _may_be_outdated(self, step: Step) -> bool:
-        """Whether a locking step's request may rest on a vote that a rerun has replaced.
-
-        Votes are final only after a commit, or once a compensating step that follows them was sent.
-        """
-        locking, gated = lock_plan(self._saga, self._app.serializable)
-        if self._decision is Decision.COMMIT or not gated.isdisjoint(self._rows):
-            return False
-        return step.name in locking and not locking.isdisjoint(self._saga.ancestors[step.name])
-
-    def _check_next(self, step: Step, context: Context, previous: Built | None) -> None:
-        """Check a request that has not been sent yet.
-
-        The request must match the one that the previous code built from the same results.
-        """
-        if previous is not None and previous.results != len(context.results):
-            previous = None
-        is_complete = self._has_all_results(step, context)
-        try:
-            request = self._build(step, context)
-        except DefiniteError:
-            if previous.request if previous else is_complete:
-                raise
-            return
-        new = self._as_read(step, request, must_fit=previous.fits if previous else is_complete)
-        if previous is None or previous.request in (b"", request):
-            return
-        has_failed = step.service in self._failing_services and not step.is_performed
-        if is_complete and (has_failed or not previous.fits):
-            # The service cannot run the previous code's request, so this change is a fix.
-            return
-        old = self._as_read(step, previous.request)
-        if decode_plain(old) != decode_plain(new) and self._is_pure(step, context):
-            raise self._other_request(step, "the previous code's", old, new)
-
-    def _as_read(self, step: Step | LoggedStep, request: bytes, *, must_fit: bool = False) -> bytes:
-        """Return a request as its service decodes it.
-
-        Comparing requests in this form keeps a new field with a default from counting as a
-        difference.
-
-        Only the request's fields must match the model. The service may still refuse the values,
-        just as it could before the deploy.
-        """
-        operation = operation_of(self._app, step.service, step.operation)
-        try:
-            return encode_plain(operation.read_stored_request(request))
-        except ValidationError as error:
-            kinds = (item["type"] for item in error.errors())
-            if must_fit and any(kind.endswith(("missing", "forbidden", "_type")) for kind in kinds):
-                problem = f"the request of step {step.name!r} does not fit its model"
-                raise self._refusal(f"{problem}: {describe(error)}", _NEW_OPERATION) from None
-        except BaseException as error:
-            if not is_app_error(error):
-                raise
-        return request
-
-    def _build(self, step: Step, context: Context) -> bytes:
-        try:
-            return step.build(context)
-        except BuilderError as error:
-            raise self._refusal(f"the builder of step {step.name!r} {error}") from None
-
-    def _is_pure(self, step: Step, context: Context) -> bool:
-        """Return whether a request builder is deterministic.
-
-        The output of a nondeterministic builder differs even when the code is unchanged.
-        """
-        return self._build(step, context) == self._build(step, context)
-
-    def _other_request(self, step: Step, than: str, old: bytes, new: bytes) -> DefiniteError:
-        field, _ = next(_differences(decode_plain(old), decode_plain(new)), ("", None))
-        return self._refusal(
-            f"the builder of step {step.name!r} builds a request that differs from {than}: "
-            + (f"field {field!r} differs" if field else "its form or the order of fields differs")
-        )
-
-    def _read(
-        self, what: str, remedy: str, read: Callable[[bytes], BaseModel], payload: bytes
-    ) -> BaseModel:
-        try:
-            return read(payload)
-        except ValidationError as error:
-            why = describe(error)
-        except RaytxError as error:
-            cause = error.__context__
-            why = describe(cause) if isinstance(cause, ValidationError) else error.message
-        except BaseException as error:
-            if not is_app_error(error):
-                raise
-            why = describe_failure(error)
-        raise self._refusal(f"the stored {what} cannot be read: {why}", remedy)
-
-    def _read_whole(
-        self, what: str, remedy: str, read: Callable[[bytes], BaseModel], payload: bytes
-    ) -> BaseModel:
-        model = self._read(what, remedy, read, payload)
-        self._check_complete(what, remedy, model, _as_reported(payload))
-        return model
-
-    def _check_complete(self, what: str, remedy: str, model: BaseModel, payload: bytes) -> None:
-        """Check that the model has every stored field.
-
-        Otherwise a renamed field would silently get its default value.
-        """
-        if not self._is_defined or (encoded := encode_unchecked(model)) in (payload, b""):
-            return
-        for field, now in _differences(decode_plain(payload), decode_plain(encoded)):
-            if now is _ABSENT:
-                raise self._refusal(
-                    f"the stored {what} has the field {field!r}, which the new model lacks", remedy
-                )
-
-
-class _FlowReplay(_Replay):
-    """Replays a flow from its records. The flow's function runs only before the decision."""
-
-    _saga: Flow
-
-    def _check_steps(self) -> None:
-        """Check that the new code can finish each logged step.
-
-        A step that holds something needs the same kind of handlers as before.
-        """
-        end = self._end()
-        logged = [step for stage in self._records().stages for step in stage.steps]
-        logged += [one.step for part in self._records().parts for one in part.steps]
-        for step in (*logged, *end.locking, *end.performs):
-            if step.service != OWN_SERVICE and step.operation not in BUILT_IN:
-                self._check_deployed(step.name, step.service, step.operation)
-        kinds = self._definition.operations if self._definition else {}
-        for service, row in self._service_rows:
-            if row.is_open:
-                self._check_deployed(row.step, service, row.operation)
-                now = _handler_kind(self._app, service, row.operation)
-                if (was := kinds.get(f"{service}.{row.operation}", now)) != now:
-                    raise self._refusal(
-                        f"the handlers of step {row.step!r} were {was!r} and are now {now!r}",
-                        f"keep {service}.{row.operation} as it was, and add a new operation",
-                    )
-
-    def _check_deployed(self, step: str, service: str, operation: str) -> None:
-        deployed = self._app.by_service.get(service)
-        if deployed is None or operation not in deployed.operations():
-            raise self._refusal(
-                f"step {step!r} runs {service}.{operation}, which the app no longer has",
-                "keep that operation",
-            )
-
-    def _check_requests(self, previous: NextRequests) -> None:
-        if self._decision is Decision.ABORT:
-            if self._saga.steps:
-                super()._check_requests(previous)
-        elif previous.has_drifted or any(p.code == ErrorCode.REPLAY for p in self._stored.parked):
-            # The previous code cannot continue this flow either, so the flow must not block other
-            # changes.
-            return
-        elif self._decision is None:
-            self._read_input()
-            self._check_events()
-            self._replay()
-        else:
-            for step in self._end().performs:
-                if step.name in self._rows or step.name in self._parked:
-                    continue
-                if step.service == OWN_SERVICE:
-                    self._check_start(step)
-                else:
-                    self._as_read(step, step.request, must_fit=True)
-
-    def _check_start(self, step: LoggedStep) -> None:
-        """Check that the new code accepts a transaction that the flow has yet to start."""
-        send = decode_send(step.request)
-        done = [one.step for one in self._records().sent] + [
-            one.step for one in self._stored.resolved
-        ]
-        if not isinstance(send, StartStep) or step.name in done:
-            return
-        if (child := self._app.by_saga.get(send.saga)) is None:
-            raise self._refusal(
-                f"step {step.name!r} has yet to start {send.saga}, which the app no longer has",
-                f"keep {send.saga} in the app's `sagas`",
-            )
-        what = f"input that step {step.name!r} gives to {send.saga}"
-        self._read_whole(what, "keep that input model compatible", child.decode_input, send.input)
-
-    def _is_next(self, step: Step) -> bool:
-        return self._decision is not None and super()._is_next(step)
-
-    def _check_events(self) -> None:
-        """Check that the new code can read the stored events.
-
-        An event that the flow no longer declares matters only if the flow awaits it, which
-        `_replay` checks.
-        """
-        for stored in self._records().events:
-            if event := self._saga.by_event.get(stored.event):
-                self._read_whole(f"event {event.name!r}", _NEW_INPUT, event.read, stored.body)
-
-    def _replay(self) -> None:
-        """Run the flow's function up to its last logged stage.
-
-        The wake of that stage is withheld, so that no code beyond the stage runs.
-        """
-        records = self._records()
-        if not records.stages:
-            return
-        last = records.stages[-1]
-        wakes = [woken for woken in records.wakes if woken.stage < last.number]
-        reached = FlowRecords(records.stages, wakes, records.events)
-        with closing(
-            FlowRun(
-                self._saga,
-                self._stored.begun,
-                None,
-                reached,
-                self._app.by_saga,
-                limit=thread_limit(),
-            )
-        ) as run:
-            following: Next = run.start(last.at_ms)
-            while (
-                run.is_replaying
-                and isinstance(following, Send)
-                and (answers := self._lock_answers(following))
-            ):
-                following = run.answer(answers, last.at_ms)
-        if isinstance(following, Fail):
-            raise self._refusal(following.message, _NEW_FUNCTION)
-
-    def _lock_answers(self, send: Send) -> list[StepAnswer]:
-        """Return the locking steps' answers from their lock rows, if every step has a lock row."""
-        answers = []
-        for step in send.steps:
-            if step.operation in BUILT_IN:
-                answers.append(StepAnswer(step.name, NO_FIELDS))
-                continue
-            row = self._rows.get(step.name)
-            if (
-                not step.locking
-                or row is None
-                or not (row.is_open or row.state is RowState.REFUSED)
-            ):
-                return []
-            if row.fingerprint != fingerprint_of(step.operation, step.request):
-                raise self._refusal(
-                    f"the flow made a different request for {step.name} ({step.site})",
-                    _NEW_FUNCTION,
-                )
-            answers.append(StepAnswer(step.name, _as_reported(row.result), row.code, row.message))
-        return answers
-
-    def _records(self) -> FlowRecords:
-        return self._stored.flow or FlowRecords()
-
-    def _end(self) -> FlowEnd:
-        return (self._stored.decided.flow if self._stored.decided else None) or FlowEnd()
-
-
-def _as_reported(result: bytes) -> bytes:
-    """Return a stored result in the form that the service reports to the shard."""
-    return plain_result(result) if result.startswith(BEGINS_EXACT) else result
-
-
-def _differences(old: Any, new: Any, path: str = "") -> Iterator[tuple[str, Any]]:
-    if isinstance(old, list) and isinstance(new, list) and len(old) == len(new):
-        old, new = dict(enumerate(old)), dict(enumerate(new))
-    if isinstance(old, dict) and isinstance(new, dict):
-        for key in old | new:
-            yield from _differences(old.get(key, _ABSENT), new.get(key, _ABSENT), f"{path}.{key}")
-    elif old != new:
-        yield path.removeprefix("."), new
-
-
-def definitions_of(app: App, app_path: str, code: str) -> Definitions:
-    """Describe an imported app's sagas; `code` is the digest of its copy, or "".
-
-    Definitions are part of the deployment's record, so backups and copies include them. The write
-    that publishes the gateway's address also replaces the definitions. As a result, no transaction
-    begins before its definition is stored, and a failed start leaves the previous definitions in
-    place.
-    """
-    sagas = {version_key(saga.name, saga.version): _saga(app, saga) for saga in app.sagas}
-    migrations = {
-        one.name: [each.label for each in identities_of(getattr(one, "state_migrations", ()))]
-        for one in app.services
-    }
-    with_any = {service: names for service, names in migrations.items() if names}
-    return Definitions(app_path, code, _source_digest(app, app_path), sagas, with_any)
-
-
-def stored_definitions(place: Place) -> Definitions | None:
-    """Return the saga definitions of the last deployment that ran, or None if they are unknown."""
-    record = place.record()
-    if record is None:
-        return None
-    if record.definitions is not None:
-        return record.definitions
-    # Earlier releases stored the list of steps with the copy of the code. All installed apps share
-    # the same empty copy, so the list in an empty copy may describe a different app.
-    code = fetch_code(place, record.code)
-    if code is None or not code.files:
-        return None
-    sagas = {
-        key: SagaDefinition({one.step: StepDefinition(one.service, one.operation) for one in steps})
-        for key, steps in code.sagas.items()
-    }
-    return Definitions(record.app, record.code, None, sagas)
-
-
-def is_unchanged(before: Definitions | None, new: Definitions | None) -> bool:
-    if before is None or new is None:
-        return False
-    if before.source is None:
-        return (before.app, before.code) == (new.app, new.code)
-    return before == new
-
-
-def version_key(saga: str, version: int) -> str:
-    return f"{saga} {version}"
-
-
-def operation_of(app: App, service: str, operation: str) -> Operation:
-    return cast("BoundService", app.by_service[service]).bound[operation]
-
-
-def _saga(app: App, saga: Saga) -> SagaDefinition:
-    steps = {
-        step.name: StepDefinition(
-            step.service, step.operation, sorted(set(step.after)), _kind(app, step)
-        )
-        for step in saga.steps
-    }
-    operations = {
-        f"{service.name}.{name}": _handler_kind(app, service.name, name)
-        for service in (saga.services if isinstance(saga, Flow) else ())
-        for name in service.bound
-    }
-    return SagaDefinition(steps, saga.rollback_order.value, operations)
-
-
-def _kind(app: App, step: Step) -> str:
-    if step.is_performed:
-        return "after_commit" if step.after_commit else "after_abort"
-    return _handler_kind(app, step.service, step.operation)
-
-
-def _handler_kind(app: App, service: str, name: str) -> str:
-    """Name an operation's kind of handler, which determines where its holds are kept.
-
-    These names are stored, so they must not change.
-    """
-    operation = operation_of(app, service, name)
-    if operation.locks:
-        return "transact"
-    if operation.is_async:
-        return "async def"
-    kind = "def on SQL tables" if app.by_service[service].has_own_tables else "def"
-    return kind if operation.ask is None else f"{kind} with ask"
-
-
-def _source_digest(app: App, app_path: str) -> str:
-    """Hash the packages that define an app, because the copy of the code omits installed ones."""
-    flows = [saga for saga in app.sagas if isinstance(saga, Flow)]
-    parts = [
-        sys.modules.get(app_path.partition(":")[0]),
-        *map(type, app.services),
-        *(saga.input for saga in app.sagas),
-        *(step.request for saga in app.sagas for step in saga.steps),
-        *(flow.run for flow in flows),
-        *(event.model for flow in flows for event in flow.events),
-    ]
-    modules = {inspect.getmodule(one.func if isinstance(one, partial) else one) for one in parts}
-    packages = {_package_of(one) for one in modules if one and getattr(one, "__file__", None)}
-    digests = sorted(digest for package in packages for digest in _file_digests(package))
-    return hashlib.sha256(b"".join(digests)).hexdigest()[:16]
-
-
-def _package_of(module: ModuleType) -> Path:
-    path = Path(str(module.__file__))
-    for _ in range(module.__name__.count(".") + hasattr(module, "__path__")):
-        if (path.parent / "__init__.py").is_file():
-            path = path.parent
-    return path
-
-
-def _file_digests(path: Path) -> Iterator[bytes]:
-    with suppress(OSError):
-        if path.suffix == ".py":
-            yield hashlib.sha256(path.read_bytes()).digest()
-        elif (path / "__init__.py").is_file():
-            for inner in path.iterdir():
-                yield from _file_digests(inner)

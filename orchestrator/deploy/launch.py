@@ -9,8 +9,8 @@ import msgspec
 
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.deploy.app_definitions import stored_definitions
 from raytx.orchestrator.deploy.code_copy import DeployedCode
-from raytx.orchestrator.deploy.deploy_check import stored_definitions
 from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.import_path import import_path

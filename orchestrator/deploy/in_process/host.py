@@ -17,10 +17,10 @@ from functools import partial
 from msgspec.structs import replace
 
 from raytx.orchestrator.definitions.settings import Settings, make_settings
+from raytx.orchestrator.deploy.app_definitions import definitions_of
 from raytx.orchestrator.deploy.check_process import check_loaded_app
 from raytx.orchestrator.deploy.code_copy import DeployedCode, copy_code, remove_other_code
 from raytx.orchestrator.deploy.decimal_context import decimal_context_of
-from raytx.orchestrator.deploy.deploy_check import definitions_of
 from raytx.orchestrator.deploy.in_process.actor_group import ActorGroup
 from raytx.orchestrator.deploy.in_process.loaded_code import digest_of_loaded, imported_files
 from raytx.orchestrator.deploy.in_process.lock_keeper import LOCK_KEEPER

@@ -24,6 +24,7 @@ import ray
 from msgspec.structs import replace
 
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.deploy.app_definitions import definitions_of
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.child_process import Reporter
 from raytx.orchestrator.deploy.code_copy import (
@@ -33,7 +34,6 @@ from raytx.orchestrator.deploy.code_copy import (
     fetch_code,
     pack_code,
 )
-from raytx.orchestrator.deploy.deploy_check import definitions_of
 from raytx.orchestrator.deploy.launch import Supervision, checked_app, new_record
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import actor_names, log_serving

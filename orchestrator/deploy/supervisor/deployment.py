@@ -23,8 +23,8 @@ from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raytx.orchestrator.definitions.settings import Settings, make_settings
+from raytx.orchestrator.deploy.app_definitions import definitions_of
 from raytx.orchestrator.deploy.check_process import check_deploy
-from raytx.orchestrator.deploy.deploy_check import definitions_of
 from raytx.orchestrator.deploy.launch import (
     Supervision,
     checked_app,

@@ -9,12 +9,8 @@ import pytest
 from raytx import App, Flow, Tx
 from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.deploy.deploy_check import (
-    NextRequests,
-    _Replay,
-    definitions_of,
-    version_key,
-)
+from raytx.orchestrator.deploy.app_definitions import definitions_of, version_key
+from raytx.orchestrator.deploy.replay_check import NextRequests, Replay
 from raytx.orchestrator.wire.records import StoredTransaction
 from unit.actors.scripted_services import Script
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Right, saga_of
@@ -96,6 +92,6 @@ def test_the_deploy_check_accepts_a_saga_that_was_stopped_before_its_replay() ->
     txn = bench.core._open.by_id[bench.ids["second"]]
     app = App(services=[Left(), Right()], sagas=[saga])
     definition = definitions_of(app, "app", "").sagas[version_key(saga.name, saga.version)]
-    replay = _Replay(app, saga, StoredTransaction(txn.begun, txn.state), rows, definition)
+    replay = Replay(app, saga, StoredTransaction(txn.begun, txn.state), rows, definition)
     assert [row.step for _, row in rows] == ["s0", "s1"]
     replay.check(NextRequests(txn.id, {}))

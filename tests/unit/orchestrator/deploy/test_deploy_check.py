@@ -15,14 +15,10 @@ from raytx.orchestrator.admin.backup import back_up, copy_deployment
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy import check_process, deploy_check
+from raytx.orchestrator.deploy.app_definitions import definitions_of, stored_definitions
 from raytx.orchestrator.deploy.check_process import check_deploy
 from raytx.orchestrator.deploy.code_copy import CodeCopier
-from raytx.orchestrator.deploy.deploy_check import (
-    check_app,
-    definitions_of,
-    next_requests,
-    stored_definitions,
-)
+from raytx.orchestrator.deploy.deploy_check import check_app, next_requests
 from raytx.orchestrator.deploy.supervisor.deployment import (
     Supervision,
     new_record,
