@@ -102,6 +102,16 @@ def test_a_justified_retry_or_wait_is_not_reported(history: list) -> None:
     assert reported(history) == ""
 
 
+def test_a_decision_behind_a_refused_begun_leaves_no_work() -> None:
+    now_ms, texts = 0, []
+    phase = CalmPhase(lambda: now_ms, texts.append)
+    phase.sent(*DECIDED)
+    phase.not_begun(["t"])
+    now_ms = 1_000
+    phase.asked()
+    assert texts == []
+
+
 def test_a_record_that_the_log_left_unanswered_may_be_sent_once_more() -> None:
     texts = []
     phase = CalmPhase(lambda: 0, texts.append)

@@ -30,7 +30,6 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import (
     AppendReply,
     AppendRequest,
-    Begun,
     Decided,
     Ended,
     Record,
@@ -80,9 +79,8 @@ class CalmPhase:
         # Callers without an answer, and decided transactions that have not ended.
         self._callers = 0
         self._open: set[str] = set()
-        # The first transaction of each key, and the later ones, which the log never stores.
-        self._bound: dict[str, str] = {}
-        self._repeats: set[str] = set()
+        # The transactions that the log has not stored, usually because their key was in use.
+        self._refused: set[str] = set()
         # The steps that are waiting for their service or its provider now, and all steps that have
         # ever waited.
         self._waiting: set[Step] = set()
@@ -123,6 +121,11 @@ class CalmPhase:
         """Note that the log has not answered these records, so the shard must resend them."""
         self._sent.subtract(map(repr, records))
 
+    def not_begun(self, transactions: Iterable[str]) -> None:
+        """Note that the log has refused these Begun records, and thus any decision behind them."""
+        self._refused.update(transactions)
+        self._open -= self._refused
+
     def sent(self, method: str, body: Any) -> None:
         """Check a message. `method` is the message's name in traces."""
         if method == "poll":
@@ -152,12 +155,7 @@ class CalmPhase:
         for item in APPEND.decode(body).records:
             record = item.record
             self._once(repr(record))
-            if (
-                isinstance(record, Begun)
-                and self._bound.setdefault(record.key, record.transaction) != record.transaction
-            ):
-                self._repeats.add(record.transaction)
-            if isinstance(record, Decided) and record.transaction not in self._repeats:
+            if isinstance(record, Decided) and record.transaction not in self._refused:
                 self._open.add(record.transaction)
                 if record.code in _CONFLICTS and not self._slow:
                     self._needless(f"{record.transaction} is aborted with {record.code}")

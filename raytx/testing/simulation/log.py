@@ -28,6 +28,7 @@ from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import (
     AppendReply,
     AppendStatus,
+    Begun,
     StoredTransaction,
     TakeRequest,
 )
@@ -136,6 +137,11 @@ class SimulatedLog(SimulatedProcess, LogProcess):
                         one for one, got in answered if got.status is AppendStatus.BETWEEN_WAITS
                     ]
                     self.cluster.calm.unanswered([*held, *records[len(answered) :]])
+                    self.cluster.calm.not_begun(
+                        one.transaction
+                        for one, got in answered
+                        if isinstance(one, Begun) and got.status is not AppendStatus.STORED
+                    )
         return "answer"
 
     def _check_fence(self, call: SimulatedCall, reply: AppendReply) -> None:
