@@ -106,6 +106,7 @@ class ServiceActor(Actor):
         )
         self._in_doubt = InDoubtTracker(self._settings.in_doubt_after_ms)
         self._retention = Retention()
+        self._announced: dict[int, int] = {}
         breaker = self._settings.service_limits().breaker
         self._provider = Provider(spec.name, breaker, self._monotonic_s)
         self._pending: list[Work] = []
@@ -157,8 +158,8 @@ class ServiceActor(Actor):
             return _encode_replies(
                 [answer(command, Status.NOT_SERVING, *why) for command in batch.commands]
             )
-        if batch.epochs and self._state == "serving":
-            self._runner.announced = {**self._runner.announced, **batch.epochs}
+        if batch.epochs:
+            self._announced = self._announced | batch.epochs
         peer = f"{batch.sender}/{batch.incarnation}"
         retention = self._retention.joined(batch.watermark_ms, batch.exempt)
         if retention is not self._retention and self._may_purge_by(batch):
@@ -445,7 +446,7 @@ class ServiceActor(Actor):
     def _run(
         self, works: list[Work], retention: Retention, undo: UndoLog | None, stamp: int
     ) -> list[Handled]:
-        self._runner.undo = undo
+        self._runner.undo, self._runner.announced = undo, self._announced
         if undo is not None:
             undo.stamp = stamp
         return run_batch(self._runner, self._store, works, retention, self._process.wall_ms())

@@ -138,7 +138,7 @@ class BatchRunner:
     """Runs the batches of one service; used from one thread.
 
     The actor sets `quarantine` if the service has crashed before, and `undo` while snapshots are
-    being taken. It replaces `announced` when a shard announces its partitions' epochs. Only a
+    being taken. It sets `announced` to the epochs that the shards have announced. Only a
     serializable service has `locks`.
     """
 

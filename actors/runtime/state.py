@@ -441,13 +441,12 @@ class OperationState(State):
         try:
             # Try the fast path first, since most values contain only msgpack's native types.
             packed = packb(value, None, NATIVE_ONLY)
-        except TypeError:
-            packed = encode_value(key, value)
-        else:
             # msgpack packs a bytearray as bytes, so a bytearray needs an extension type. The bytes
             # of a number can look like binary data, but `to_builtins` changes only a bytearray.
             if may_contain_bytes(packed) and to_builtins(value, builtin_types=(bytes,)) != value:
                 packed = encode_value(key, value)
+        except TypeError:
+            packed = encode_value(key, value)
         self._writes[key] = packed
 
     def __delitem__(self, key: str) -> None:

@@ -46,7 +46,8 @@ class LoggedStep(Wire, frozen=True):
     name: str
     service: str
     operation: str
-    # The fingerprint of the operation and request; empty if `request` is set.
+    # The fingerprint of the operation and request. It is empty if `request` is set, and for the
+    # locking steps of a decision.
     fingerprint: bytes = b""
     # None means the default policy.
     finish_retry: RetryPolicy | None = None
