@@ -12,7 +12,7 @@ built-in step instead.
 
 from __future__ import annotations
 
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Collection, Coroutine, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -152,6 +152,8 @@ class FlowRun:
         self._function: Coroutine[Any, Any, Any] | None = None
         self.left_out: dict[StepIdentity, StepAnswer] = {}
         self._parts = _NO_PARTS
+        # The names of the left-out steps that a replay is about to send after all.
+        self._needed: Collection[str] = ()
         self.stays_open = self.has_log = self._is_asleep = False
         self._limit, self._may_run_again = limit, True
 
@@ -297,8 +299,9 @@ class FlowRun:
         locking = {step.name: step for step in self._parts.steps if step.answer is not None}
         following = self.restart(wall_ms)
         while isinstance(following, Send) and any(step.name in locking for step in following.steps):
-            known = []
-            for step in following.steps:
+            needed = [step for step in following.steps if step.name in self._needed]
+            answered, known = [step for step in following.steps if step not in needed], []
+            for step in answered:
                 before = locking.get(step.name)
                 if (
                     before is None
@@ -307,7 +310,21 @@ class FlowRun:
                 ):
                     return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, step.site))
                 known.append(before.answer)
+            if needed:
+                self._sent = needed
+                return self._advance(wall_ms, self._take(answered, known) or Send(needed, None))
             following = self.answer(known, wall_ms)
+        return following
+
+    def _send_after_all(self, steps: list[FlowStep], wall_ms: int) -> Next:
+        """Send steps that were left out as not needed, because the function needs them.
+
+        The other branches have moved on without these steps, which breaks the lockstep. The
+        function is therefore replayed up to the point at which it first asked for them.
+        """
+        self._needed = {step.name for step in steps}
+        following = self._replay(wall_ms)
+        self._needed = ()
         return following
 
     def _advance(self, wall_ms: int, following: Next | None = None) -> Next:
@@ -395,12 +412,14 @@ class FlowRun:
             return self._returned(wall_ms)
         if ask.wait is not None:
             return self._wait(ask.wait, wall_ms)
-        locking = []
+        locking, needed = [], []
         for step in ask.steps:
-            if step.answer is not None and not parts.take_back(step):
-                self.is_premature = True
-                message = f"on replay, the flow waited for {step.name}, which it had abandoned"
-                return Fail(ErrorCode.REPLAY, f"{message} ({step.site})", is_fault=True)
+            if step.answer is not None:
+                if not parts.take_back(step):
+                    self.is_premature = True
+                    message = f"on replay, the flow waited for {step.name}, which it had abandoned"
+                    return Fail(ErrorCode.REPLAY, f"{message} ({step.site})", is_fault=True)
+                needed.append(step)
             if step.name in self._flow.by_name:
                 return _fault(
                     f"{step.name!r} is also the name of an after_abort step: pass a different "
@@ -409,6 +428,8 @@ class FlowRun:
                 )
             if step.locking:
                 locking.append(step)
+        if needed:
+            return self._send_after_all(needed, wall_ms)
         return self._choose(ask.steps, locking, wall_ms)
 
     def _choose(self, steps: list[FlowStep], locking: list[FlowStep], wall_ms: int) -> Next | None:
@@ -461,7 +482,8 @@ class FlowRun:
         unsent = steps
         if self.left_out:
             for step in steps:
-                step.answer = self.left_out.get(identity_of(logged_step_of(step)))
+                if step.name not in self._needed:
+                    step.answer = self.left_out.get(identity_of(logged_step_of(step)))
             unsent = [step for step in steps if step.answer is None]
         # Within a part, the answers that abandon a step may still change, so they are not logged.
         if self._unlogged and unsent and not (parts.steps or later):

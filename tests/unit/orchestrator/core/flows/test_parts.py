@@ -241,6 +241,32 @@ def test_a_fallback_waits_for_a_silent_sibling_only_if_it_needs_it(is_needed):
     assert bench.state("right") == ({"b": 1} if is_needed else {})
 
 
+def test_a_sibling_that_is_needed_after_all_runs_before_the_next_steps_of_other_branches():
+    async def first(tx):
+        await step(tx, "left: need x")
+        return await step(tx, "right: get b")
+
+    async def function(tx, _):
+        try:
+            seen, _ = await tx.gather(first(tx), step(tx, "right: put b 1"))
+        except StepError:
+            await step(tx, "left: put rail 1")
+        else:
+            await step(tx, f"left: put saw {seen.values[0]}")
+
+    bench = bench_of(function)
+    bench.holds = lambda command: command.kind is Kind.PREPARE and b"put b" in command.request
+    bench.submit("it", it=[])
+    # The silent sibling is left out of the next execution, in which the first step succeeds.
+    bench.holds = lambda one: one.kind is Kind.PREPARE and one.transaction == bench.ids["it"]
+    bench.wait(1_100)
+    bench.submit(other=["left: put x 1"])
+    bench.release()
+    assert (bench.state("left"), bench.state("right")) == ({"x": 1, "saw": 1}, {"b": 1})
+    assert not any(b"saw None" in command.request for _, command in bench.sent)
+    assert_clean(bench)
+
+
 def test_a_provider_between_locking_steps_ends_a_part():
     bench = ChainBench()
     bench.submit(it=["left: put a 1", "provider: charge", "right: put b 1", "left: get a"])
