@@ -328,7 +328,10 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         for reply in replies:
             is_new = self._replied(sender, reply)
             cluster.coverage.replied(self.role, reply, to_zombie=cluster.is_zombie(sender.name))
-            if is_new and isinstance(target, SimulatedShard) and reply.status not in _UNFENCED:
+            # A replaced service may give a carried vote, because the log refuses that vote.
+            is_void = bool(reply.carried) and cluster.roles.get(self.role) is not self
+            is_fenced = is_new and not is_void and reply.status not in _UNFENCED
+            if is_fenced and isinstance(target, SimulatedShard):
                 self._check_fence(target, partition_of(reply.transaction))
             if (
                 reply.lock is not None
