@@ -210,8 +210,9 @@ class RemoteOwners:
     async def ask_holders(self, inquiries: list[Inquiry]) -> list[CommandBatch]:
         """Like `ask`, but for the frequent, routine inquiries about holders of contended locks.
 
-        An owner is looked up again only when the service has seen a later epoch of its partition. A
-        missing answer causes no error or warning.
+        An owner is looked up again only if the service has seen a later epoch of its partition, or
+        if the shard was silent or turned out not to be the owner. A missing answer causes no error
+        or warning.
         """
         for inquiry in inquiries:
             partition = partition_of(inquiry.transaction)
@@ -268,6 +269,11 @@ class RemoteOwners:
         answers = await _answered(
             {shard: self._inquire(shard, batch) for shard, batch in by_shard.items()}, silent
         )
+        # The number of shards may have changed, and a new owner with no commands to send would not
+        # make itself known.
+        for partition, shard in owners.items():
+            if shard not in answers or answers[shard].is_misdirected:
+                self._owners.pop(partition, None)
         return list(answers.values()), silent
 
     async def _known_shard_of(self, partition: int) -> int:

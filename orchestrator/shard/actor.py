@@ -212,7 +212,14 @@ class Shard(Actor):
         asleep = await self._look_up_inquiries(absent, commands) if absent else []
         return encode(
             CommandBatch(
-                SCHEMA_VERSION, "", "", commands, 0, [], self._stamp, self._history, asleep
+                SCHEMA_VERSION,
+                "",
+                "",
+                commands,
+                stamp=self._stamp,
+                history=self._history,
+                asleep=asleep,
+                is_misdirected=len(mine) < len(inquiries),
             )
         )
 

@@ -203,6 +203,8 @@ class CommandBatch(Wire, frozen=True):
     # The epoch of each of the shard's partitions, sent until the service has answered a call. The
     # service stores them all with one sync, instead of one sync for each partition.
     epochs: dict[int, int] = {}
+    # In a reply to inquiries, whether some were about a partition that this shard does not own.
+    is_misdirected: bool = False
 
 
 class ReplyBatch(Wire, frozen=True):

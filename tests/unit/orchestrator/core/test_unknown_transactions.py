@@ -27,6 +27,28 @@ class EmptyLog:
         return []
 
 
+def owner_of_partition_7(log: EmptyLog) -> Shard:
+    shard = Shard.__new__(Shard)
+    shard._state, shard._log = "serving", log
+    shard._core = Coordinator({}, open_max=1)
+    shard._core.take_partitions({7: 1}, [], 1_000)
+    shard._unknown = UnknownTransactions()
+    shard._stamp, shard._history, shard._process, shard._settings = 0, "", Process(), Settings()
+    shard._now_ms, shard._check_owner = lambda: 1_000, lambda _partition: None
+    return shard
+
+
+@pytest.mark.parametrize(
+    ("partition", "epoch", "is_misdirected"), [(7, 1, False), (7, 2, True), (8, 1, True)]
+)
+async def test_a_shard_says_when_it_is_asked_about_a_partition_that_it_does_not_own(
+    partition: int, epoch: int, is_misdirected: bool
+) -> None:
+    inquiry = Inquiry(make_id(5, partition, 1, 1), "pay", epoch)
+    answer = await owner_of_partition_7(EmptyLog()).inquire(msgspec.msgpack.encode([inquiry]))
+    assert msgspec.msgpack.decode(answer, type=CommandBatch).is_misdirected is is_misdirected
+
+
 async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
     monkeypatch: pytest.MonkeyPatch, occurred: Callable[..., None]
 ) -> None:
@@ -34,12 +56,8 @@ async def test_a_transaction_unknown_to_the_log_is_never_rolled_back(
     monkeypatch.setattr(
         shard_module, "log_event", lambda event, **fields: alarms.append({"event": event} | fields)
     )
-    shard, log, unknown_id = Shard.__new__(Shard), EmptyLog(), make_id(5, 7, 1, 1)
-    shard._state, shard._log = "serving", log
-    shard._core = Coordinator({}, open_max=1)
-    shard._core.take_partitions({7: 1}, [], 1_000)
-    shard._unknown = UnknownTransactions()
-    shard._stamp, shard._history, shard._process, shard._settings = 0, "", Process(), Settings()
+    log, unknown_id = EmptyLog(), make_id(5, 7, 1, 1)
+    shard = owner_of_partition_7(log)
     inquiry = msgspec.msgpack.encode([Inquiry(unknown_id, "pay", 1)])
     for now_ms in (1_000, 1_000, 1_000 + ALARM_AFTER_MS - 1, 1_000 + ALARM_AFTER_MS):
         # No alarm yet, because the transaction may have ended and been purged while the inquiry was

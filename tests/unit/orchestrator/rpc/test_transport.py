@@ -98,13 +98,22 @@ async def test_a_reply_without_a_decision_is_not_an_error():
     assert await RemoteOwners(port).ask([inquiry(0), inquiry(1)]) == [NOTHING]
 
 
-async def test_inquiries_about_lock_holders_skip_the_log_and_tolerate_silence():
-    deployment = Deployment("shard-1")
+async def test_inquiries_about_lock_holders_skip_the_log():
+    deployment = Deployment()
     owners = RemoteOwners(deployment.port)
     for _ in range(3):
-        assert len(await owners.ask_holders([inquiry(0), inquiry(1)])) == 1
-    assert await owners.ask_holders([inquiry(1)]) == []
+        assert len(await owners.ask_holders([inquiry(0), inquiry(1)])) == 2
     assert deployment.calls.count(("log", "owner")) == 2
+
+
+async def test_inquiries_about_lock_holders_tolerate_silence():
+    deployment = Deployment("shard-1")
+    owners = RemoteOwners(deployment.port)
+    assert len(await owners.ask_holders([inquiry(0), inquiry(1)])) == 1
+    assert await owners.ask_holders([inquiry(1)]) == []
+    deployment.calls.clear()
+    assert len(await owners.ask_holders([inquiry(0)])) == 1
+    assert deployment.calls == [("shard-0", "inquire")]
 
 
 async def test_an_empty_inquiry_makes_no_call():
@@ -176,3 +185,27 @@ async def test_wounds_follow_a_partition_to_its_new_owner() -> None:
         owner.update(shard=shard, epoch=epoch)
         await owners.ask_holders([msgspec.structs.replace(inquiry(0), epoch=epoch)])
     assert called == ["log", "shard-0", "shard-0", "log", "shard-1", "shard-1"]
+
+
+@pytest.mark.parametrize("old_shard", ["disowns the partition", "is gone"])
+async def test_wounds_reach_a_new_owner_that_has_sent_no_command_yet(old_shard) -> None:
+    owner, called = {"shard": 1, "epoch": 1}, []
+
+    class Port(NamedTuple):
+        actor: str
+        method: str
+
+        async def call(self, _payload):
+            called.append(self.actor)
+            if self.actor != "shard-1":
+                return msgspec.msgpack.encode(owner if self.actor == "log" else NOTHING)
+            if old_shard == "is gone":
+                raise SILENT
+            return msgspec.msgpack.encode(CommandBatch(1, "", "", [], is_misdirected=True))
+
+    owners = RemoteOwners(Port)
+    await owners.ask_holders([inquiry(0)])
+    owner.update(shard=0, epoch=2)
+    for _ in range(2):
+        await owners.ask_holders([inquiry(0)])
+    assert called == ["log", "shard-1", "log", "shard-0", "shard-0"]
