@@ -20,7 +20,7 @@ class Ownership(Enum):
     """What the log says about a shard's claim to a partition."""
 
     CURRENT = "the shard owns the partition under this epoch; no higher one came from the log"
-    MOVED = "another shard owns the partition: drop it"
+    MOVED = "the partition belongs to another shard: drop it"
     STALE = "a newer epoch or incarnation counts: end this process, its successor takes over"
 
 
@@ -35,6 +35,10 @@ def ownership_of(
     epoch.
     """
     owning_shard, owning_epoch, owning_incarnation = owner
+    if not epoch:
+        # The shard has no claim. The log may still name its predecessor, because the partition
+        # belongs to an added shard that has not started yet.
+        return Ownership.MOVED
     # After a database failover the partition has no owner, and this shard's successor must take it.
     if owning_shard != shard and owning_incarnation:
         return Ownership.MOVED

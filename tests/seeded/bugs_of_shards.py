@@ -51,6 +51,12 @@ SHARDS: Final = (
         ),
     ),
     Bug(
+        "a foreign partition makes a shard exit",
+        "after shards are added, a shard restarts at each inquiry until the new ones have started",
+        (Edit("raytx.orchestrator.core.fencing:ownership_of", "if not epoch:", "if False:"),),
+        "generated",
+    ),
+    Bug(
         "the shard's timer is never moved forward",
         "a retry waits for whichever timer was set before it",
         (Edit(f"{_SHARD}._set_timer", " and self._timer_due_ms <= due_ms", ""),),

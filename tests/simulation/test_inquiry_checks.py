@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import Options
 from raytx.testing.simulation.service import INQUIRIES_ASLEEP_MAX, SimulatedService
@@ -16,7 +17,7 @@ def service() -> SimulatedService:
     service = object.__new__(SimulatedService)
     vars(service).update(
         role="depot",
-        cluster=Mock(faulty=False, now_ms=10_000, options=Options(in_doubt_after_ms=400)),
+        cluster=Mock(faulty=False, shards=2, now_ms=10_000, options=Options(in_doubt_after_ms=400)),
         actor=Mock(_state="serving"),
         serving=True,
         calls=[],
@@ -44,9 +45,24 @@ def test_the_wait_for_another_inquiry_does_not_count_as_silence(service, waited_
 def test_only_an_abandoned_hold_justifies_inquiries_about_a_sleeper(
     service, abandoned, execution, alarms
 ) -> None:
-    flow = SimpleNamespace(wait=True, stages=[], abandoned=lambda: abandoned)
-    service.cluster.served_log().transactions = {"order": SimpleNamespace(flow=flow)}
-    inquiry = SimpleNamespace(transaction="order", step="hold", execution=execution, wound=False)
+    keep_asking(service, abandoned, execution)
+    assert service.cluster.violation.call_count == alarms
+
+
+@pytest.mark.parametrize(("serving", "alarms"), [("shard-0", 0), ("shard-1", 1)])
+def test_inquiries_about_a_sleeper_count_only_once_its_shard_serves(service, serving, alarms):
+    service.cluster.is_serving = lambda role: role == serving
+    keep_asking(service, {}, 1)
+    assert service.cluster.violation.call_count == alarms
+
+
+def keep_asking(service, abandoned, execution) -> None:
+    """Ask once too often about a flow that sleeps in partition 7."""
+    flow, order = (
+        SimpleNamespace(wait=True, stages=[], abandoned=lambda: abandoned),
+        make_id(5, 7, 1, 1),
+    )
+    service.cluster.served_log().transactions = {order: SimpleNamespace(flow=flow)}
+    inquiry = SimpleNamespace(transaction=order, step="hold", execution=execution, wound=False)
     for _ in range(INQUIRIES_ASLEEP_MAX + 1):
         service._check_lets_sleep([inquiry])
-    assert service.cluster.violation.call_count == alarms

@@ -90,9 +90,6 @@ class SimulatedCluster(Network):
         """Whether a caller's request prevents a skip of the clock; never in a random schedule."""
         return False
 
-    def is_serving(self, role: str) -> bool:
-        return role in self.roles and self.roles[role].serving
-
     def served_log(self) -> LogContents | None:
         log = self.log
         return log.contents if log is not None and log.serving else None

@@ -119,6 +119,9 @@ class Network(World):
     @abstractmethod
     def _make_process(self, role: str, number: int) -> SimulatedProcess: ...
 
+    def is_serving(self, role: str) -> bool:
+        return role in self.roles and self.roles[role].serving
+
     @property
     def wall_ms(self) -> int:
         """The time of the wall clock, in Unix ms."""

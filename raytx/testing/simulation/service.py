@@ -41,8 +41,8 @@ INQUIRE_MS_MAX = 2_000
 # stage: the previous batch, the command's own batch, an external call, and the following batch.
 SILENT_MS_MAX = 2 * REPORT_AFTER_MS
 DELAYS_MS = 50
-# The number of inquiries allowed about a sleeping flow. One inquiry is normally enough, but a shard
-# that is still recovering gives empty answers.
+# The number of inquiries allowed about a sleeping flow. One inquiry is normally enough, but several
+# may be in flight at once, and one may go to the flow's previous shard.
 INQUIRIES_ASLEEP_MAX = 4
 # The delays between a reply and a loss of writes. The longer ones race with the repeated commit.
 LOSS_AFTER_MS = (0, 0, 3, 30, 150, 300)
@@ -215,6 +215,10 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             if not one.execution and _is_abandoned(log.transactions.get(one.transaction), one.step)
         }
         for inquiry in (one for one in inquiries if one.transaction not in releasing):
+            owner = partition_of(inquiry.transaction) % self.cluster.shards
+            if not self.cluster.is_serving(f"shard-{owner}"):
+                # Nobody can answer before the flow's shard has started.
+                continue
             stored = log.transactions.get(inquiry.transaction)
             if stored and stored.flow and stored.flow.wait and not inquiry.wound:
                 key = (inquiry.transaction, inquiry.step, len(stored.flow.stages))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import chain
 from math import inf
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
@@ -16,6 +16,7 @@ from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.time_limit import TimeLimit, TookTooLongError
 from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
 from raytx.orchestrator.wire.messages import Command, Inquiry, OutcomeStatus, Reply, Status
@@ -132,6 +133,22 @@ class SimulatedShard(SimulatedProcess):
     def dying(self, _when: str) -> None:
         held = self.open if self.serving else None
         self.cluster.coverage.shard_dying(self.role, self.partitions, held, self.unlogged)
+
+    def end(self, error: BaseException) -> NoReturn:
+        if isinstance(error, SupersededError) and self._owns_all_it_claims():
+            text = f"{self.role} exits as superseded, although it owns all its partitions"
+            self.cluster.violation(Guarantee.EFFICIENT, text)
+        super().end(error)
+
+    def _owns_all_it_claims(self) -> bool:
+        log = self.cluster.served_log()
+        if log is None or not self.serving or not self.core.epochs:
+            return False
+        index, incarnation = self.actor._spec.index, self.actor._incarnation
+        return all(
+            log.owners.get(partition) == (partition, index, epoch, incarnation)
+            for partition, epoch in self.core.epochs.items()
+        )
 
     def arrived(self, request: NetworkMessage) -> None:
         coverage = self.cluster.coverage

@@ -25,3 +25,11 @@ def test_the_log_determines_partition_ownership(
     owner: tuple[int, int, str], expected: Ownership
 ) -> None:
     assert ownership_of(owner, shard=0, incarnation="me", epoch=4) is expected
+
+
+@pytest.mark.parametrize("owner", [(0, 3, "predecessor"), (1, 4, "other"), (-1, 0, "")])
+def test_a_partition_that_a_shard_never_took_does_not_make_it_stale(
+    owner: tuple[int, int, str],
+) -> None:
+    # After shards are added, the log names the previous owner until the new shard has started.
+    assert ownership_of(owner, shard=0, incarnation="me", epoch=0) is Ownership.MOVED
