@@ -45,7 +45,9 @@ class SerialState(OperationState):
 
     def take(self, key: str, amount: int) -> None:
         check_amount("take", key, amount)
-        value, held = checked_quantity("take", key, self.get(key, 0)), self._held(key)
+        value = checked_quantity("take", key, self.get(key, 0))
+        # Nothing is held of a value that the step has written itself.
+        held = self._held(key) if self._is_quantity(key) else 0
         if amount and value - held < amount:
             raise TooLittle(key, amount, value, held)
         self._change(key, value, -amount)
@@ -71,8 +73,12 @@ class SerialState(OperationState):
         writes = {key: value for key, value in self._writes.items() if key not in self.deltas}
         return HeldChange(step, service, writes, self.deltas, self.taken)
 
+    def _is_quantity(self, key: str) -> bool:
+        """Whether the step has changed the key only by takes and adds, if at all."""
+        return key in self.deltas or key not in self._writes
+
     def _change(self, key: str, value: int, delta: int) -> None:
-        if key in self.deltas or key not in self._writes:
+        if self._is_quantity(key):
             self.deltas[key] = self.deltas.get(key, 0) + delta
         super().__setitem__(key, value + delta)
 

@@ -1,12 +1,13 @@
 """Serial replay rejects histories that break a hold or overdraw a quantity."""
 
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from raytx import App, Flow, SerializableService, State, Tx
+from raytx import App, Flow, SerializableService, State, StepError, Tx
 from raytx.checkers.serial_replay import replay_serially
 from raytx.testing import given
 from raytx.testing.simulation import isolation
@@ -31,6 +32,15 @@ class Stock(SerializableService):
         state.add("tea", request.n)
         return request
 
+    def transact_empty_and_take(self, state: State, request: Count) -> Count:
+        state["tea"] = 0
+        return self.transact_take(state, request)
+
+
+async def catches_the_refusal(tx: Tx, count: Count) -> None:
+    with suppress(StepError):
+        await tx.step("stock.empty_and_take", count)
+
 
 def flow(operation, *, sleeps):
     async def run(tx: Tx, count: Count) -> None:
@@ -45,6 +55,7 @@ def flow(operation, *, sleeps):
 
 STOCK = Stock()
 FLOWS = [flow(one, sleeps=sleeps) for one in ("put", "take", "add") for sleeps in (False, True)]
+FLOWS.append(Flow(name="catch", input=Count, run=catches_the_refusal, services=[STOCK]))
 APP = App(services=[STOCK], sagas=FLOWS, opening=[("put", {"n": 5})])
 
 
@@ -106,3 +117,8 @@ def test_a_take_of_a_held_amount_is_found(history):
     records, rows = history(("hold_take", 3), ("add", 1), ("take", 3))
     (found,) = problems(during_the_sleep(records), rows)
     assert "has 5, of which 3 are held" in found
+
+
+def test_nothing_is_held_of_a_value_that_the_step_has_overwritten(history):
+    records, rows = history(("hold_take", 3), ("catch", 1))
+    assert problems(during_the_sleep(records), rows) == []
