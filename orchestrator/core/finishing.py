@@ -269,15 +269,21 @@ class Finishing:
 
     def _retry_finish(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         policy = progress.step.finish_retry
-        if progress.step.service == OWN_SERVICE and reply.code != progress.error_code:
-            # Park the step afresh, so that the operator sees why its target refuses it now.
-            progress.set_parked(parked=progress.parked and reply.status is not Status.NO)
-        progress.note_error(reply.code, reply.message)
-        self._delivery.log_step(txn, "retry", progress, reply)
         # Only a perform, or a commit at an external provider, can be refused. Such a refusal needs
         # an operator.
         refused = reply.status is Status.NO
-        if refused or policy.exhausted(progress.failures):
+        has_new_reason = (
+            progress.parked
+            and progress.step.service == OWN_SERVICE
+            and reply.code != progress.error_code
+            and (refused or reply.code == ErrorCode.UNKNOWN)
+        )
+        if has_new_reason:
+            # Park the step afresh, so that the operator sees why its target refuses it now.
+            progress.set_parked(parked=False)
+        progress.note_error(reply.code, reply.message)
+        self._delivery.log_step(txn, "retry", progress, reply)
+        if refused or has_new_reason or policy.exhausted(progress.failures):
             self._park(txn, progress, reply.code, reply.message)
         elif (
             progress.waits
