@@ -189,7 +189,7 @@ class Connection:
         self._full_until_s: dict[tuple[int, str], float] = {}
         # For each shard and saga, the time until which a service is down, and the shard's message.
         self._down_until_s: dict[tuple[int, str], tuple[float, str]] = {}
-        self._admission = AdmissionQueue(self._full_until_s)
+        self._admission = AdmissionQueue(self._full_until_s, self._shard_of)
         self._admission_timer: asyncio.TimerHandle | None = None
         # The time until which each submit may wait for admission, by request number. `_flush` moves
         # these submits to the admission queue.
@@ -357,6 +357,8 @@ class Connection:
             task.add_done_callback(self._closing.discard)
         self._in_doubt.update(map(_NUMBER, operations))
         self._send(operations)
+        self._admission.regroup()
+        self._admit()
 
     def fail(self, text: str) -> None:
         self._failure = text
@@ -430,7 +432,7 @@ class Connection:
             if end_s is None or not isinstance(request, SubmitRequest):
                 others.append(request)
             else:
-                self._admission.add((self._shard_of(request), request.saga), request, end_s)
+                self._admission.add(request, end_s)
         return others
 
     def _admit(self) -> None:
@@ -555,12 +557,14 @@ class Connection:
 class AdmissionQueue:
     """Submits that wait until their shard has room for their saga, oldest first."""
 
-    def __init__(self, full_until_s: Mapping[Slot, float]) -> None:
-        self._full_until_s = full_until_s
+    def __init__(
+        self, full_until_s: Mapping[Slot, float], shard_of: Callable[[SubmitRequest], int]
+    ) -> None:
+        self._full_until_s, self._shard_of = full_until_s, shard_of
         self._queues: dict[Slot, deque[SubmitRequest]] = {}
         # Requests by number. A request stays here until it is settled, because a request that has
         # been sent may be refused and have to wait again.
-        self._requests: dict[int, tuple[Slot, SubmitRequest, float]] = {}
+        self._requests: dict[int, tuple[SubmitRequest, float]] = {}
         # A heap of (deadline, request number).
         self._deadlines: list[tuple[float, int]] = []
         self._queued: set[int] = set()
@@ -571,24 +575,29 @@ class AdmissionQueue:
     def __contains__(self, number: int) -> bool:
         return number in self._requests
 
-    def add(self, slot: Slot, request: SubmitRequest, end_s: float) -> None:
+    def add(self, request: SubmitRequest, end_s: float) -> None:
         if len(self._deadlines) > 2 * len(self._requests) + _STALE_ENDS_MAX:
-            self._deadlines = sorted(
-                (end, number) for number, (_, _, end) in self._requests.items()
-            )
-        self._requests[request.number] = (slot, request, end_s)
+            self._deadlines = sorted((end, number) for number, (_, end) in self._requests.items())
+        self._requests[request.number] = (request, end_s)
         heapq.heappush(self._deadlines, (end_s, request.number))
-        self._queues.setdefault(slot, deque()).append(request)
+        self._queue_of(request).append(request)
         self._queued.add(request.number)
 
     def put_back(self, number: int, now_s: float) -> bool:
         """Queue a refused request again, or return False if its waiting time is over."""
-        slot, request, end_s = self._requests[number]
+        request, end_s = self._requests[number]
         if now_s >= end_s:
             return False
-        self._queues.setdefault(slot, deque()).appendleft(request)
+        self._queue_of(request).appendleft(request)
         self._queued.add(number)
         return True
+
+    def regroup(self) -> None:
+        """Sort the submits into new queues after the number of shards has changed."""
+        self._queues.clear()
+        for number, (request, _) in self._requests.items():
+            if number in self._queued:
+                self._queue_of(request).append(request)
 
     def forget(self, number: int) -> None:
         self._requests.pop(number, None)
@@ -619,6 +628,9 @@ class AdmissionQueue:
         """Return when to check the queue again, if no answer frees capacity before then."""
         untils = (self._full_until_s.get(slot, 0.0) for slot in self._queues)
         return min([self._deadlines[0][0], *(until_s for until_s in untils if until_s > now_s)])
+
+    def _queue_of(self, request: SubmitRequest) -> deque[SubmitRequest]:
+        return self._queues.setdefault((self._shard_of(request), request.saga), deque())
 
 
 class _ShardChannel(Channel[Request, OutcomeMessage]):

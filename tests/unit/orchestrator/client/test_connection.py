@@ -247,6 +247,32 @@ def test_a_submit_that_waits_for_capacity_can_be_abandoned(talk) -> None:
     assert [one.key for one in shard.submits].count("given up") == 1
 
 
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 1)])
+def test_a_waiting_submit_waits_for_its_new_shard_after_resharding(before, after) -> None:
+    key = next(key for key in map(str, range(99)) if partition_of_key(key) % 2)
+    old = Shard(full())
+    new = Shard(lambda one: full()(one) if one.saga == "s" else committed(one))
+    shards = [old, old]
+    connection = Connection(before, lambda number: shards[number])
+
+    async def reshard() -> None:
+        while not connection.refusal(key, "s"):  # noqa: ASYNC110 - no event signals a refusal
+            await asyncio.sleep(0.001)
+        shards[:] = new, new
+        connection.move(after, 10)
+
+    try:
+        waiting = patient(connection, key, 600_000)
+        connection.run(reshard())
+        # The new shard is asked at once, and is left alone after it has refused.
+        for number in range(5):
+            assert patient(connection, f"k{number}", 600_000, saga="t").outcome(10).committed
+        assert [one.key for one in new.submits].count(key) == 1
+        assert not waiting.done()
+    finally:
+        connection.close()
+
+
 def test_a_refusal_for_another_reason_is_reported_at_once(talk) -> None:
     connection = talk(
         Shard(
