@@ -86,7 +86,7 @@ class TwoPhaseCommit:
             self.decisions.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
         elif not is_early:
             txn.driver.start(txn)
-        elif txn.is_undecided and (execution := txn.execution) and execution.caution:
+        elif txn.is_undecided and _has_awaited_begun(txn):
             txn.driver.proceed(txn)
 
     def start_early(self, txn: Transaction) -> None:
@@ -186,3 +186,12 @@ class TwoPhaseCommit:
                 code=reply.code,
                 message=reply.message,
             )
+
+
+def _has_awaited_begun(txn: Transaction) -> bool:
+    """Whether `Prepares.send` has held back a step of an early transaction.
+
+    A flow without such a step may have proposed a stage, which it must not propose again.
+    """
+    is_cautious = txn.execution is not None and txn.execution.caution
+    return bool(is_cautious) and any(one.phase is Phase.WAITING for one in txn.steps.values())

@@ -256,7 +256,7 @@ def test_a_waiting_submit_waits_for_its_new_shard_after_resharding(before, after
     connection = Connection(before, lambda number: shards[number])
 
     async def reshard() -> None:
-        while not connection.refusal(key, "s"):  # noqa: ASYNC110 - no event signals a refusal
+        while not connection.refusal(key, "s"):
             await asyncio.sleep(0.001)
         shards[:] = new, new
         connection.move(after, 10)

@@ -103,7 +103,8 @@ class ChainBench:
         loses: returns whether a reply is lost.
         stale: the keys of the transactions whose partition another shard has taken.
         on_command: is called before a command is delivered.
-        unappended: the Begun records that wait for a later record.
+        is_log_slow: whether appends wait for `let_log_catch_up`.
+        unappended: the records that wait for a later record, or for a slow log.
         appends: the decisions of each append that had any.
     """
 
@@ -120,6 +121,7 @@ class ChainBench:
         self._engines = {name: MemoryEngine() for name in self.services}
         self.stores, self.runners, self.unappended = {}, {}, []
         self.on_command: Callable[[Command], None] = lambda _: None
+        self.is_log_slow = False
         for name in self.services:
             self.restart(name)
         partitions = list(range(PARTITIONS))
@@ -167,6 +169,10 @@ class ChainBench:
         self._held = []
         self.run(effects)
 
+    def let_log_catch_up(self) -> None:
+        records, self.unappended, self.is_log_slow = self.unappended, [], False
+        self.run(self._append(records))
+
     def cancel(self, key: str) -> None:
         self.holds, self._held = lambda _: False, []
         self.run(self.core.cancel(ReplyTo(key, 0), key, "", self.now_ms))
@@ -197,9 +203,8 @@ class ChainBench:
             self.events += [one.event for one in effects.log_events if one.level != "DEBUG"]
             self.unappended += effects.records
             following = Effects()
-            if self.unappended and (
-                effects.needs_append or len(effects.records) > len(effects.early)
-            ):
+            is_urgent = effects.needs_append or len(effects.records) > len(effects.early)
+            if self.unappended and is_urgent and not self.is_log_slow:
                 records, self.unappended = self.unappended, []
                 following = self._append(records)
             for service, commands in effects.commands.items():

@@ -1,16 +1,21 @@
 """Votes that travel to the log with the decision, and transactions that start before Begun."""
 
+from contextlib import suppress
+from datetime import timedelta
+
 import pytest
 
+from raytx import Flow, StepError, Tx
 from raytx.actors.runtime.batch import run_batch
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.core.effects import ReplyTo
+from raytx.orchestrator.core.executions import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.core.inquiries import answer_unknown
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
 from raytx.orchestrator.wire.messages import Caution, Inquiry, Kind, OutcomeStatus, Until
-from raytx.orchestrator.wire.records import AppendStatus, Begun, RedoRequest
-from unit.actors.scripted_services import NOW_MS, txn
-from unit.orchestrator.core.chain_bench import ChainBench, saga_of
+from raytx.orchestrator.wire.records import AppendStatus, Begun, RedoRequest, Staged
+from unit.actors.scripted_services import NOW_MS, Script, txn
+from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Provider, saga_of
 
 ORDER = ["left: add a 1; take q 1", "right: add b 2"]
 
@@ -154,6 +159,38 @@ def test_nothing_is_stored_before_begun():
 def assert_begun_unless_carried(bench, command):
     if command.caution or not command.execution:
         assert bench.log.tables.stored([command.transaction])
+
+
+def with_fallbacks(attempts: int) -> Flow:
+    """Return a flow that gives its stock steps 100 ms each, and pays whether or not they work."""
+
+    async def run(tx: Tx, _: Program) -> None:
+        script, timeout = Script(lines=["add a 1"]), timedelta(milliseconds=100)
+        for number in range(attempts):
+            with suppress(StepError):
+                await tx.step("left.run", script, name=f"s{number}", timeout=timeout)
+        await tx.step("provider.run", Script(lines=["pay"]), name="pay")
+
+    return Flow(name="fallbacks", input=Program, run=run, services=[Left(), Provider()])
+
+
+def test_a_step_does_not_time_out_while_it_waits_for_begun():
+    bench = early(with_fallbacks(1))
+    bench.is_log_slow = True
+    bench.submit("fallbacks", order=[])
+    bench.wait(500)
+    bench.let_log_catch_up()
+    assert (bench.said("order"), bench.state("left")) == ([], {"a": 1, "q": 5})
+
+
+def test_a_stage_that_is_proposed_before_begun_is_stored_is_proposed_once():
+    bench = early(with_fallbacks(RESTARTS_BEFORE_STRICT))
+    bench.is_log_slow, bench.holds = True, lambda command: command.execution > 0
+    bench.submit("fallbacks", order=[])
+    bench.wait(2_000)
+    assert [type(record) for record in bench.unappended] == [Begun, Staged]
+    bench.let_log_catch_up()
+    assert (bench.said("order"), bench.state("left")) == ([], {"q": 5})
 
 
 def test_a_repeated_key_gets_the_first_outcome_and_changes_nothing():
