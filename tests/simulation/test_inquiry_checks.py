@@ -8,8 +8,11 @@ import pytest
 
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.records import Staged
 from raytx.testing import Options
 from raytx.testing.simulation.service import INQUIRIES_ASLEEP_MAX, SimulatedService
+
+SLEEPER = make_id(5, 7, 1, 1)
 
 
 @pytest.fixture
@@ -27,6 +30,7 @@ def service() -> SimulatedService:
         _asked_asleep=Counter(),
         _held={("order", "hold"): 0},
     )
+    service.cluster.roles = {"shard-1": SimpleNamespace(unlogged=[])}
     return service
 
 
@@ -56,13 +60,17 @@ def test_inquiries_about_a_sleeper_count_only_once_its_shard_serves(service, ser
     assert service.cluster.violation.call_count == alarms
 
 
+@pytest.mark.parametrize(("unconfirmed", "alarms"), [(SLEEPER, 0), ("another", 1)])
+def test_inquiries_count_only_once_the_shard_knows_of_the_sleep(service, unconfirmed, alarms):
+    service.cluster.roles["shard-1"].unlogged = [Mock(Staged, transaction=unconfirmed)]
+    keep_asking(service, {}, 1)
+    assert service.cluster.violation.call_count == alarms
+
+
 def keep_asking(service, abandoned, execution) -> None:
     """Ask once too often about a flow that sleeps in partition 7."""
-    flow, order = (
-        SimpleNamespace(wait=True, stages=[], abandoned=lambda: abandoned),
-        make_id(5, 7, 1, 1),
-    )
-    service.cluster.served_log().transactions = {order: SimpleNamespace(flow=flow)}
-    inquiry = SimpleNamespace(transaction=order, step="hold", execution=execution, wound=False)
+    flow = SimpleNamespace(wait=True, stages=[], abandoned=lambda: abandoned)
+    service.cluster.served_log().transactions = {SLEEPER: SimpleNamespace(flow=flow)}
+    inquiry = SimpleNamespace(transaction=SLEEPER, step="hold", execution=execution, wound=False)
     for _ in range(INQUIRIES_ASLEEP_MAX + 1):
         service._check_lets_sleep([inquiry])

@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from pydantic import BaseModel
 
@@ -28,7 +28,7 @@ from raytx.orchestrator.shard.actor import ServiceChannel
 from raytx.orchestrator.storage.tables import ALL_ROWS
 from raytx.orchestrator.wire.ids import began_ms_of, partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
-from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
+from raytx.orchestrator.wire.records import Decided, Decision, Staged, StoredTransaction
 from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import Network, NetworkMessage, SimulatedProcess
@@ -215,9 +215,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             if not one.execution and _is_abandoned(log.transactions.get(one.transaction), one.step)
         }
         for inquiry in (one for one in inquiries if one.transaction not in releasing):
-            owner = partition_of(inquiry.transaction) % self.cluster.shards
-            if not self.cluster.is_serving(f"shard-{owner}"):
-                # Nobody can answer before the flow's shard has started.
+            if not self._shard_is_informed(inquiry.transaction):
                 continue
             stored = log.transactions.get(inquiry.transaction)
             if stored and stored.flow and stored.flow.wait and not inquiry.wound:
@@ -226,6 +224,16 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 if self._asked_asleep[key] > INQUIRIES_ASLEEP_MAX:
                     text = f"{self.role} keeps asking about {inquiry.transaction}, which sleeps"
                     self.cluster.violation(Guarantee.EFFICIENT, text)
+
+    def _shard_is_informed(self, transaction: str) -> bool:
+        """Whether the transaction's shard has started, and has the log's reply to its stages."""
+        role = f"shard-{partition_of(transaction) % self.cluster.shards}"
+        if not self.cluster.is_serving(role):
+            return False
+        unlogged = cast(SimulatedShard, self.cluster.roles[role]).unlogged
+        return not any(
+            isinstance(one, Staged) and one.transaction == transaction for one in unlogged
+        )
 
     def _check_decided(self, command: Command) -> None:
         if command.kind is Kind.PREPARE:
