@@ -20,6 +20,9 @@ from simulation.hunt import report
 from simulation.programs import Machine, Op, Program
 
 CROWD = {"transactions": 8, "mix": 0.5, "delay_ms": 30, "ticks": False}
+# Any change of timing reshuffles the schedules, so a search needs room for many failures. The
+# rarest planted bug shows in about one schedule of 40.
+SEEDS_MAX = 1_000
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -56,7 +59,7 @@ def test_a_few_schedules_cover_every_situation(monkeypatch) -> None:
 def first_failure(*, on_disk: bool = False, **options) -> schedule.Run:
     runs = (
         simulator(on_disk=on_disk).run(seed, Options(first_example=100 * seed, **CROWD | options))
-        for seed in range(60)
+        for seed in range(SEEDS_MAX)
     )
     return next(run for run in runs if run.violation)
 
@@ -75,7 +78,7 @@ async def _keep_lock_rows(*_) -> None: ...
             Migrator,
             "_finish_locking_steps",
             _keep_lock_rows,
-            {"migrations": 1, "lose": 0.3, "phase_ms": 1_500, "transactions": 16},
+            {"migrations": 2, "mix": 0.0, "phase_ms": 500, "transactions": 16},
         ),
     ],
 )
