@@ -42,6 +42,16 @@ def test_the_wait_for_another_inquiry_does_not_count_as_silence(service, waited_
     assert service.cluster.violation.call_count == alarms
 
 
+@pytest.mark.parametrize(("execution", "alarms"), [(1, 1), (2, 0)])
+def test_an_unanswered_prepare_counts_only_within_its_execution(service, execution, alarms):
+    sender = SimpleNamespace(unanswered={})
+    service._arrived(sender, Command("order", "take", Kind.PREPARE, 1, 1, "run", execution=1))
+    service.cluster.now_ms += 60_000
+    again = Command("order", "take", Kind.PREPARE, 1, 1, "run", execution=execution)
+    service._arrived(sender, again)
+    assert service.cluster.violation.call_count == alarms
+
+
 @pytest.mark.parametrize(
     ("abandoned", "execution", "alarms"),
     [({}, 0, 1), ({"other": False}, 0, 1), ({"hold": False}, 1, 1), ({"hold": False}, 0, 0)],

@@ -290,6 +290,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         now_ms, key = self.cluster.now_ms, (command.transaction, command.step)
         name = f"{command.kind.name} of {command.transaction} {command.step}"
         before = sender.unanswered.get((*key, command.kind))
+        if before and command.kind is Kind.PREPARE and before.command.execution < command.execution:
+            # A service need not answer the prepares of an execution that has been replaced.
+            before = None
         since_ms = now_ms if before is None else before.since_ms
         if not self.serving or self.actor._state != "serving":  # noqa: SLF001
             # Do not expect a reply, because the actor rejects the command unless it starts serving
