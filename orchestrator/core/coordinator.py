@@ -680,6 +680,8 @@ class Coordinator:
             # The log may still bind the key to another transaction.
             txn.subscribers.append(subscriber)
             self._call.effects.needs_append = True
+            if subscriber.cancel and txn.is_early:
+                self._protocol.decisions.decide_cancelled(txn)
         elif self._recovery.fits(subscriber, txn.begun):
             self._recovery.join(txn, [subscriber])
         else:

@@ -52,6 +52,9 @@ class Decisions:
         self._call.append(chains.guarded(execution, decided))
         chains.pass_tickets(execution, decided)
 
+    def decide_cancelled(self, txn: Transaction) -> None:
+        self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
+
     def decide_abort(
         self,
         txn: Transaction,

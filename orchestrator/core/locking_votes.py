@@ -73,7 +73,7 @@ class LockingVotes:
         txn.deciding = None
         if txn.cancelled:
             execution_of(txn).is_concluding = False
-            self._decisions.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
+            self._decisions.decide_cancelled(txn)
             return
         for progress in txn.steps.values():
             if progress.phase is Phase.SENT or (progress.error_code and not progress.phase):

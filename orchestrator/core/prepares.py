@@ -57,7 +57,8 @@ class Prepares:
         if txn.run_state is _NEW and txn.execution is not None and txn.execution.caution:
             # The service would store this vote. `TwoPhaseCommit.start` continues after Begun.
             # Until then the step cannot time out, because the delay is not its service's.
-            progress.stop_timers()
+            for one in (progress, txn.execution.failed.get(step.name, progress)):
+                one.stop_timers()
             self._call.effects.needs_append = True
             return
         if self._service_limits.open_breakers and self._delivery.blocked_by_breaker(txn, progress):

@@ -125,9 +125,7 @@ class Recovery:
                 txn.cancelled = True
                 self._parking.unpark(txn)
                 if txn.run_state in (RunState.RUNNING, RunState.RESUMED):
-                    self._protocol.decisions.decide_abort(
-                        txn, ErrorCode.CANCELLED, "cancelled by the caller"
-                    )
+                    self._protocol.decisions.decide_cancelled(txn)
         self._protocol.finishing.report_outcome(txn)
 
     def retry_parked(self, txn: Transaction) -> None:
@@ -312,9 +310,7 @@ class Recovery:
                 txn, ErrorCode.QUARANTINED, "its shard crashed whenever it was resumed"
             )
         elif txn.cancelled:
-            self._protocol.decisions.decide_abort(
-                txn, ErrorCode.CANCELLED, "cancelled by the caller"
-            )
+            self._protocol.decisions.decide_cancelled(txn)
         elif self._call.now_ms >= txn.deadline_ms:
             self._protocol.decisions.decide_abort(
                 txn,

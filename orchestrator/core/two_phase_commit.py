@@ -25,7 +25,6 @@ from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.trials import Trials
 from raytx.orchestrator.core.votes import Votes
-from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.orchestrator.wire.records import TransactionState
 
@@ -83,7 +82,7 @@ class TwoPhaseCommit:
         if txn.run_state is _NEW:
             txn.move_run(RunEvent.BEGIN)
         if txn.cancelled:
-            self.decisions.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
+            self.decisions.decide_cancelled(txn)
         elif not is_early:
             txn.driver.start(txn)
         elif txn.is_undecided and _has_awaited_begun(txn):

@@ -14,8 +14,9 @@ from raytx.orchestrator.core.inquiries import answer_unknown
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
 from raytx.orchestrator.wire.messages import Caution, Inquiry, Kind, OutcomeStatus, Until
 from raytx.orchestrator.wire.records import AppendStatus, Begun, RedoRequest, Staged
-from unit.actors.scripted_services import NOW_MS, Script, txn
-from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Provider, saga_of
+from unit.actors import scripted_services
+from unit.actors.scripted_services import NOW_MS, Script, Seen, txn
+from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Provider, Right, saga_of
 
 ORDER = ["left: add a 1; take q 1", "right: add b 2"]
 
@@ -181,6 +182,42 @@ def test_a_step_does_not_time_out_while_it_waits_for_begun():
     bench.wait(500)
     bench.let_log_catch_up()
     assert (bench.said("order"), bench.state("left")) == ([], {"a": 1, "q": 5})
+
+
+def test_a_step_that_has_failed_once_does_not_time_out_while_it_waits_for_begun(monkeypatch):
+    async def run(tx: Tx, _: Program) -> None:
+        too_large = Script(lines=[f"fill a {CARRIED_BYTES_MAX}"])
+        await tx.gather(
+            tx.step("right.run", Script(lines=["fail"]), name="r", timeout=timedelta(seconds=2)),
+            tx.step("left.run", too_large, name="l"),
+        )
+
+    def run_script(_state, request: Script) -> Seen:
+        if request.lines == ["fail"] and errors:
+            raise errors.pop()
+        return Seen(values=[]) if request.lines == ["fail"] else real(_state, request)
+
+    errors, real = [OSError("once")], scripted_services.run_script
+    monkeypatch.setattr(scripted_services, "run_script", run_script)
+    bench = early(Flow(name="both", input=Program, run=run, services=[Left(), Right()]))
+    bench.is_log_slow = True
+    bench.submit("both", order=[])
+    bench.wait(2_950)
+    bench.hold("order", "r")
+    bench.let_log_catch_up()
+    bench.wait(1_200)
+    bench.release()
+    assert (errors, bench.said("order")) == ([], [])
+
+
+def test_a_cancel_does_not_wait_for_begun():
+    bench = early()
+    bench.is_log_slow, bench.holds = True, lambda _: True
+    bench.submit(order=ORDER)
+    bench.run(bench.core.cancel(ReplyTo("cancel", 0), "order", "", bench.now_ms))
+    bench.release()
+    bench.let_log_catch_up()
+    assert (bench.said("cancel"), bench.said("order")) == ("E_CANCELLED", "E_CANCELLED")
 
 
 def test_a_stage_that_is_proposed_before_begun_is_stored_is_proposed_once():
