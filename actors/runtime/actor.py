@@ -359,19 +359,20 @@ class ServiceActor(Actor):
 
     async def _redo_commits(self, held: list[Key]) -> None:
         """Apply the commits that may have been reported and then lost; see `unsynced`."""
-        votes = await self._owner.redo(self._spec.name, self._store.tables.epoch)
+        redo = await self._owner.redo(self._spec.name, self._store.tables.epoch)
         if self._locking is None:
             # The service may have been serializable in the previous release.
-            if votes:
-                await self._writer.result(partial(self._runner.check_applied, votes))
+            if redo.votes:
+                await self._writer.result(partial(self._runner.check_applied, redo.votes))
             return
         works = []
         if held:
             position = await call_until_answered(self._owner.position)
             commits = commits_to_redo(self._runner.still_open(held).values(), position)
             works = [Work(command, "") for command in commits]
-        if works := works + self._locking.commits_of(votes):
-            await self._writer.result(partial(self._run, works, self._retention, None, 0))
+        if works := works + self._locking.commits_of(redo.votes):
+            retention = self._retention.joined(redo.watermark_ms, redo.exempt)
+            await self._writer.result(partial(self._run, works, retention, None, 0))
             for work in works:
                 self._in_doubt.remove((work.command.transaction, work.command.step))
 

@@ -17,7 +17,7 @@ from raytx.actors.runtime.migration_identity import (
 )
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.state_migrations import PROGRESS_EVERY, StateMigration, migrated_copy
-from raytx.actors.runtime.store import Store, lock_columns
+from raytx.actors.runtime.store import Retention, Store, lock_columns
 from raytx.orchestrator.core.executions import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
@@ -79,14 +79,17 @@ class Migrator:
         # Lock rows from when the service was serializable would otherwise outlast the migration,
         # and later write their old form into the new state.
         await self._writer.result(runner.check_kind)
-        votes = await self._owner.redo(self._service.name, self._store.tables.epoch)
+        redo = await self._owner.redo(self._service.name, self._store.tables.epoch)
         if isinstance(runner, SerializableRunner):
-            await self._finish_locking_steps(runner, now_ms)
-            await self._run(runner, runner.commits_of(votes), now_ms)
+            retention = Retention(redo.watermark_ms, frozenset(redo.exempt))
+            await self._finish_locking_steps(runner, retention, now_ms)
+            await self._run(runner, runner.commits_of(redo.votes), retention, now_ms)
         else:
-            await self._writer.result(partial(runner.check_applied, votes))
+            await self._writer.result(partial(runner.check_applied, redo.votes))
 
-    async def _finish_locking_steps(self, runner: BatchRunner, now_ms: int) -> None:
+    async def _finish_locking_steps(
+        self, runner: BatchRunner, retention: Retention, now_ms: int
+    ) -> None:
         """Apply the decided lock rows, turn logged parts into holds, and drop the other rows."""
         inquiries = list(runner.still_open(runner.open_keys(ALL_ROWS)).values())
         if not inquiries:
@@ -97,11 +100,12 @@ class Migrator:
         position = await call_until_answered(self._owner.position)
         flows = await call_until_answered(load)
         works = [Work(command, "") for command in _decisions(inquiries, position, flows)]
-        await self._run(runner, works, now_ms)
+        await self._run(runner, works, retention, now_ms)
 
-    async def _run(self, runner: BatchRunner, works: list[Work], now_ms: int) -> None:
-        store = self._store
-        await self._writer.result(partial(run_batch, runner, store, works, store.retention, now_ms))
+    async def _run(
+        self, runner: BatchRunner, works: list[Work], retention: Retention, now_ms: int
+    ) -> None:
+        await self._writer.result(partial(run_batch, runner, self._store, works, retention, now_ms))
 
     async def _await_new_owners(
         self, inquiries: Sequence[Inquiry], flows: Mapping[str, FlowRecords]

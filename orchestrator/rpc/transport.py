@@ -25,6 +25,7 @@ from raytx.orchestrator.wire.records import (
     LoadRequest,
     Pauses,
     Redo,
+    RedoReply,
     RedoRequest,
     ScheduleMove,
     ScheduleState,
@@ -233,7 +234,7 @@ class RemoteOwners:
         """Return a partition's current epoch; raise `IndefiniteError` like `position`."""
         return int(msgspec.msgpack.decode(await self._owner.call(partition))["epoch"])
 
-    async def redo(self, service: str, epoch: int) -> list[Redo]:
+    async def redo(self, service: str, epoch: int) -> RedoReply:
         """Announce a store's new epoch, and return the carried votes that the log has for it.
 
         This waits until the log answers.
@@ -242,9 +243,10 @@ class RemoteOwners:
         while True:
             request = encode(RedoRequest(service, epoch, found[-1].sequence if found else 0))
             reply = await call_until_answered(partial(self._redo.call, request))
-            if not (page := msgspec.msgpack.decode(reply, type=list[Redo])):
-                return found
-            found += page
+            page = msgspec.msgpack.decode(reply, type=RedoReply)
+            if not page.votes:
+                return msgspec.structs.replace(page, votes=found)
+            found += page.votes
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Register a service's database with the log; return the reason for a refusal, or ""."""

@@ -276,7 +276,7 @@ class TransactionLog(Actor):
         return reason.encode()
 
     async def redo(self, payload: bytes) -> bytes:
-        """Store the epoch of a `RedoRequest`, and reply with a list of `Redo`."""
+        """Store the epoch of a `RedoRequest`, and reply with a `RedoReply`."""
         request = msgspec.msgpack.decode(payload, type=RedoRequest)
         found = await (await self._serving()).call(lambda store: store.redo(request))
         return msgspec.msgpack.encode(found)

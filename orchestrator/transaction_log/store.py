@@ -68,6 +68,7 @@ from raytx.orchestrator.wire.records import (
     Pauses,
     Pin,
     Redo,
+    RedoReply,
     RedoRequest,
     ScheduleMove,
     ScheduleState,
@@ -291,10 +292,10 @@ class LogStore:
         self._on_reserved_space(lambda: self._save_store(name, uuid, sequence))
         return ""
 
-    def redo(self, request: RedoRequest) -> list[Redo]:
+    def redo(self, request: RedoRequest) -> RedoReply:
         """Refuse the carried votes of a service's earlier epochs, and return those in the log.
 
-        The service repeats the request until the reply is empty, because a reply has a size limit.
+        The service repeats the request until a reply has no votes, because of its size limit.
         """
         service = request.service
         if request.epoch > self._service_epochs.get(service, 0):
@@ -307,7 +308,8 @@ class LogStore:
             for votes in self.votes()
             if votes.sequence > request.after and (rows := votes.rows_at(service))
         ]
-        return found[: count_that_fits(found, lambda one: sum(map(len, one.rows)), REPLY_BYTES_MAX)]
+        count = count_that_fits(found, lambda one: sum(map(len, one.rows)), REPLY_BYTES_MAX)
+        return RedoReply(found[:count], *self.retention)
 
     def votes(self) -> list[StoredVotes]:
         return read_votes(self.tables.vote_rows(), self.tables.damaged)

@@ -679,6 +679,18 @@ class Redo(Wire, frozen=True):
     rows: list[bytes]
 
 
+class RedoReply(Wire, frozen=True):
+    """The commits to redo, and the log's retention, which keeps their ledger rows.
+
+    A commit may be exempt from a watermark that other shards still send without that exemption. If
+    the service then purged the commit's rows, its next start would redo the commit again.
+    """
+
+    votes: list[Redo]
+    watermark_ms: int
+    exempt: list[str]
+
+
 class DueRequest(Wire, frozen=True):
     """A shard asks which sleepers of its partitions are due."""
 

@@ -31,7 +31,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.records import RedoReply, encode
 
 
 class Life(msgspec.Struct):
@@ -119,7 +119,7 @@ app = App([Labels()], [])
 
 class Owner:
     async def redo(self, *_):
-        return []
+        return RedoReply([], 0, [])
 
     async def register(self, *_):
         return ""

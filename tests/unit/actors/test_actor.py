@@ -31,7 +31,7 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
-from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.records import RedoReply, encode
 
 P, C, R = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
 
@@ -111,7 +111,7 @@ class Owner:
         self.answered = asyncio.Event()
 
     async def redo(self, *_):
-        return []
+        return RedoReply([], 0, [])
 
     async def register(self, name, uuid, sequence):
         assert name == "purse"

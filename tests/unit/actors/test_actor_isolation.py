@@ -30,7 +30,7 @@ from raytx.orchestrator.wire.messages import (
     QueryRequest,
     ReplyBatch,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.records import RedoReply, encode
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,
@@ -84,7 +84,7 @@ class Rig(ServiceProcess):
         return Store(MemoryServiceTables(self.journal))
 
     async def redo(self, *_):
-        return []
+        return RedoReply([], 0, [])
 
     async def register(self, *_):
         return ""

@@ -146,7 +146,7 @@ class ChainBench:
         kind = SerializableRunner if service.is_serializable else BatchRunner
         self.stores[name], self.runners[name] = store, kind(name, service.bound, store)
         if service.is_serializable:
-            votes = self.log.redo(RedoRequest(name, store.tables.epoch))
+            votes = self.log.redo(RedoRequest(name, store.tables.epoch)).votes
             self.runners[name].run(self.runners[name].commits_of(votes), Retention(), self.now_ms)
 
     def submit(self, saga: str = "flow", **programs: list[str]) -> None:

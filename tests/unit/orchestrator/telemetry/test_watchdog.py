@@ -46,6 +46,7 @@ from raytx.orchestrator.wire.records import (
     AppendResult,
     AppendStatus,
     Decided,
+    RedoReply,
     TakeReply,
     TakeRequest,
     encode,
@@ -260,8 +261,8 @@ class Owner:
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         return ""
 
-    async def redo(self, name: str, epoch: int) -> list:
-        return []
+    async def redo(self, name: str, epoch: int) -> RedoReply:
+        return RedoReply([], 0, [])
 
     async def ask(self, inquiries: list) -> list[Command]:
         return []
