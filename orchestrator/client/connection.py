@@ -88,6 +88,8 @@ _KEPT: list[object] = []
 # These members are cached, because they are compared for every outcome.
 _RETRY, _REJECTED, _WAITING = OutcomeStatus.RETRY, OutcomeStatus.REJECTED, OutcomeStatus.WAITING
 _OUTCOME_STATUSES = (OutcomeStatus.COMMITTED, OutcomeStatus.ABORTED, OutcomeStatus.ACTED)
+# Refusals that do not say when to retry, but that a repair or a deploy can end.
+_MAY_PASS = (ErrorCode.DISK_FULL, ErrorCode.UNKNOWN_SAGA, ErrorCode.INVALID_INPUT)
 
 
 def open_connection(deployment: Deployment, host_left: HostLeft | None = None) -> Connection:
@@ -502,10 +504,10 @@ class Connection:
     def _refuse(self, number: int, error: RaytxError) -> None:
         """Fail a request. The error is definite only if no other copy of the request can succeed.
 
-        Every copy of an invalid request fails. A copy of a request that was refused for overload
-        may still succeed, because the overload may be over when that copy arrives.
+        Every copy of a request with an invalid key fails. Other copies may still succeed: when one
+        arrives, an overload may be over, or another release may have been deployed.
         """
-        is_temporary = isinstance(error, RefusedForNowError) or error.code == ErrorCode.DISK_FULL
+        is_temporary = isinstance(error, RefusedForNowError) or error.code in _MAY_PASS
         if is_temporary and number in self._in_doubt:
             error = unreachable_error(
                 f"the request was sent again after a lost connection, and one copy was refused "

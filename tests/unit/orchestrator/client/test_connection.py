@@ -362,6 +362,9 @@ def after_a_first_copy(
         ("E_DRAINING", 100),
         ("E_UNAVAILABLE", 100),
         ("E_DISK_FULL", 0),
+        # Another release may accept the other copy.
+        ("E_UNKNOWN_SAGA", 0),
+        ("E_INVALID_INPUT", 0),
     ],
 )
 def test_a_refusal_is_not_definite_if_the_submit_was_sent_twice(
@@ -386,7 +389,7 @@ def test_a_capacity_timeout_is_not_definite_if_the_submit_was_sent_twice(talk, m
         handle.outcome(10)
 
 
-@pytest.mark.parametrize("code", ["E_KEY_CONFLICT", "E_INVALID_INPUT"])
+@pytest.mark.parametrize("code", ["E_KEY_CONFLICT", "E_INVALID_KEY"])
 def test_a_refusal_stays_definite_if_every_copy_of_the_submit_would_get_it(talk, code) -> None:
     with pytest.raises(DefiniteError, match=code):
         submit(after_a_first_copy(talk, "broken", refused(code)), "k").outcome(10)
