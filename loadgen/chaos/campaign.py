@@ -221,7 +221,7 @@ class Campaign:
         )
         self.deployed, self.targets = deployed, Targets(data)
         self.load = LoadProcess(load, deployed.environment, deployed.command)
-        self._follower = FeedFollower(deployed.place, histories, options.seed)
+        self.follower = FeedFollower(deployed.place, histories, options.seed)
         self.view = ChaosView(console, fault.rounds, self.load)
         self.began_s = 0.0
         self._history = HistoryWriter(histories / "chaos.jsonl", "chaos")
@@ -237,11 +237,11 @@ class Campaign:
 
     def start(self) -> None:
         self.load.start()
-        self._follower.start()
+        self.follower.start()
         self.began_s = time.monotonic()
 
     def close(self) -> None:
-        self._follower.close()
+        self.follower.close()
         self.load.close()
         self._history.close()
 
@@ -276,8 +276,8 @@ class Campaign:
         report.terminal_s = self._wait_until_ended()
         self._wait_until_unlocked()
         report.placed_s = time.monotonic() - self.began_s
-        seen, problems = self._follower.finish(may_lose_commits=self._fault.options.lag_ms > 0)
-        report.counts |= {"changes_followed": seen, "follower_kills": self._follower.kills}
+        seen, problems = self.follower.finish(may_lose_commits=self._fault.options.lag_ms > 0)
+        report.counts |= {"changes_followed": seen, "follower_kills": self.follower.kills}
         report.failures += problems
         report.checks["online audit"] = audit(data, self._app)
         self.close()

@@ -228,7 +228,12 @@ class PlannedFaults(Fault):
     def _injector(self) -> FaultInjector:
         campaign = self.campaign
         return FaultInjector(
-            campaign.targets, campaign.load, campaign.deployed.up, campaign.record, self._losses
+            campaign.targets,
+            campaign.load,
+            campaign.deployed.up,
+            campaign.record,
+            self._losses,
+            in_blackout=campaign.follower.without_power,
         )
 
 

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -46,6 +46,9 @@ class FeedFollower:
         self._place, self._path = place, folder / "changes.txt"
         self._draw, self.kills = random.Random(seed), 0
         self._is_calm, self._closed = False, threading.Event()
+        # Held while a process is started, and for as long as none may run.
+        self._power = threading.Lock()
+        self._process: subprocess.Popen[bytes] | None = None
         self._thread = threading.Thread(target=self._run, name="raytx-follower")
 
     def start(self) -> None:
@@ -56,6 +59,18 @@ class FeedFollower:
         self._closed.set()
         if self._thread.is_alive():
             self._thread.join()
+
+    @contextmanager
+    def without_power(self) -> Iterator[None]:
+        """Keep the follower dead during a blackout.
+
+        It would otherwise read what the killed log has not synced, before that is discarded.
+        """
+        with self._power:
+            if self._process is not None:
+                self._process.kill()
+                self._process.wait()
+            yield
 
     def finish(self, *, may_lose_commits: bool) -> tuple[int, list[str]]:
         """Let the follower catch up with an idle log; return its number of changes and faults."""
@@ -78,10 +93,9 @@ class FeedFollower:
     def _run(self) -> None:
         command = [sys.executable, "-m", __spec__.name, self._place.data, str(self._path)]
         while not self._closed.is_set():
-            with (
-                self._path.with_suffix(".stderr").open("a") as stderr,
-                subprocess.Popen(command, stderr=stderr) as process,  # noqa: S603 - this module
-            ):
+            with self._power, self._path.with_suffix(".stderr").open("a") as stderr:
+                process = self._process = subprocess.Popen(command, stderr=stderr)  # noqa: S603 - this module
+            with process:
                 while not self._closed.wait(self._draw.uniform(*LIFE_S)):
                     if not self._is_calm or process.poll() is not None:
                         self.kills += process.poll() is None

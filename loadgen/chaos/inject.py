@@ -8,7 +8,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from pathlib import Path
 
 import ray
@@ -35,7 +35,7 @@ class FaultInjector:
 
     `bring_up` restarts the deployment after its supervisor was killed. `on_fault` is called twice
     for every fault: once at the injection, and once after the recovery. The faults that lose
-    unsynced writes need `losses`.
+    unsynced writes need `losses`. `in_blackout` keeps other readers of the databases from running.
     """
 
     def __init__(
@@ -45,9 +45,11 @@ class FaultInjector:
         bring_up: Callable[[], None],
         on_fault: Callable[[InjectedFault], None],
         losses: LostWrites | None = None,
+        *,
+        in_blackout: Callable[[], AbstractContextManager[None]] = nullcontext,
     ) -> None:
         self._targets, self._load, self._losses = targets, load, losses
-        self._bring_up, self._on_fault = bring_up, on_fault
+        self._bring_up, self._on_fault, self._in_blackout = bring_up, on_fault, in_blackout
         self._healing = threading.Event()
         self.faults: list[InjectedFault] = []
 
@@ -128,7 +130,7 @@ class FaultInjector:
             case FaultKind.BLACKOUT:
                 assert self._losses is not None
                 processes = targets.all_processes()
-                with self._losses.blackout(processes):
+                with self._in_blackout(), self._losses.blackout(processes):
                     self._kill(step, "deployment", *processes)
                     self._load.kill()
                 self._bring_up()

@@ -1,8 +1,12 @@
 """The check of the change feed's follower finds every kind of broken history."""
 
+import time
+from types import SimpleNamespace
+
 import pytest
 
-from raytx.loadgen.chaos.follower import Seen, feed_problems, read_seen
+from raytx.loadgen.chaos import follower as follower_module
+from raytx.loadgen.chaos.follower import FeedFollower, Seen, feed_problems, read_seen
 
 
 def seen(ids: str) -> list[Seen]:
@@ -28,3 +32,26 @@ def test_a_broken_history_is_found(ids: str, problems: list[str]) -> None:
 def test_a_cut_line_and_a_change_that_was_taken_back_are_not_seen(tmp_path) -> None:
     (path := tmp_path / "changes.txt").write_text("0 a 1\n1 x 1\nundo\n1 b 0\n2 c")
     assert read_seen(path) == (seen("aB"), 1)
+
+
+def test_no_follower_runs_during_a_blackout(tmp_path, monkeypatch) -> None:
+    def next_process(previous):
+        deadline_s = time.monotonic() + 30
+        while follower._process is previous:
+            assert time.monotonic() < deadline_s
+            time.sleep(0.001)
+        return follower._process
+
+    monkeypatch.setattr(follower_module, "LIFE_S", (0.01, 0.01))
+    follower = FeedFollower(SimpleNamespace(data=str(tmp_path)), tmp_path, seed=1)
+    follower.start()
+    try:
+        next_process(None)
+        with follower.without_power():
+            dead = follower._process
+            assert dead.poll() is not None
+            time.sleep(0.1)
+            assert follower._process is dead
+        next_process(dead)
+    finally:
+        follower.close()
