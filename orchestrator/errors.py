@@ -390,7 +390,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         field="after",
     ),
     ErrorCode.POSITION_LOST: CatalogueEntry(
-        "a failover or restore has cut this position off the change feed",
+        "a failover, restore or power cut has lost this position of the change feed",
         "undo the changes after the position that the message names and continue there, or "
         "rebuild the consumer's data from `raytx export`",
         field="after",
