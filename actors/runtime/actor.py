@@ -363,14 +363,14 @@ class ServiceActor(Actor):
         if self._locking is None:
             # The service may have been serializable in the previous release.
             if redo.votes:
-                await self._writer.result(partial(self._runner.check_applied, redo.votes))
+                await self._writer.result(partial(self._runner.check_applied, redo))
             return
         works = []
         if held:
             position = await call_until_answered(self._owner.position)
             commits = commits_to_redo(self._runner.still_open(held).values(), position)
             works = [Work(command, "") for command in commits]
-        if works := works + self._locking.commits_of(redo.votes):
+        if works := works + self._locking.commits_of(redo):
             retention = self._retention.joined(redo.watermark_ms, redo.exempt)
             await self._writer.result(partial(self._run, works, retention, None, 0))
             for work in works:

@@ -24,7 +24,12 @@ from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store, decode_lock
-from raytx.actors.runtime.unsynced import asks_for_few_votes, may_skip_sync, not_yet_durable
+from raytx.actors.runtime.unsynced import (
+    asks_for_few_votes,
+    is_lost,
+    may_skip_sync,
+    not_yet_durable,
+)
 from raytx.actors.runtime.views import Before, UndoLog
 from raytx.orchestrator.definitions.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
@@ -41,7 +46,7 @@ from raytx.orchestrator.user_code import (
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import partition_of, partitions_in
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Reply, Status
-from raytx.orchestrator.wire.records import Redo
+from raytx.orchestrator.wire.records import RedoReply
 
 # How many prepared steps keep their decoded request and result in memory for the commit.
 PREPARED_STEPS_MAX = 4_096
@@ -69,8 +74,8 @@ class Work(msgspec.Struct, frozen=True, gc=False):
     result: bytes | None = None
     # Whether this call is the only one that was ever made for the step.
     is_only: bool = False
-    # For a commit that is redone from the log, the lock rows of its entry.
-    votes: list[LockRow] | None = None
+    # For a commit that is redone from the log, the lock rows of its entry and the log's retention.
+    redo: tuple[list[LockRow], Retention] | None = None
 
 
 class Handled(msgspec.Struct, frozen=True, gc=False):
@@ -255,12 +260,15 @@ class BatchRunner:
         held = [(lock.row.transaction, lock.row.step) for lock in self._store.lock_rows()]
         self._refuse_other_kind(held, "SerializableService", "Service")
 
-    def check_applied(self, votes: Iterable[Redo]) -> None:
+    def check_applied(self, redo: RedoReply) -> None:
         """Like `check_kind`, for the log's votes, which only a serializable service can redo."""
-        rows = (decode_lock(one.rows[-1]).row for one in votes)
+        rows = (decode_lock(one.rows[-1]).row for one in redo.votes)
         keys = [(row.transaction, row.step) for row in rows]
-        applied = self._store.load(keys)
-        unapplied = [key for key in keys if key not in applied]
+        applied, own = self._store.load(keys), self._store.retention
+        listed_under = Retention(redo.watermark_ms, frozenset(redo.exempt))
+        unapplied = [
+            key for key in keys if key not in applied and is_lost(key[0], own, listed_under)
+        ]
         self._refuse_other_kind(unapplied, "SerializableService", "Service")
 
     def _refuse_other_kind(self, held: list[Key], was: str, now: str) -> None:

@@ -83,9 +83,9 @@ class Migrator:
         if isinstance(runner, SerializableRunner):
             retention = Retention(redo.watermark_ms, frozenset(redo.exempt))
             await self._finish_locking_steps(runner, retention, now_ms)
-            await self._run(runner, runner.commits_of(redo.votes), retention, now_ms)
+            await self._run(runner, runner.commits_of(redo), retention, now_ms)
         else:
-            await self._writer.result(partial(runner.check_applied, redo.votes))
+            await self._writer.result(partial(runner.check_applied, redo))
 
     async def _finish_locking_steps(
         self, runner: BatchRunner, retention: Retention, now_ms: int

@@ -28,6 +28,7 @@ from raytx.orchestrator.storage.tables import (
     is_whole_lock,
     lock_row,
 )
+from raytx.orchestrator.wire.ids import began_ms_of
 
 # The size limits of the caches.
 STATE_ENTRIES_MAX = 50_000
@@ -58,6 +59,9 @@ class Retention(msgspec.Struct, frozen=True):
 
     watermark_ms: int = 0
     exempt: frozenset[str] = frozenset()
+
+    def has_expired(self, transaction: str) -> bool:
+        return began_ms_of(transaction) < self.watermark_ms and transaction not in self.exempt
 
     def joined(self, watermark_ms: int, exempt: Iterable[str]) -> Retention:
         """Merge another sender's retention into this one; the newer watermark wins.

@@ -15,6 +15,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from raytx.actors.runtime.locking.locks import LockTable
+from raytx.actors.runtime.store import Retention
+from raytx.orchestrator.errors import InvariantViolation
+from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     Command,
@@ -70,6 +73,26 @@ def commits_to_redo(held: Iterable[Inquiry], position: Position) -> Iterator[Com
             yield Command(
                 one.transaction, one.step, Kind.COMMIT, 0, one.epoch, "", execution=one.execution
             )
+
+
+def is_lost(transaction: str, own: Retention, listed_under: Retention) -> bool:
+    """Whether a carried commit that has no ledger row must be redone, or was applied and purged.
+
+    `own` is the store's retention, and `listed_under` is the log's at the moment when it listed the
+    commit. The log lets a commit expire only after every service has made it durable.
+
+    Raises:
+        InvariantViolation: the list is too old to tell. A deferred transaction can expire, and
+            become exempt again when it wakes. The service's next start gets a new list.
+    """
+    if own.joined(listed_under.watermark_ms, listed_under.exempt).has_expired(transaction):
+        return False
+    if own.watermark_ms > max(listed_under.watermark_ms, began_ms_of(transaction)):
+        raise InvariantViolation(
+            f"the log's list of commits to redo is older than this service's retention, so the "
+            f"ledger rows of {transaction} may have been purged"
+        )
+    return True
 
 
 def _is_release(command: Command) -> bool:

@@ -237,16 +237,21 @@ class RemoteOwners:
     async def redo(self, service: str, epoch: int) -> RedoReply:
         """Announce a store's new epoch, and return the carried votes that the log has for it.
 
-        This waits until the log answers.
+        This waits until the log answers. The result describes the moment of the first reply, after
+        which the log accepts no further votes of earlier epochs.
         """
-        found: list[Redo] = []
-        while True:
-            request = encode(RedoRequest(service, epoch, found[-1].sequence if found else 0))
+
+        async def page_after(sequence: int) -> RedoReply:
+            request = encode(RedoRequest(service, epoch, sequence))
             reply = await call_until_answered(partial(self._redo.call, request))
-            page = msgspec.msgpack.decode(reply, type=RedoReply)
-            if not page.votes:
-                return msgspec.structs.replace(page, votes=found)
+            return msgspec.msgpack.decode(reply, type=RedoReply)
+
+        first = page = await page_after(0)
+        found: list[Redo] = []
+        while page.votes:
             found += page.votes
+            page = await page_after(found[-1].sequence)
+        return replace(first, votes=found)
 
     async def register(self, name: str, uuid: str, sequence: int) -> str:
         """Register a service's database with the log; return the reason for a refusal, or ""."""

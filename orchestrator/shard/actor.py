@@ -505,8 +505,10 @@ class Shard(Actor):
                 self._clients.put(peer, messages)
 
     def _appended(self, results: Sequence[tuple[Record, AppendResult]], reply: AppendReply) -> None:
-        self._core.watermark_ms = max(self._core.watermark_ms, reply.watermark_ms)
-        self._exempt, self._stamp = reply.exempt, max(self._stamp, reply.stamp)
+        # An exempt list is valid only with its own watermark, which a failover can set back.
+        if reply.watermark_ms >= self._core.watermark_ms:
+            self._core.watermark_ms, self._exempt = reply.watermark_ms, reply.exempt
+        self._stamp = max(self._stamp, reply.stamp)
         if self._spans is not None:
             self._spans.appended(results)
         if reply.pauses > self._core.pauses.version and not self._reading_pauses:

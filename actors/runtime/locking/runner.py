@@ -41,6 +41,7 @@ from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quantities import shown
 from raytx.actors.runtime.store import Retention, Store, decode_lock
+from raytx.actors.runtime.unsynced import is_lost
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.errors import ErrorCode
@@ -60,7 +61,7 @@ from raytx.orchestrator.wire.messages import (
     epoch_of_execution,
     first_ticket,
 )
-from raytx.orchestrator.wire.records import Redo
+from raytx.orchestrator.wire.records import RedoReply
 
 # Within this period, all transactions of one shard count as older than those of the next shard.
 # Shards therefore take turns at a contended key with whole chains, not with single transactions.
@@ -137,15 +138,15 @@ class SerializableRunner(BatchRunner):
         super().reload()
         self._load_locks(next(self.locks.tickets), self.locks.carried_before())
 
-    def commits_of(self, votes: Iterable[Redo]) -> list[Work]:
+    def commits_of(self, redo: RedoReply) -> list[Work]:
         """Return the messages that redo commits from the carried votes in the log."""
-        works = []
-        for one in votes:
+        works, retention = [], Retention(redo.watermark_ms, frozenset(redo.exempt))
+        for one in redo.votes:
             rows = list(map(decode_lock, one.rows))
             row, execution = rows[-1].row, rows[-1].execution
             epoch = self.fence.epochs.get(partition_of(row.transaction), 0)
             command = Command(row.transaction, row.step, _COMMIT, 0, epoch, "", execution=execution)
-            works.append(Work(command, "", votes=rows))
+            works.append(Work(command, "", redo=(rows, retention)))
         return works
 
     def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
@@ -201,7 +202,7 @@ class SerializableRunner(BatchRunner):
     def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         kind = work.command.kind
         if kind is _COMMIT:
-            return self._commit(work, batch) if work.votes is None else self._redo(work, batch)
+            return self._commit(work, batch) if work.redo is None else self._redo(work, batch)
         if kind is _ROLLBACK:
             return self._rollback(work.command, batch)
         return super()._handle(work, batch, runs)
@@ -495,9 +496,13 @@ class SerializableRunner(BatchRunner):
         return _HAS_RUN
 
     def _redo(self, work: Work, batch: ServiceBatch) -> Reply:
-        """Apply a commit from the votes in the log, unless the ledger shows that it is applied."""
-        command, rows = work.command, work.votes or []
-        if self._ledger_action(command, batch)[0] is None:
+        """Apply a commit from the votes in the log, unless it has been applied before."""
+        assert work.redo is not None
+        command, (rows, listed_under) = work.command, work.redo
+        # The new ledger rows must be stored with a retention that keeps them.
+        assert self._store.has(listed_under)
+        has_row = self._ledger_action(command, batch)[0] is not None
+        if not has_row and is_lost(command.transaction, self._store.retention, listed_under):
             changes = reduce(LockSet.joined, map(LockSet.of, rows))
             self._write_commit(changes, rows, command, batch)
             if (stale := self.locks.entries.get(command.transaction)) is not None:
@@ -546,7 +551,7 @@ class SerializableRunner(BatchRunner):
         hold = self._holds.end(command.transaction)
         # An expired transaction needs no ledger rows, because they would be purged and the
         # watermark already rejects any late prepare.
-        if not self._has_expired(command.transaction):
+        if not self._store.retention.has_expired(command.transaction):
             # An inquiry reply (attempt 0) names no operation, so it cannot write a tombstone. The
             # shard's own rollback follows, and writes the tombstone.
             if action is Action.TOMBSTONE and command.attempt:
@@ -577,11 +582,6 @@ class SerializableRunner(BatchRunner):
         return row, decide(
             row, command, watermark_ms=retention.watermark_ms, exempt=retention.exempt
         )
-
-    def _has_expired(self, transaction: str) -> bool:
-        retention = self._store.retention
-        is_old = began_ms_of(transaction) < retention.watermark_ms
-        return is_old and transaction not in retention.exempt
 
     _runs: ClassVar[Runs] = {**BatchRunner._runs, Action.RUN_PREPARE: _transact}  # noqa: SLF001 - of the base class
 

@@ -1,10 +1,15 @@
 """A service that starts while the log has carried votes for it."""
 
+from types import SimpleNamespace
+
 import pytest
 
-from raytx import App
+from raytx import App, InvariantViolation
 from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.definitions.settings import make_settings
+from raytx.orchestrator.rpc.transport import RemoteOwners
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.schema import create_store
@@ -60,3 +65,50 @@ async def test_an_outdated_exempt_list_does_not_make_a_service_redo_a_commit_twi
             assert decode_plain(service._store.value("q")) == 1
         finally:
             await service.close()
+
+
+async def test_the_votes_of_several_pages_come_with_the_retention_of_the_first():
+    first = Log().reply
+    pages = [first, RedoReply([], first.watermark_ms + 1, [])]
+
+    async def call(_request):
+        return encode(pages.pop(0))
+
+    assert await RemoteOwners(lambda *_: SimpleNamespace(call=call)).redo("left", 1) == first
+
+
+class Restarted:
+    """An empty service that hears of one commit, and of the retentions that follow it."""
+
+    def __init__(self) -> None:
+        bench, self.reply = ChainBench(), Log().reply
+        self.runner, self.store = bench.runners["left"], bench.stores["left"]
+
+    def hear(self, later_ms, exempt=()):
+        self.runner.run([], Retention(self.reply.watermark_ms + later_ms, frozenset(exempt)), 1)
+
+    def redo(self):
+        retention = Retention(self.reply.watermark_ms, frozenset(self.reply.exempt))
+        self.runner.run(self.runner.commits_of(self.reply), retention, 1)
+        return decode_plain(self.store.value("q"))
+
+
+@pytest.mark.parametrize("before_ms", [-2_000, -1, 0])
+@pytest.mark.parametrize("after_ms", [-1, 0, 1])
+def test_a_commit_is_redone_once_whatever_retention_the_service_has_heard(before_ms, after_ms):
+    service = Restarted()
+    service.hear(before_ms)
+    assert service.redo() == 1
+    service.hear(after_ms)
+    assert service.redo() == 1
+    BatchRunner("left", {}, service.store).check_applied(service.reply)
+
+
+def test_a_reply_is_not_trusted_if_its_commit_may_have_been_purged_and_exempted_again():
+    service = Restarted()
+    service.redo()
+    service.hear(1)
+    service.hear(2, service.reply.exempt)
+    with pytest.raises(InvariantViolation, match="older than"):
+        service.redo()
+    assert decode_plain(service.store.value("q")) == 1

@@ -146,8 +146,9 @@ class ChainBench:
         kind = SerializableRunner if service.is_serializable else BatchRunner
         self.stores[name], self.runners[name] = store, kind(name, service.bound, store)
         if service.is_serializable:
-            votes = self.log.redo(RedoRequest(name, store.tables.epoch)).votes
-            self.runners[name].run(self.runners[name].commits_of(votes), Retention(), self.now_ms)
+            redo = self.log.redo(RedoRequest(name, store.tables.epoch))
+            retention = Retention(redo.watermark_ms, frozenset(redo.exempt))
+            self.runners[name].run(self.runners[name].commits_of(redo), retention, self.now_ms)
 
     def submit(self, saga: str = "flow", **programs: list[str]) -> None:
         """Submit programs by key, in one batch."""
