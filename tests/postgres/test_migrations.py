@@ -24,6 +24,7 @@ from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 
 _DOWNGRADE = (
     "DROP TABLE flow_records, sleepers, raytx_labels, raytx_votes, s1_stock_locks",
+    "DROP INDEX raytx_records_identity, raytx_keys_identity",
     "UPDATE deployment SET schema = 1",
     "UPDATE catalog SET table_ids = '{}'",
 )
@@ -151,6 +152,25 @@ def test_daily_tables_from_before_the_upgrade_accept_flows_and_expire(stores) ->
     assert stores.rows("SELECT txn FROM flow_records") == [(txn,), (txn,)]
     assert stores.rows("SELECT txn FROM transactions") == [(txn,)]
     log.store.close()
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_every_table_and_partition_gets_the_identity_that_a_publication_needs(stores, is_read):
+    unidentified = """
+    SELECT relname::text FROM pg_class c
+    WHERE relnamespace = current_schema()::regnamespace AND relkind IN ('r', 'p')
+    AND c.oid NOT IN (SELECT indrelid FROM pg_index WHERE indisprimary OR indisreplident)"""
+    with closing(stores.place.read_log()) as reader:
+        if not is_read:
+            reader.close()
+        else:
+            reader.rows("SELECT * FROM records")
+        log = stores.open(Log)
+        log.turn(day=2)
+        assert (("records_20231114",) in stores.rows(unidentified)) is is_read
+    if is_read:
+        log.store.purge(NOW, 1)
+    assert stores.rows(unidentified) == []
 
 
 def test_an_upgrade_fences_running_owners_and_reports_no_loss(stores) -> None:

@@ -18,6 +18,7 @@ import psycopg
 
 from raytx.orchestrator.storage.log_rows import BUCKET_DIGITS
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
+from raytx.orchestrator.storage.postgres.replica_identity import identify_partition
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, StoreEntry
 from raytx.orchestrator.wire.ids import oldest_id
 
@@ -183,3 +184,4 @@ def _attach(connection: PostgresConnection, table: str, suffix: str, day: int) -
         f"ALTER TABLE {table} ATTACH PARTITION {table}{suffix} "
         f"FOR VALUES FROM ('{first}') TO ('{end}')"
     )
+    identify_partition(connection, table, table + suffix)

@@ -20,6 +20,7 @@ from raytx.orchestrator.storage.postgres.days import (
     unless_read,
 )
 from raytx.orchestrator.storage.postgres.histories import last_loss
+from raytx.orchestrator.storage.postgres.replica_identity import identify_tables
 from raytx.orchestrator.storage.postgres.schema import LATE_MS, write_meta
 from raytx.orchestrator.storage.postgres.tables import PostgresTables, statements_of
 from raytx.orchestrator.storage.sql_tables import COMMITS, FORGET_ACTS, UNSETTLED, SqlLogTables
@@ -32,6 +33,7 @@ _KEPT = "SELECT txn, key, begun_sequence, decided_sequence, ended_sequence FROM"
 
 class PostgresLogTables(PostgresTables, SqlLogTables):
     _STATEMENTS = statements_of(LogChanges)
+    _is_identified = False
 
     def commit(self, *, sync: bool = True) -> None:
         cuts = self.meta(CUTS, [(0, 0)])
@@ -44,6 +46,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         dropped = set()
 
         def forget(connection: PostgresConnection) -> None:
+            self._identify(connection)
             connection.rows(FORGET_ACTS, [acts_before_ms, limit])
             with unless_read(connection):
                 # Drop only one day per write transaction, to limit how long appends wait.
@@ -54,6 +57,18 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
 
         self._maintain(forget)
         return limit if dropped else 0
+
+    def _take_over(self, connection: PostgresConnection, run: str) -> None:
+        super()._take_over(connection, run)
+        self._is_identified = self._identify(connection)
+
+    def _identify(self, connection: PostgresConnection) -> bool:
+        """Set the replica identities, and return False if a reader prevents it for now."""
+        if not self._is_identified:
+            with unless_read(connection):
+                identify_tables(connection)
+                return True
+        return self._is_identified
 
     def _check(self) -> None:
         self._check_tail()

@@ -172,9 +172,10 @@ CREATE TABLE {{p}}epochs (partition bigint PRIMARY KEY, epoch {_NUMBER});
 class Migration(NamedTuple):
     """The SQL that brings the log, and each service, to the next version.
 
-    `{p}` stands for a store's prefix. A migration only adds tables and indexes, so that readers can
-    read an older version by treating those tables as empty. The name of a new table of the log
-    begins with `raytx_`, because the tables of a `SqlService` are in the same schema.
+    `{p}` stands for a store's prefix. A migration only adds tables and indexes, so that it waits for
+    no reader, and readers can read an older version by treating those tables as empty. A new table
+    needs a primary key. In the log its name begins with `raytx_`, because the tables of a
+    `SqlService` are in the same schema.
     """
 
     log: str
@@ -215,6 +216,14 @@ CREATE INDEX raytx_labels_by_value ON raytx_labels (name, label, txn);
     Migration(log="", service=""),
     Migration(
         log=f"CREATE TABLE raytx_votes (txn {_TEXT} PRIMARY KEY, data bytea NOT NULL);", service=""
+    ),
+    # `replica_identity.py` completes this migration.
+    Migration(
+        log="""
+CREATE UNIQUE INDEX raytx_records_identity ON records (sequence, txn);
+CREATE UNIQUE INDEX raytx_keys_identity ON keys (digest, txn);
+""",
+        service="",
     ),
 )
 SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)
