@@ -17,6 +17,7 @@ DIRECTORIES = {"shop_finished": 1, "shop_killed": 1, "bank": 1, "library": 1, "h
 OF_BC56C65 = ("agency", "sql_agency")  # a directory of format 2 and a dump of format 3
 OF_2762885 = ("gallery", "sql_gallery")  # a directory of format 4 and a dump of format 5
 OF_9EE530C = ("club", "sql_club")  # a directory of format 8 and a dump of format 9
+OF_315714B = ("campsite", "sql_campsite")  # a directory of format 12 and a dump of format 13
 WEBHOOK_SECRET = "whsec_" + "A" * 32
 END_S_MAX = 120
 AUDITED = ("ok", "violations", "committed", "aborted", "open", "parked", "by_saga", "totals")
@@ -41,6 +42,13 @@ def contents(data: Path, *, every: bool = False) -> dict[str, Any]:
         "acts": raytx(data, "acts")["acts"]}
 
 
+def changes(data: Path, app: str, *arguments: str) -> list[dict[str, Any]]:
+    """The change feed, which exists since release 0.2.0."""
+    done = CliRunner().invoke(cli, ["changes", "--data", str(data), "--app", app, *arguments])
+    assert done.exit_code == 0, f"{done.stderr} {done.exception!r}"
+    return [json.loads(line) for line in done.stdout.splitlines()]
+
+
 def wait_until_ended(data: Path, *, parked_too: bool = False) -> None:
     """Until nothing is open but what waits for an operator; the end of a transaction is told to nobody."""
     end_s = time.monotonic() + END_S_MAX
@@ -53,6 +61,7 @@ def folder(name: str) -> Path:
     """Where a stored data directory is kept."""
     formats = {one: f"format_{number}" for one, number in (DIRECTORIES | {"theatre": 4, "ferry": 6, "choir": 8, "regatta": 10, "orchard": 12}).items()}
     commits = dict.fromkeys(OF_BC56C65, "bc56c65") | dict.fromkeys(OF_2762885, "2762885") | dict.fromkeys(OF_9EE530C, "9ee530c")
+    commits |= dict.fromkeys(OF_315714B, "315714b")
     return Path(__file__).parent / (formats | commits)[name]
 
 

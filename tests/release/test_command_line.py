@@ -14,7 +14,7 @@ from release.command_line import commands, parse
 from unit.console import market
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
 
-RELEASES = [Path(__file__).with_name(commit) for commit in ("f2b2a6e", "bc56c65", "2762885", "9ee530c")]
+RELEASES = [Path(__file__).with_name(commit) for commit in ("f2b2a6e", "bc56c65", "2762885", "9ee530c", "315714b")]
 LINES = sorted({line for release in RELEASES for line in (release / "command_lines.txt").read_text(encoding="utf-8").splitlines()})
 
 
@@ -125,6 +125,7 @@ def browser(tmp_path: Path) -> Any:
         "/login",
         "/transactions?state=aborted&saga=open_books&code=OUT_OF_STOCK&service=inventory&key=order-0&since=2025-11-22&until=1m",
         f"/transactions?parked=yes&limit=20&after={transaction_id(3)}",
+        "/transactions?state=open&sleeping=no",
         "/login?next=/parked",
         f"/acts/new?act=retry&id={transaction_id(2)}&id={transaction_id(3)}",
         "/acts/new?act=cancel&state=open&matching=yes",
