@@ -6,7 +6,6 @@ numbers. Both directions therefore go through the models.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from pydantic import BaseModel, ValidationError
@@ -27,21 +26,21 @@ from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.app_styles import result_source, saga_source, value_model
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.commits import FeedCommit
 from raytx.orchestrator.user_code import fresh_context
-from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.json_documents import (
     exact_input,
     has_exact_numbers,
-    json_form,
-    redacted_form,
     with_shortest_numbers,
 )
-from raytx.orchestrator.values.plain import decode_plain, encode_in_order
+from raytx.orchestrator.values.json_styles import NO_STYLES, JsonStyles, style_of
 from raytx.orchestrator.values.readers import encoded_reader, misfit
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.values.schemas import is_plain_in_json
+from raytx.orchestrator.values.stored_json import stored_json
+from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.records import (
     FlowRecords,
     LoggedStep,
@@ -51,6 +50,7 @@ from raytx.orchestrator.wire.records import (
 
 # Maps each label to a service, a query and a request.
 Queries = Mapping[str, tuple[str, str, Any]]
+_Model = type[BaseModel] | None
 _COPIED = ("transaction", "results_missing", "code", "message", "service", "step", "applied")
 
 
@@ -59,6 +59,7 @@ def json_outcome(
     saga: str,
     found: Outcome | Waiting,
     stored: StoredTransaction | None,
+    styles: JsonStyles = NO_STYLES,
     *,
     redacted: bool = False,
 ) -> dict[str, Any]:
@@ -66,32 +67,28 @@ def json_outcome(
 
     `saga` may be "" if the saga is unknown. See `needs_log` for when `stored` is needed.
     """
-    sagas, steps = _candidates(app, saga, stored), _logged_steps(stored)
-    results: dict[str, Any] = {}
-    for one in found.encoded:
-        models = _result_models(app, sagas, one.step, steps.get(one.step))
-        results[one.step] = json_value(models, one.result, redacted=redacted)
+    values = _Values(app, saga, found.transaction, stored, styles, redacted=redacted)
+    results = {one.step: values.result(one.step, one.result) for one in found.encoded}
     if isinstance(found, Waiting):
         since, until = (iso(round(time.timestamp() * 1000)) for time in (found.since, found.until))
         wait = {"event": found.event, "item": found.item, "since": since, "until": until}
         any_of = {"any_of": list(found.events)} if len(found.events) > 1 else {}
-        return {"transaction": found.transaction, "results": results, "waiting": wait | any_of}
-    value = None
-    if found.encoded_value:
-        value = json_value(_value_models(sagas), found.encoded_value, redacted=redacted)
+        fields = {"transaction": found.transaction, "results": results, "waiting": wait | any_of}
+        return fields | values.notice()
     return {name: getattr(found, name) for name in _COPIED} | {
         "status": found.status.value,
         "results": results if found.has_results else None,
-        "value": value,
+        "value": values.returned(found.encoded_value) if found.encoded_value else None,
+        **values.notice(),
     }
 
 
-def json_commit(app: App, commit: FeedCommit) -> dict[str, Any]:
-    """Convert a commit of the change feed to JSON; see `json_value`."""
+def json_commit(app: App, commit: FeedCommit, styles: JsonStyles = NO_STYLES) -> dict[str, Any]:
+    """Convert a commit of the change feed to JSON."""
     begun, decided, is_erased = commit.begun, commit.decided, commit.is_erased
     records = FlowRecords(list(commit.stages)) if begun.is_flow else None
     stored = StoredTransaction(begun, TransactionState.COMMITTED, decided, flow=records)
-    sagas, steps = _candidates(app, begun.saga, stored), _logged_steps(stored)
+    values = _Values(app, begun.saga, begun.transaction, stored, styles, redacted=False)
     value = decided.flow.value if decided.flow and not is_erased else b""
     return {
         "position": str(commit.position),
@@ -101,27 +98,32 @@ def json_commit(app: App, commit: FeedCommit) -> dict[str, Any]:
         "version": begun.version,
         "at": iso(decided.at_ms),
         "labels": {} if is_erased else dict(begun.labels),
-        "input": None if is_erased else json_value((one.input for one in sagas), begun.input),
+        "input": None if is_erased else values.input(begun.input),
         "results": {
-            step: json_value(_result_models(app, sagas, step, steps.get(step)), result)
+            step: values.result(step, result)
             for step, result in ({} if is_erased else commit.results).items()
         },
-        "value": json_value(_value_models(sagas), value) if value else None,
+        "value": values.returned(value) if value else None,
         "results_missing": is_erased or commit.results_missing,
         "erased": is_erased,
+        **values.notice(),
     }
 
 
-def needs_log(app: App, saga: str, found: Outcome | Waiting) -> bool:
+def needs_log(
+    app: App, saga: str, found: Outcome | Waiting, styles: JsonStyles = NO_STYLES
+) -> bool:
     """Return whether the log must be read to determine the models of these results."""
+    if styles.replaced and styles.replaced[-1][0] > began_ms_of(found.transaction):
+        return True
     sagas = _candidates(app, saga, None)
-    if saga and not any(isinstance(one, Flow) for one in sagas):
+    if saga and len(sagas) == 1 and not sagas[0].is_flow:
         return False
-    choices = [_result_models(app, sagas, result.step, None) for result in found.encoded]
+    choices = [[*_result_models(app, sagas, one.step, None).values()] for one in found.encoded]
     if isinstance(found, Outcome) and found.encoded_value:
-        choices.append(_value_models(sagas))
+        choices.append([value_model(one) for one in sagas if one.is_flow])
     return any(
-        len({None if is_plain_in_json(model) else model for model in models}) > 1
+        len({None if not model or is_plain_in_json(model) else model for model in models}) > 1
         for models in choices
     )
 
@@ -151,21 +153,7 @@ def json_snapshot(
 
 
 def json_value(models: Iterable[type[BaseModel]], payload: bytes, *, redacted: bool = False) -> Any:
-    """Convert an encoded value to JSON, using the first model that reads the value unchanged.
-
-    No model may fit, if the model was edited after the value was stored. The value is then
-    converted as plain data, so that no field is lost.
-    """
-    plain = decode_plain(payload)
-    for model in models:
-        if is_plain_in_json(model):
-            break
-        # The app's validators and serializers may raise anything.
-        with suppress(Exception):
-            value = codec_of(model).decode(payload)
-            if _is_form_of(plain, value) or _is_form_of(plain, codec_of(model).dump(value)):
-                return redacted_form(value) if redacted else json_form(value, base64=True)
-    return redact(plain) if redacted else plain
+    return stored_json(models, payload, redacted=redacted).form
 
 
 def query_of(app: App, service: str, name: str) -> Query | None:
@@ -213,6 +201,53 @@ def exact_event(name: str, models: Sequence[type[BaseModel]], document: Any) -> 
     return _read_exactly(f"event {name}", models[0], document)
 
 
+class _Values:
+    """Converts one transaction's values, and notes those whose JSON may once have differed."""
+
+    def __init__(
+        self,
+        app: App,
+        saga: str,
+        transaction: str,
+        stored: StoredTransaction | None,
+        styles: JsonStyles,
+        *,
+        redacted: bool,
+    ) -> None:
+        self._app, self._styles, self._redacted = app, styles, redacted
+        self._transaction, self._begun = transaction, stored.begun if stored else None
+        self._sagas, self._steps = _candidates(app, saga, stored), _logged_steps(stored)
+        self._reformatted: list[str] = []
+
+    def input(self, payload: bytes) -> Any:
+        return self._of_saga("input", [one.input for one in self._sagas], payload)
+
+    def returned(self, payload: bytes) -> Any:
+        models = [value_model(one) for one in self._sagas if one.is_flow]
+        return self._of_saga("value", models, payload)
+
+    def result(self, step: str, payload: bytes) -> Any:
+        models = _result_models(self._app, self._sagas, step, self._steps.get(step))
+        source = next(iter(models), "") if self._begun else ""
+        return self._convert(f"results.{step}", source, dict.fromkeys(models.values()), payload)
+
+    def notice(self) -> dict[str, list[str]]:
+        return {"reformatted": self._reformatted} if self._reformatted else {}
+
+    def _of_saga(self, part: str, models: Iterable[_Model], payload: bytes) -> Any:
+        source = saga_source(self._begun.saga, self._begun.version, part) if self._begun else ""
+        return self._convert(part, source, models, payload)
+
+    def _convert(self, name: str, source: str, models: Iterable[_Model], payload: bytes) -> Any:
+        form, model, is_whole = stored_json(models, payload, redacted=self._redacted)
+        if not is_whole or (
+            source
+            and self._styles.has_changed(source, began_ms_of(self._transaction), style_of(model))
+        ):
+            self._reformatted.append(name)
+        return form
+
+
 def _check_is_object(what: str, models: Iterable[type[BaseModel]], document: Any) -> None:
     """Require a JSON object, except for a root model, which may take a list or a single value."""
     is_root = any(model.__pydantic_root_model__ for model in models)
@@ -247,14 +282,13 @@ def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
     end = stored.decided and stored.decided.flow
     steps = [step for stage in stored.flow.stages for step in stage.steps]
     steps += [one.step for part in stored.flow.parts for one in part.steps]
-    steps += [one.step for part in stored.flow.parts for one in part.steps]
     return {step.name: step for step in (*steps, *(end.locking if end else ()))}
 
 
 def _result_models(
     app: App, sagas: Iterable[Saga], step_name: str, logged: LoggedStep | None
-) -> list[type[BaseModel]]:
-    """Return the possible models of a step's result.
+) -> dict[str, _Model]:
+    """Return the possible models of a step's result, by their source.
 
     A flow may have several candidates, because it can give any name to any step.
     """
@@ -264,34 +298,15 @@ def _result_models(
             found += (one for one in saga.targets.values() if one.part != "perform")
         elif step_name in saga.by_name:
             found.append(saga.by_name[step_name])
-    models = []
+    models: dict[str, _Model] = {}
     for step in found if logged is None else [logged]:
         service = app.by_service.get(step.service)
         if isinstance(service, Service) and step.operation in service.bound:
-            models.append(service.bound[step.operation].result)
-    return list(dict.fromkeys(models))
-
-
-def _is_form_of(plain: Any, value: Any) -> bool:
-    return bool(_unordered(decode_plain(encode_in_order(value))) == _unordered(plain))
-
-
-def _unordered(plain: Any) -> Any:
-    """Sort all lists, because a list that comes from a set may differ in order on every read."""
-    if isinstance(plain, dict):
-        return {key: _unordered(part) for key, part in plain.items()}
-    return sorted(map(_unordered, plain), key=repr) if isinstance(plain, list) else plain
+            source = result_source(step.service, step.operation)
+            models[source] = service.bound[step.operation].result
+    return models
 
 
 def _answer_models(app: App, service: str, name: str) -> list[type[BaseModel]]:
     known = query_of(app, service, name)
     return [known.answer] if known else []
-
-
-def _value_models(sagas: Iterable[Saga]) -> list[type[BaseModel]]:
-    """Return the models of the flows' return values.
-
-    A return annotation that is not a model, such as a list, is wrapped in a root model.
-    """
-    codecs = (saga.value_codec for saga in sagas if isinstance(saga, Flow))
-    return [codec.model for codec in codecs if codec is not None]

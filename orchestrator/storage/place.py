@@ -24,6 +24,7 @@ from raytx.orchestrator.storage.restores import RESTORES, decode_restores
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.system import sync_file
 from raytx.orchestrator.storage.tables import ANY_LENGTH, LogTables, ServiceTables, StoreSnapshot
+from raytx.orchestrator.values.json_styles import NO_STYLES, JsonStyles
 from raytx.orchestrator.wire.address import ActorAddress
 
 DIRECTORY_SCHEMA = 1
@@ -109,6 +110,7 @@ class Definitions(msgspec.Struct, frozen=True):
     sagas: dict[str, SagaDefinition]
     # The labels of the state migrations of each service that has any.
     state_migrations: dict[str, list[str]] = {}
+    json_styles: JsonStyles = NO_STYLES
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):
@@ -170,6 +172,10 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     later_settings: dict[str, Any] = {}
     # If true, the owner is a user's program that runs the actors itself. Never signal that owner.
     in_process: bool = False
+
+    @property
+    def json_styles(self) -> JsonStyles:
+        return self.definitions.json_styles if self.definitions else NO_STYLES
 
     @property
     def all_settings(self) -> dict[str, Any]:

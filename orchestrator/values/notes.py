@@ -91,8 +91,10 @@ def same_content(one: bytes, other: bytes) -> bool:
     """Whether two payloads have the same plain form and the same members of unions."""
     if one == other:
         return True
-    if without_notes(one) != without_notes(other):
-        return False
+    return without_notes(one) == without_notes(other) and same_members(one, other)
+
+
+def same_members(one: bytes, other: bytes) -> bool:
     members = members_of(one), members_of(other)
     return None in members or members[0] == members[1]
 

@@ -12,6 +12,7 @@ from raytx.cli.output import print_plain
 from raytx.orchestrator.admin.deployed import app_or_outline, existing
 from raytx.orchestrator.client.changes import Changes, commit_of
 from raytx.orchestrator.client.json_forms import json_commit
+from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.values.redaction import REDACTED
 from raytx.orchestrator.values.value_types import Secret
 
@@ -24,7 +25,10 @@ def changes(
     *,
     data: Data = DATA_DEFAULT,
     after: Annotated[
-        str | None, option("POSITION", "Continue after this position of a change or an export.")
+        str | None,
+        option(
+            "POSITION", "Continue after this position of a change or an export, or after `now`."
+        ),
     ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Wait for new commits until Ctrl-C.")
@@ -41,8 +45,9 @@ def changes(
     place = existing(data)
     feed = Changes(place, after, follow=follow)
     deployed = app_or_outline(place, app_path(place, app, ""))
+    styles = record.json_styles if (record := place.record()) else NO_STYLES
     with contextlib.suppress(KeyboardInterrupt):
         for change in feed:
-            encoded = _ENCODER.encode(json_commit(deployed, commit_of(change)))
+            encoded = _ENCODER.encode(json_commit(deployed, commit_of(change), styles))
             # Escape all non-ASCII characters, since some readers end a line at U+2028.
             print_plain(json.dumps(json.loads(encoded)))

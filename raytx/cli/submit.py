@@ -218,10 +218,11 @@ def _progress(
 
 def _described(client: Client, saga: str, found: Outcome | Waiting) -> dict[str, Any]:
     app, stored = client.deployment.app, None
-    if needs_log(app, saga, found):
+    styles = client.deployment.record.json_styles
+    if needs_log(app, saga, found, styles):
         with open_log(client.deployment.place) as log:
             stored = log.stored(found.transaction)
-    fields = json_outcome(app, saga, found, stored, redacted=True)
+    fields = json_outcome(app, saga, found, stored, styles, redacted=True)
     if isinstance(found, Outcome):
         return fields | {"message": redact(found.message)}
     event = f"the event {' or '.join(found.events)}"

@@ -263,7 +263,13 @@ class HttpApi:
                     "with the same key",
                 )
 
-        return Route(path, answer, methods=[method])
+        async def uncached(request: Request) -> Response:
+            response = await answer(request)
+            # The same address has another answer later. Caches may store even a 404 or a 410.
+            response.raw_headers.append((b"cache-control", b"no-store"))
+            return response
+
+        return Route(path, uncached, methods=[method])
 
     async def _submit(self, request: Request, caller: Caller) -> Response:
         caller.require("submit", request.path_params["saga"])
@@ -486,13 +492,15 @@ class HttpApi:
         begun, wait = stored.begun, waiting_in(stored)
         if wait is None:
             return Transaction(transaction=begun.transaction, status=OPEN, key=begun.key)
-        return as_document(wait, begun.key, self._client.deployment.app, begun.saga, stored)
+        app, styles = self._client.deployment.app, self._client.deployment.record.json_styles
+        return as_document(wait, begun.key, app, begun.saga, stored, styles=styles)
 
     async def _document(self, found: Outcome | Waiting, key: str, saga: str) -> Transaction:
         app, stored = self._client.deployment.app, None
-        if json_forms.needs_log(app, saga, found):
+        styles = self._client.deployment.record.json_styles
+        if json_forms.needs_log(app, saga, found, styles):
             stored = await self._read_log(partial(_find, {"transaction": found.transaction}))
-        return as_document(found, key, app, saga, stored)
+        return as_document(found, key, app, saga, stored, styles=styles)
 
     async def _within(self, handle: Awaitable[Any], limit_s: float) -> Any:
         async with asyncio.timeout(POLL_S if self._ending else limit_s) as wait:

@@ -26,6 +26,7 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
+from raytx.orchestrator.values.json_styles import NO_STYLES, JsonStyles
 from raytx.orchestrator.values.redaction import REDACTED, redact
 from raytx.orchestrator.values.value_types import Secret
 from raytx.orchestrator.wire.records import StoredTransaction
@@ -72,6 +73,15 @@ _STATUS_OF: Final = {
     ErrorCode.OVERLOADED: HTTPStatus.TOO_MANY_REQUESTS,
     ErrorCode.DISK_FULL: HTTPStatus.SERVICE_UNAVAILABLE,
 }
+
+
+_Reformatted = Annotated[
+    list[str],
+    Meta(
+        description="Present only if a deploy has changed a model: the values whose JSON may "
+        "differ from their earlier JSON, as `input`, `results.STEP` or `value`."
+    ),
+]
 
 
 class Wait(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -121,6 +131,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     waiting: Annotated[
         Wait | None, Meta(description="Set while the status is OPEN because a flow sleeps.")
     ] = None
+    reformatted: _Reformatted | msgspec.UnsetType = msgspec.UNSET
 
 
 class ChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -138,6 +149,7 @@ class ChangeDocument(msgspec.Struct, frozen=True, kw_only=True):
     value: Annotated[Any, Meta(description="What the flow returned.")]
     results_missing: Annotated[bool, Meta(description="A result is erased or has expired.")]
     erased: Annotated[bool, Meta(description="An operator has erased the transaction's content.")]
+    reformatted: _Reformatted | msgspec.UnsetType = msgspec.UNSET
 
 
 class ChangePage(msgspec.Struct, frozen=True, kw_only=True):
@@ -230,10 +242,16 @@ def _listed(one: TransactionSummary) -> Listed:
 
 
 def as_document(
-    found: Outcome | Waiting, key: str, app: App, saga: str, stored: StoredTransaction | None
+    found: Outcome | Waiting,
+    key: str,
+    app: App,
+    saga: str,
+    stored: StoredTransaction | None,
+    *,
+    styles: JsonStyles = NO_STYLES,
 ) -> Transaction:
     """Build the document of an outcome or a sleeping flow, hiding server paths and source lines."""
-    fields = json_outcome(app, saga, found, stored)
+    fields = json_outcome(app, saga, found, stored, styles)
     if isinstance(found, Waiting):
         fields |= {"status": OPEN, "waiting": Wait(**fields["waiting"])}
     else:

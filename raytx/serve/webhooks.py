@@ -275,13 +275,14 @@ class Webhooks:
 
     async def _body(self, found: TransactionSummary, outcome: Outcome) -> bytes:
         app, stored = self._client.deployment.app, None
-        if needs_log(app, found.saga, outcome):
+        styles = self._client.deployment.record.json_styles
+        if needs_log(app, found.saga, outcome, styles):
             stored = await asyncio.to_thread(self._stored, found.transaction)
         event = Event(
             type="transaction.committed" if outcome.committed else "transaction.aborted",
             timestamp=iso(found.decided_ms),
             saga=found.saga,
-            data=as_document(outcome, found.key, app, found.saga, stored),
+            data=as_document(outcome, found.key, app, found.saga, stored, styles=styles),
         )
         return encode(event)
 

@@ -32,6 +32,7 @@ from raytx.cli.submit import (
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
+from raytx.orchestrator.values.json_styles import NO_STYLES
 from unit.orchestrator.deploy.small_deployment import APP, SmallDeployment
 from unit.orchestrator.transaction_log.log_bench import Log
 from unit.serve import till
@@ -40,7 +41,7 @@ from unit.serve import till
 class Shard:
     """A client whose fake shard answers only when a caller waits, and counts open submits."""
 
-    deployment = SimpleNamespace(app=till.APP)
+    deployment = SimpleNamespace(app=till.APP, record=SimpleNamespace(json_styles=NO_STYLES))
 
     def __init__(self) -> None:
         self._open, self.open_max = deque[tuple[Handle, str]](), 0

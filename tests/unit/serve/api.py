@@ -14,6 +14,7 @@ from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.serve.app import create_app
 from unit.console.site import begun
@@ -35,7 +36,10 @@ class FakeClient:
     """Records its calls; every handle gets `answer`, or stays open if no answer is set."""
 
     def __init__(self, directory: DataDirectory) -> None:
-        self.deployment = SimpleNamespace(app=shop, place=directory, settings=Settings())
+        record = SimpleNamespace(json_styles=NO_STYLES)
+        self.deployment = SimpleNamespace(
+            app=shop, record=record, place=directory, settings=Settings()
+        )
         self.asked: list[tuple[str, dict[str, Any]]] = []
         self.answer: Outcome | RaytxError | None = COMMITTED
         self.handles: list[Handle] = []

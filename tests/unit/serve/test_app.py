@@ -39,6 +39,8 @@ async def test_a_submit_returns_the_outcome(client):
         "status": "COMMITTED",
         "key": "order-1",
         "results": {"pay": {"left_minor": 5}},
+        # The shop has no such step, so no model can write its result.
+        "reformatted": ["results.pay"],
         "results_missing": False,
         "code": "",
         "message": "",

@@ -55,9 +55,10 @@ async def test_a_lookup_formats_the_result_with_the_model_of_its_saga(client):
     assert answer.json()["results"] == {"step": {"refundedAmount": "5", "lasts": 60.0}}
 
 
-@pytest.mark.parametrize("stored", [{"amount": "5", "lasts": "PT60S", "removed": 1}, {"sum": 5}])
-def test_a_result_loses_no_data_after_its_model_has_been_edited(stored):
-    assert json_value([till.Paid], encode_plain(stored)) == stored
+def test_a_result_loses_no_data_after_its_model_has_been_edited():
+    stored = encode_plain({"amount": "5", "lasts": "PT60S", "removed": 1})
+    assert json_value([till.Paid], stored) == {"paidAmount": "5", "lasts": 60.0, "removed": 1}
+    assert json_value([till.Paid], encode_plain({"sum": 5})) == {"sum": 5}
 
 
 def test_bytes_without_a_json_setting_stay_plain_data():

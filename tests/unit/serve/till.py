@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from raytx import App, DefiniteError, Saga, Service, Settings, State, Step
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.wire.messages import StepResult
 
 
@@ -70,7 +71,9 @@ class Client:
     """Commits every submit at once, and binds its key to its encoded input as the log does."""
 
     def __init__(self) -> None:
-        self.deployment = SimpleNamespace(app=APP, settings=Settings())
+        self.deployment = SimpleNamespace(
+            app=APP, record=SimpleNamespace(json_styles=NO_STYLES), settings=Settings()
+        )
         self._inputs: dict[str, bytes] = {}
 
     def submit(self, name: str, data: Any, *, key: str | None, **_: Any) -> Handle:

@@ -21,6 +21,7 @@ from raytx.orchestrator.client.connection import Connection
 from raytx.orchestrator.client.handle import Pending
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.transport import service_actor, shard_actor
+from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.wire.messages import ClientBatch
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.fault_options import Options
@@ -151,7 +152,7 @@ class Market:
             app=app,
             place=place,
             settings=Settings(),
-            record=SimpleNamespace(services=list(app.by_service)),
+            record=SimpleNamespace(services=list(app.by_service), json_styles=NO_STYLES),
             input_shapes={},
             current_input_shapes=dict,
         )
