@@ -6,6 +6,8 @@ import asyncio
 import logging
 import threading
 from collections import deque
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from typing import Any, Final, Self
 
@@ -20,11 +22,13 @@ from raytx.orchestrator.transaction_log.commits import (
     FeedCommit,
     read_commits,
 )
-from raytx.orchestrator.transaction_log.positions import FeedPosition, parse_position
+from raytx.orchestrator.transaction_log.positions import FeedPosition, Positions, parse_position
 from raytx.orchestrator.values.plain import decode_for_caller
 
 # The feed polls, because the log's writer must not have to tell anybody.
 POLL_S: Final = 0.1
+# How often a feed that does not follow polls for results that a service has yet to store.
+RESULT_POLLS_MAX: Final = 100
 
 
 class Change:
@@ -108,9 +112,12 @@ class Changes:
         self, place: Place, after: object, *, follow: bool, closed: threading.Event | None = None
     ) -> None:
         self._place, self._follows, self._closed = place, follow, closed or threading.Event()
-        self._read_to = self._position = parse_position(after)
+        self._read_to = self._position = start_of(place, after)
         self._commits: deque[FeedCommit] = deque()
         self._has_more, self._is_failing = True, False
+        # The last sequence of a feed that does not follow, once it has begun.
+        self._until: int | None = None
+        self._idle_polls, self._has_ended = 0, False
 
     def __iter__(self) -> Self:
         return self
@@ -121,7 +128,7 @@ class Changes:
     def __next__(self) -> Change:
         while not self._commits:
             if not self._has_more:
-                if not self._follows:
+                if self._has_ended:
                     raise StopIteration
                 self._closed.wait(POLL_S)
             self._add(self._read())
@@ -130,7 +137,7 @@ class Changes:
     async def __anext__(self) -> Change:
         while not self._commits:
             if not self._has_more:
-                if not self._follows:
+                if self._has_ended:
                     raise StopAsyncIteration
                 await asyncio.sleep(POLL_S)
             # Nothing changes until the page has arrived, so a cancelled call loses no change.
@@ -152,7 +159,7 @@ class Changes:
         if self._closed.is_set():
             raise unreachable_error("this client is closed")
         try:
-            return read_page(self._place, self._read_to)
+            return read_page(self._place, self._read_to, until=self._until)
         except IndefiniteError as error:
             if not self._follows:
                 raise
@@ -162,17 +169,43 @@ class Changes:
         if isinstance(page, CommitPage):
             self._commits.extend(page.commits)
             self._read_to, self._has_more, self._is_failing = page.position, page.has_more, False
+            if not self._follows:
+                self._approach_end(page)
             return
         if not self._is_failing:
             tell_program(logging.WARNING, "the change feed waits for its database: %s", page)
         self._has_more, self._is_failing = False, True
 
+    def _approach_end(self, page: CommitPage) -> None:
+        self._until, self._has_ended = page.until, page.position.sequence >= page.until
+        self._idle_polls = 0 if page.commits or page.has_more else self._idle_polls + 1
+        if not self._has_ended and self._idle_polls > RESULT_POLLS_MAX:
+            self._has_ended = True
+            why = "the change feed ends early at %s: a service has yet to apply the next commit"
+            tell_program(logging.WARNING, why, page.position)
 
-def read_page(place: Place, after: FeedPosition | None, limit: int = RECORDS_MAX) -> CommitPage:
+
+def start_of(place: Place, after: object) -> FeedPosition | None:
+    """Resolve the argument `after`. Only "now" reads the log, and may raise E_UNREACHABLE."""
+    if after != "now":
+        return parse_position(after)
+    with _reading(), closing(place.read_log()) as log:
+        return Positions(log).at(log.meta["last_record"])
+
+
+def read_page(
+    place: Place, after: FeedPosition | None, limit: int = RECORDS_MAX, until: int | None = None
+) -> CommitPage:
     """Like `read_commits`, but a database that fails raises E_UNREACHABLE."""
+    with _reading():
+        return read_commits(place, after, limit, until)
+
+
+@contextmanager
+def _reading() -> Iterator[None]:
     try:
         with FORK_GATE:
-            return read_commits(place, after, limit)
+            yield
     except StoreError as error:
         raise IndefiniteError(
             ErrorCode.UNREACHABLE, f"the transaction log cannot be read: {error}"

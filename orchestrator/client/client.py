@@ -360,10 +360,11 @@ class Client:
         The feed reads the stored data directly, so it delays no transaction.
 
         Args:
-            after: the `position` of the last change that was handled, or the `changes_after` of an
-                export. By default, the feed begins with the oldest commit that has not expired.
+            after: the `position` of the last change that was handled, the `changes_after` of an
+                export, or "now" for the commits that follow this call. By default, the feed begins
+                with the oldest commit that has not expired.
             follow: whether to wait for new commits, and for a database that is unavailable.
-                Otherwise the iteration ends at the newest commit.
+                Otherwise the iteration ends at the commit that was newest when it began.
 
         Returns:
             An iterator of `Change`. It raises DefiniteError with E_POSITION_EXPIRED or
@@ -372,6 +373,7 @@ class Client:
 
         Raises:
             DefiniteError: E_INVALID_INPUT if `after` is not a position.
+            IndefiniteError: E_UNREACHABLE if `after` is "now" and the log cannot be read.
         """
         return Changes(self.deployment.place, after, follow=follow, closed=self._closed)
 

@@ -6,11 +6,11 @@ log has a flow's results, whereas a saga's results are only in the ledgers.
 
 # ruff: noqa: S608 - queries are made of constants and the names of tables
 
-from collections import defaultdict
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -26,9 +26,9 @@ from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, FlowRecords, Staged
 
 RECORDS_MAX: Final = 4_096
-# The size limit for the records of one page; a larger record is read alone.
+# The size limit for the records of one page, and for its results; a larger commit is read alone.
 PAGE_BYTES_MAX: Final = 16 << 20
-_AFTER: Final = "FROM records WHERE sequence > ? ORDER BY sequence LIMIT ?"
+_AFTER: Final = "FROM records WHERE sequence > ? AND sequence <= ? ORDER BY sequence LIMIT ?"
 
 
 class FeedCommit(msgspec.Struct, gc=False):
@@ -53,12 +53,17 @@ class CommitPage(NamedTuple):
     commits: list[FeedCommit]
     position: FeedPosition
     has_more: bool
+    # The sequence at which the feed ends for now.
+    until: int
 
 
-def read_commits(place: Place, after: FeedPosition | None, limit: int = RECORDS_MAX) -> CommitPage:
+def read_commits(
+    place: Place, after: FeedPosition | None, limit: int = RECORDS_MAX, until: int | None = None
+) -> CommitPage:
     """Read up to `limit` commits that follow a position, or the oldest ones.
 
-    The page ends before a saga whose serializable service has yet to store its result.
+    The page ends at the sequence `until`, or before a saga whose serializable service has yet to
+    store its result.
 
     Raises:
         DefiniteError: E_POSITION_EXPIRED, E_POSITION_LOST, E_STORE_REFUSED.
@@ -74,23 +79,26 @@ def read_commits(place: Place, after: FeedPosition | None, limit: int = RECORDS_
                 f"after: the number {start.sequence} may predate a failover or restore: give the "
                 "position of a change, or the `changes_after` of an export",
             )
-        commits, end = _scan(log, positions, start.sequence, limit)
-        has_more = end < log.meta["last_record"]
+        until = log.meta["last_record"] if until is None else min(until, log.meta["last_record"])
+        commits, end = _scan(log, positions, start.sequence, until, limit)
+        if (count := _count_with_results(place, commits)) < len(commits):
+            commits, end = commits[:count], commits[count].position.sequence - 1
+        has_more = end < until
         _add_results(place, commits)
         if (count := _count_ready(log, commits)) < len(commits):
             commits, end, has_more = commits[:count], commits[count].position.sequence - 1, False
-    return CommitPage(commits, positions.at(end), has_more)
+    return CommitPage(commits, positions.at(end), has_more, until)
 
 
 def _scan(
-    log: StoreSnapshot, positions: Positions, after: int, limit: int
+    log: StoreSnapshot, positions: Positions, after: int, until: int, limit: int
 ) -> tuple[list[FeedCommit], int]:
     """Return the commits among the next records, and the last sequence that they cover."""
     begun: dict[str, Begun] = {}
     stages: defaultdict[str, list[Staged]] = defaultdict(list)
     decisions: list[tuple[int, Decided]] = []
-    end = log.meta["last_record"]
-    for end, data in _next_records(log, after):
+    end = until
+    for end, data in _next_records(log, after, until):
         record = decode_record(data).record
         if type(record) is Begun:
             begun[record.transaction] = record
@@ -120,17 +128,25 @@ def _scan(
     ], end
 
 
-def _next_records(log: StoreSnapshot, after: int) -> list[tuple[int, bytes]]:
-    if after == log.meta["last_record"]:
+def _next_records(log: StoreSnapshot, after: int, until: int) -> list[tuple[int, bytes]]:
+    if after >= until:
         return []
-    sizes = log.rows(f"SELECT length(data) {_AFTER}", (after, RECORDS_MAX))
+    sizes = log.rows(f"SELECT length(data) {_AFTER}", (after, until, RECORDS_MAX))
     count = count_that_fits(sizes, lambda row: row[0], PAGE_BYTES_MAX)
-    return log.rows(f"SELECT sequence, data {_AFTER}", (after, count))
+    return log.rows(f"SELECT sequence, data {_AFTER}", (after, until, count))
+
+
+def _count_with_results(place: Place, commits: list[FeedCommit]) -> int:
+    """Count the leading commits whose results in the ledgers fit into one page."""
+    sizes: Counter[str] = Counter()
+    for txn, size in _ledger_rows(place, commits, "txn, length(result)"):
+        sizes[txn] += size
+    return count_that_fits(commits, lambda one: sizes[one.decided.transaction], PAGE_BYTES_MAX)
 
 
 def _add_results(place: Place, commits: list[FeedCommit]) -> None:
-    sagas = [one for one in commits if one.decided.flow is None and one.begun.input != ERASED]
-    stored = _ledger_results(place, sagas)
+    rows = _ledger_rows(place, commits, "txn, step, result")
+    stored = {(txn, step): result for txn, step, result in rows if result}
     for commit in commits:
         decided, txn = commit.decided, commit.decided.transaction
         if decided.flow is not None:
@@ -151,20 +167,20 @@ def _logged_results(commit: FeedCommit) -> dict[str, bytes]:
     return {one.step: one.result for one in outcome.results}
 
 
-def _ledger_results(place: Place, sagas: list[FeedCommit]) -> dict[tuple[str, str], bytes]:
+def _ledger_rows(place: Place, commits: list[FeedCommit], columns: str) -> Iterator[Any]:
     by_outline: defaultdict[str, list[str]] = defaultdict(list)
-    for one in sagas:
-        by_outline[one.decided.outline].append(one.decided.transaction)
+    for one in commits:
+        if one.decided.flow is None and one.begun.input != ERASED:
+            by_outline[one.decided.outline].append(one.decided.transaction)
     by_service: defaultdict[str, list[str]] = defaultdict(list)
     for outline, ids in by_outline.items():
         for service in set(_steps_of(outline).values()):
             by_service[service] += ids
-    found: dict[tuple[str, str], bytes] = {}
     for service, ids in by_service.items():
         with closing(place.read_service(service)) as store:
-            query = f"SELECT txn, step, result FROM {store.prefix}ledger WHERE txn IN"
-            found |= {(txn, step): one for txn, step, one in store.rows_in(query, ids) if one}
-    return found
+            yield from store.rows_in(
+                f"SELECT {columns} FROM {store.prefix}ledger WHERE txn IN", ids
+            )
 
 
 def _count_ready(log: StoreSnapshot, commits: list[FeedCommit]) -> int:

@@ -4,12 +4,12 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from starlette.requests import Request
+from starlette.requests import ClientDisconnect, Request
 
-from raytx.orchestrator.client.changes import POLL_S, read_page
+from raytx.orchestrator.client.changes import POLL_S, read_page, start_of
 from raytx.orchestrator.client.json_forms import json_commit
 from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.transaction_log.positions import FeedPosition, parse_position
+from raytx.orchestrator.transaction_log.positions import FeedPosition
 from raytx.serve import requests
 from raytx.serve.documents import ChangeDocument, ChangePage
 from raytx.serve.tokens import Caller
@@ -21,16 +21,29 @@ async def change_page(
     """Return the next changes of the sagas that the caller may follow, waiting for one if asked."""
     caller.require_any("changes")
     after, limit = requests.changes_of(request)
-    position, until_s = parse_position(after), time.monotonic() + requests.wait_of(request, 0)
+    until_s = time.monotonic() + requests.wait_of(request, 0)
+    position = await asyncio.to_thread(start_of, deployment.place, after)
+    app, styles = deployment.app, deployment.record.json_styles
 
     def read(start: FeedPosition | None) -> tuple[list[ChangeDocument], FeedPosition, bool]:
         page = read_page(deployment.place, start, limit)
         allowed = (one for one in page.commits if caller.has("changes", one.begun.saga))
-        changes = [ChangeDocument(**json_commit(deployment.app, one)) for one in allowed]
+        changes = [ChangeDocument(**json_commit(app, one, styles)) for one in allowed]
         return changes, page.position, page.has_more
 
-    while True:
-        changes, position, has_more = await asyncio.to_thread(read, position)
-        if changes or is_ending() or time.monotonic() >= until_s:
-            return ChangePage(changes=changes, position=str(position), more=has_more)
-        await asyncio.sleep(0 if has_more else POLL_S)
+    hang_up = asyncio.create_task(_until_disconnected(request))
+    try:
+        while not hang_up.done():
+            changes, position, has_more = await asyncio.to_thread(read, position)
+            if changes or is_ending() or time.monotonic() >= until_s:
+                return ChangePage(changes=changes, position=str(position), more=has_more)
+            await asyncio.sleep(0 if has_more else POLL_S)
+    finally:
+        hang_up.cancel()
+    raise ClientDisconnect
+
+
+async def _until_disconnected(request: Request) -> None:
+    # `Request.is_disconnected` sees nothing behind middleware that wraps `receive`.
+    while (await request.receive())["type"] != "http.disconnect":  # noqa: ASYNC110 - it skips the body
+        await asyncio.sleep(0)

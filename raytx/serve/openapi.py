@@ -182,7 +182,9 @@ def _changes() -> Json:
         "summary": "Read committed transactions in the log's order",
         "description": "The page has only the sagas that the token's right `changes` lists.",
         "parameters": [
-            _parameter("after", "query", "The last `position`; omit it for the oldest commit."),
+            _parameter(
+                "after", "query", "The last `position`, or `now`; omit it for the oldest commit."
+            ),
             _integer("limit", f"The page size; {CHANGES_LIMIT} by default.", 1, SEARCH_LIMIT_MAX),
             _wait("How many seconds to wait for a change", 0),
         ],

@@ -11,19 +11,37 @@ import sys
 import time
 from contextlib import closing
 from itertools import islice
+from types import SimpleNamespace
 
 import pytest
+from pydantic import BaseModel
+from starlette.requests import ClientDisconnect, Request
 
 from integration import billing_app
 from integration.billing import Billing, billing, keys, until  # noqa: F401 - a fixture
 from integration.billing_app import Bill
 from manual import EXAMPLES, write_examples
-from raytx import Client, DefiniteError, IndefiniteError, Operator, connect
+from raytx import (
+    App,
+    Client,
+    DefiniteError,
+    IndefiniteError,
+    Operator,
+    Saga,
+    SerializableService,
+    State,
+    Step,
+    connect,
+)
 from raytx.actors.shop.serializable import app as serializable_shop
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import EXPIRED_COMMIT
+from raytx.orchestrator.storage.tables import LogChanges
 from raytx.orchestrator.transaction_log import commits
+from raytx.orchestrator.transaction_log.positions import OwnBranch, Positions
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.serve import Token
+from raytx.serve.changes import change_page
 from unit.serve.api import caller
 
 # ruff: noqa: F811 - the tests take the fixture
@@ -126,6 +144,96 @@ def test_a_restore_cuts_off_later_positions_even_once_they_are_reused(billing: B
             keys_after(client, int(lost.partition("-")[0]))
 
 
+def test_a_restore_names_the_last_surviving_position_after_any_restarts(billing: Billing) -> None:
+    def run(name: str) -> str:
+        with billing.start() as client:
+            commit(client, name)
+            until(lambda: keys(client, state="open"), [])
+            return last_position(client)
+
+    run("kept")
+    backup = billing.back_up()
+    lost = [run("lost"), run("lost later")]
+    billing.restore(backup)
+    run("new")
+    with billing.start() as client:
+        commit(client, "newer")
+        for position in lost:
+            with pytest.raises(DefiniteError, match="lost the commits after") as cut:
+                keys_after(client, position)
+            assert keys_after(client, cut.value.message.split()[-1]) == ["new", "newer"]
+
+
+def test_a_position_survives_a_thousand_restarts() -> None:
+    meta = {"last_record": 1_100, EXPIRED_COMMIT: 0}
+    owner = SimpleNamespace(meta=meta.get, damaged=None)
+    reader, first = SimpleNamespace(meta=meta, damaged=None), None
+    for sequence in range(1, 1_101):
+        written = LogChanges(records=[(sequence, b"")])
+        OwnBranch(owner, f"{sequence:08x}").save(written)
+        meta.update(written.meta)
+        first = first or Positions(reader).at(1)
+    assert Positions(reader).at(1) == first
+
+
+async def test_a_consumer_can_start_from_now(billing: Billing) -> None:
+    with billing.start() as client:
+        await client.submit("fee", Bill(what="old"), key="old")
+        feed, page = (
+            client.changes("now"),
+            (await caller(client).get("/v1/changes?after=now")).json(),
+        )
+        done = billing.run("changes", "--after", "now")
+        assert (page["changes"], done.exit_code, done.stdout) == ([], 0, "")
+        await client.submit("fee", Bill(what="new"), key="new")
+        assert keys_after(client, page["position"]) == [(await anext(feed)).key] == ["new"]
+
+
+def test_a_feed_that_does_not_follow_ignores_later_commits(billing: Billing, monkeypatch) -> None:
+    monkeypatch.setattr(commits, "RECORDS_MAX", 2)
+    with billing.start() as client:
+        commit(client, "ann", "bob")
+        feed = client.changes(follow=False)
+        assert next(feed).key == "ann"
+        commit(client, "cy")
+        assert [one.key for one in feed] == ["bob"]
+        assert keys_after(client, feed.position) == ["cy"]
+
+
+class Scan(BaseModel):
+    image: bytes = b""
+
+
+class Scanner(SerializableService):
+    name = "scanner"
+
+    def transact_scan(self, state: State, request: Scan) -> Scan:
+        state["used"] = True
+        return Scan(image=bytes(400_000))
+
+
+def test_the_results_count_towards_the_size_of_a_page(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(commits, "PAGE_BYTES_MAX", 1_000_000)
+    step = Step(name="scan", service="scanner", request=lambda context: context.input)
+    app = App(services=[Scanner()], sagas=[Saga(name="scan", input=Scan, steps=[step])])
+    with connect(tmp_path / "data", app=app, in_process=True) as client:
+        for key in "abcde":
+            client.submit("scan", {}, key=key).outcome(60)
+        assert keys_after(client, None) == list("abcde")
+        page = commits.read_commits(client.deployment.place, None)
+    assert (len(page.commits), page.has_more) == (2, True)
+
+
+async def test_a_long_poll_ends_when_its_client_has_gone(billing: Billing) -> None:
+    messages = asyncio.Queue()
+    for kind in ("http.request", "http.disconnect"):
+        messages.put_nowait({"type": kind})
+    request = Request({"type": "http", "query_string": b"wait=60", "headers": []}, messages.get)
+    anybody = SimpleNamespace(require_any=lambda _: None)
+    with billing.start() as client, pytest.raises(ClientDisconnect):
+        await change_page(client.deployment, request, anybody, lambda: False)
+
+
 def test_a_restore_that_raytx_cannot_notice_cuts_off_positions_too(tmp_path, monkeypatch) -> None:
     billing, positions = Billing(tmp_path, "", monkeypatch), []
     billing.start().close()
@@ -195,7 +303,7 @@ def test_an_erased_transaction_has_no_content(billing: Billing) -> None:
     assert (text.count('"erased": true'), "period" in text, "paid" in text) == (2, False, False)
 
 
-@pytest.mark.parametrize("after", ["", "now", -1, True, 1.5, "1-G", "9" * 30])
+@pytest.mark.parametrize("after", ["", "later", -1, True, 1.5, "1-G", "9" * 30])
 def test_a_malformed_position_is_refused(tmp_path, after) -> None:
     with (
         connect(tmp_path / "data", app=billing_app.app, in_process=True) as client,
@@ -225,6 +333,8 @@ async def test_a_token_follows_only_its_sagas_over_http(billing: Billing) -> Non
         assert second["changes"][0]["results"] == {"charge": {"what": "bob", "period": 1}}
         statuses = {"after=999-ab": 410, "after=": 422, "afer=1": 400, "limit=0": 400}
         assert {one: (await get(f"/v1/changes?{one}")).status_code for one in statuses} == statuses
+        for query in ("", *statuses):
+            assert (await get(f"/v1/changes?{query}")).headers["cache-control"] == "no-store"
 
 
 @pytest.mark.slow
