@@ -43,6 +43,7 @@ from raytx.orchestrator.user_code import (
     is_app_error,
     traceback_end,
 )
+from raytx.orchestrator.values.added_fields import extends
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import partition_of, partitions_in
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Reply, Status
@@ -344,7 +345,7 @@ class BatchRunner:
         action = decide(row, command, watermark_ms=retention.watermark_ms, exempt=retention.exempt)
         run = runs.get(action)
         if run is None:
-            return reply_for(action, row, command)
+            return self._answer_from_row(action, work, row, batch, runs)
         try:
             if self.quarantine is not None and self._runs_app_code(action, command, row):
                 run = _unless_quarantined(self.quarantine, run)
@@ -364,6 +365,24 @@ class BatchRunner:
                     work.command, Status.ERROR, error.code, clipped(redact(error.message))
                 )
             return self._failed(work, error)
+
+    def _answer_from_row(
+        self, action: Action, work: Work, row: Row | None, batch: ServiceBatch, runs: Runs
+    ) -> Reply | None:
+        """Answer without a handler, unless a prepare differs from its row only by new fields."""
+        command = work.command
+        if (
+            action is Action.OTHER_REQUEST
+            and row is not None
+            and row.request != command.request
+            and (operation := self._operations.get(command.operation))
+            and batch.new_context().run(
+                extends, operation.request_codec, command.request, row.request
+            )
+        ):
+            resent = replace(work, command=replace(command, request=row.request))
+            return self._handle(resent, batch, runs)
+        return reply_for(action, row, command)
 
     def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
         """Whether handling this message runs the app's code.

@@ -537,10 +537,7 @@ class Coordinator:
             if request.origin is None:
                 admitted.callers.append(caller)
             else:
-                fingerprint = admitted.begun.fingerprint
-                admitted.subscribers.append(
-                    Subscriber(caller, fingerprint, until_accepted=True, origin=request.origin)
-                )
+                admitted.subscribers.append(_submitter(caller, request))
             self._call.append(admitted.begun)
             is_plain = request.origin is None and not request.start_ms
             is_allowed = is_plain and self._call.now_ms >= self.early_from_ms
@@ -780,7 +777,7 @@ class Coordinator:
             # The key is bound to another transaction.
             assert result.stored is not None, result.status
             self.early_from_ms = max(self.early_from_ms, self._call.now_ms + REUSED_KEY_MS)
-            mine = [Subscriber(caller, record.fingerprint) for caller in txn.callers]
+            mine = [Subscriber(one, record.fingerprint, input=record.input) for one in txn.callers]
             self._answer(result.stored, [*mine, *subscribers])
 
     def _on_staged(self, record: Staged, result: AppendResult) -> None:
@@ -885,4 +882,6 @@ class Coordinator:
 def _submitter(caller: ReplyTo, request: SubmitRequest) -> Subscriber:
     fingerprint = input_fingerprint(request.saga, request.input)
     origin = request.origin
-    return Subscriber(caller, fingerprint, until_accepted=origin is not None, origin=origin)
+    return Subscriber(
+        caller, fingerprint, until_accepted=origin is not None, origin=origin, input=request.input
+    )

@@ -160,6 +160,8 @@ class Subscriber(NamedTuple):
     until_accepted: bool = False
     # The step or tick that wants to start the transaction.
     origin: Parent | Tick | None = None
+    # The submitted input, which is compared if the fingerprint differs.
+    input: bytes = b""
 
     def fits(self, fingerprint: bytes) -> bool:
         """Whether the caller's fingerprint matches the given one. An empty one always matches."""

@@ -14,6 +14,7 @@ from raytx.actors.runtime.locking.locks import LockRow
 from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
 from raytx.orchestrator.cpu_limit import thread_limit
+from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.app_definitions import handler_kind, operation_of
@@ -22,7 +23,14 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import SagaDefinition
 from raytx.orchestrator.user_code import describe_failure, is_app_error
-from raytx.orchestrator.values.codec import decode_plain, describe, encode_plain, plain_result
+from raytx.orchestrator.values.added_fields import extends, without_added
+from raytx.orchestrator.values.codec import (
+    Codec,
+    decode_plain,
+    describe,
+    encode_plain,
+    plain_result,
+)
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 from raytx.orchestrator.wire.ids import fingerprint_of
@@ -43,6 +51,7 @@ _NEW_VERSION = "keep version {version} as it was, and make the change in a new v
 _NEW_MODEL = "give new fields a default and keep the old ones, or use the new model in a new "
 _NEW_INPUT, _NEW_OPERATION = f"{_NEW_MODEL}version", f"{_NEW_MODEL}operation"
 _NEW_FUNCTION = f"change only the code after the point that the flow has reached, or {_NEW_VERSION}"
+_SAME_REQUEST = f"keep the request's fields and their defaults, and {_NEW_FUNCTION}"
 _ABSENT: Final = object()
 # The after-abort requests of an undecided transaction are built with this abort reason, because any
 # transaction can be cancelled.
@@ -250,19 +259,25 @@ class Replay:
     def _check_sent(self, step: Step, context: Context, row: Row) -> None:
         """Check a request that was already sent against the request that the new code builds.
 
-        Before the decision, the two must be identical, because the prepare may be retried.
+        Before the decision, the service must take them for the same, because it may get both.
         """
         if not self._has_all_results(step, context) or self._may_be_outdated(step):
             return
         old, new = row.request, self._build(step, context)
-        if fingerprint_of(step.operation, new) == row.fingerprint or not self._is_pure(
-            step, context
-        ):
+        if self._repeats(step, new, row) or not self._is_pure(step, context):
             return
         if self._decision is not None:
             old, new = self._as_read(step, old), self._as_read(step, new)
         if self._decision is None or decode_plain(old) != decode_plain(new):
             raise self._other_request(step, "the one that was sent", old, new)
+
+    def _repeats(self, step: Step | FlowStep, request: bytes, row: Row) -> bool:
+        return fingerprint_of(step.operation, request) == row.fingerprint or extends(
+            self._codec(step), request, row.request
+        )
+
+    def _codec(self, step: Step | FlowStep) -> Codec:
+        return operation_of(self._app, step.service, step.operation).request_codec
 
     def _may_be_outdated(self, step: Step) -> bool:
         """Whether a locking step's request may rest on a vote that a rerun has replaced.
@@ -290,6 +305,8 @@ class Replay:
             return
         new = self._as_read(step, request, must_fit=previous.fits if previous else is_complete)
         if previous is None or previous.request in (b"", request):
+            return
+        if extends(self._codec(step), request, previous.request):
             return
         has_failed = step.service in self._failing_services and not step.is_performed
         if is_complete and (has_failed or not previous.fits):
@@ -335,11 +352,16 @@ class Replay:
         return self._build(step, context) == self._build(step, context)
 
     def _other_request(self, step: Step, than: str, old: bytes, new: bytes) -> DefiniteError:
-        field, _ = next(_differences(decode_plain(old), decode_plain(new)), ("", None))
         return self._refusal(
             f"the builder of step {step.name!r} builds a request that differs from {than}: "
-            + (f"field {field!r} differs" if field else "its form or the order of fields differs")
+            + self._difference(step, old, new)
         )
+
+    def _difference(self, step: Step | FlowStep, old: bytes, new: bytes) -> str:
+        """Name the first field that differs, but not its values, which may be secrets."""
+        reduced = without_added(self._codec(step), new, old)
+        field, _ = next(_differences(decode_plain(old), reduced), ("", None))
+        return f"field {field!r} differs" if field else "its form or the order of fields differs"
 
     def _read(
         self, what: str, remedy: str, read: Callable[[bytes], BaseModel], payload: bytes
@@ -491,8 +513,22 @@ class FlowReplay(Replay):
                 and (answers := self._lock_answers(following))
             ):
                 following = run.answer(answers, last.at_ms)
+        if (step := run.changed_step) and (row := self._rows.get(step.name)) and row.request:
+            raise self._changed_request(step, row)
         if isinstance(following, Fail):
             raise self._refusal(following.message, _NEW_FUNCTION)
+
+    def _changed_request(self, step: FlowStep, row: Row) -> DefiniteError:
+        problem = f"the flow made a different request for {step.name} ({step.site})"
+        if not self._repeats(step, step.request, row):
+            difference = self._difference(step, row.request, step.request)
+            return self._refusal(f"{problem}: {difference}", _SAME_REQUEST)
+        added = _differences(decode_plain(row.request), decode_plain(step.request))
+        names = ", ".join(repr(field) for field, _ in added)
+        return self._refusal(
+            f"{problem}: its fingerprint cannot be matched across the new fields {names}",
+            "declare the new fields next to each other, at the end of their models",
+        )
 
     def _lock_answers(self, send: Send) -> list[StepAnswer]:
         """Return the locking steps' answers from their lock rows, if every step has a lock row."""
@@ -508,11 +544,8 @@ class FlowReplay(Replay):
                 or not (row.is_open or row.state is RowState.REFUSED)
             ):
                 return []
-            if row.fingerprint != fingerprint_of(step.operation, step.request):
-                raise self._refusal(
-                    f"the flow made a different request for {step.name} ({step.site})",
-                    _NEW_FUNCTION,
-                )
+            if not self._repeats(step, step.request, row):
+                raise self._changed_request(step, row)
             answers.append(StepAnswer(step.name, _as_reported(row.result), row.code, row.message))
         return answers
 

@@ -53,6 +53,11 @@ def extends(codec: Codec, new: bytes, old: bytes) -> bool:
     return False
 
 
+def is_same_value(codec: Codec, one: bytes, other: bytes) -> bool:
+    """Whether either payload extends the other. A client may have an older model than the log."""
+    return extends(codec, one, other) or extends(codec, other, one)
+
+
 def without_added(codec: Codec, new: bytes, old: bytes) -> Any:
     """Return a payload's plain data without the spare members that an older payload lacks."""
     plain = decode_plain(new)

@@ -27,6 +27,7 @@ from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.state import BatchState, Items, QueryState, decode_value
 from raytx.actors.service import NotYet, Refused, Service
 from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState
+from raytx.orchestrator.core.flows.parts import identity_of
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.core.flows.run import (
     Commit,
@@ -727,7 +728,7 @@ def _service(app: App, name: str) -> Service:
 
 def _identity(stage: Staged) -> object:
     wait = stage.wait and wait_identity(stage.wait)
-    part = stage.part and ([one.step for one in stage.part.steps], stage.part.undone)
+    part = stage.part and ([identity_of(one.step) for one in stage.part.steps], stage.part.undone)
     return wait, part, [(step.name, step.service, step.fingerprint) for step in stage.steps]
 
 

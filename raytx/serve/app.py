@@ -39,6 +39,8 @@ from raytx.orchestrator.errors import (
 from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.user_code import describe_failure, fresh_context
+from raytx.orchestrator.values.added_fields import is_same_value
+from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers
 from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact
@@ -575,8 +577,10 @@ def _finder(saga: Saga, key: str, data: Any) -> Find:
             return None
         # Ignore a transaction that has the same key but a different input, because this request is
         # then about to be refused.
-        fingerprint = input_fingerprint(saga.name, saga.encode_input(data))
-        is_same = fingerprint == stored.begun.fingerprint
+        payload, begun = saga.encode_input(data), stored.begun
+        is_same = input_fingerprint(saga.name, payload) == begun.fingerprint or (
+            begun.saga == saga.name and is_same_value(codec_of(saga.input), payload, begun.input)
+        )
         return stored if is_same else None
 
     return find

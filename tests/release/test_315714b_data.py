@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 from starlette.testclient import TestClient
 
-from raytx import Client, connect
+from raytx import Client, DefiniteError, connect
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
@@ -40,9 +41,23 @@ def data(name: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch:
     server.sql(f"DROP SCHEMA {name} CASCADE")
 
 
-@pytest.fixture
-def app() -> str:
-    return APP
+def edited_app(name: str, old: str, new: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    (tmp_path / f"{name}.py").write_text(Path(__file__).with_name("campsite.py").read_text().replace(old, new))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.delitem(sys.modules, name, raising=False)
+    return f"{name}:app"
+
+
+@pytest.fixture(params=["unchanged", "new fields"])
+def app(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+    added = "class Model(BaseModel):\n    gift_note: str = ''\n    extra_days: list[float] = []\n"
+    return APP if request.param == "unchanged" else edited_app("grown_campsite", "class Model(BaseModel):\n", added, tmp_path, monkeypatch)
+
+
+def test_a_refusal_names_the_held_step_and_its_field(data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = edited_app("changed_campsite", "item_count: int = 0", "item_count: int = 1", tmp_path, monkeypatch)
+    with pytest.raises(DefiniteError, match=r"request for stoves .*: field 'items.1.item_count' differs"):
+        connect(data, app=app, in_process=True)
 
 
 def test_stored_data_reads_the_same_as_in_the_old_release(name: str, data: Path) -> None:

@@ -13,6 +13,7 @@ built-in step instead.
 from __future__ import annotations
 
 from collections.abc import Collection, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -48,7 +49,9 @@ from raytx.orchestrator.user_code import (
     location_of,
     traceback_end,
 )
+from raytx.orchestrator.values.added_fields import extends_any
 from raytx.orchestrator.values.plain import as_text, encode_unchecked
+from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import (
     Begun,
@@ -129,7 +132,10 @@ class FlowRun:
         has_log: whether `Tx.log` writes lines.
         left_out: the answers of the locking steps that fail at once, without being sent.
         is_premature: whether the function has awaited a step that was given up as `UNANSWERED`.
+        changed_step: the step whose request differed from the logged one, if that ended the run.
     """
+
+    changed_step: FlowStep | None = None
 
     def __init__(
         self,
@@ -467,8 +473,8 @@ class FlowRun:
         for step in steps:
             if (held := self._parts.logged.get(step.name)) is None:
                 return self._mismatch(f"asked for {_steps_text([step])}", step.site)
-            if identity_of(held.step) != identity_of(logged := logged_step_of(step)):
-                return self._steps_mismatch([step], [logged], [held.step])
+            if failure := self._compare([step], [held.step]):
+                return failure
             answers.append(self._parts.logged.pop(step.name).answer)
         return self._take(steps, answers, is_logged=True) or self._after_locking(wall_ms)
 
@@ -483,7 +489,7 @@ class FlowRun:
         if self.left_out:
             for step in steps:
                 if step.name not in self._needed:
-                    step.answer = self.left_out.get(identity_of(logged_step_of(step)))
+                    step.answer = self._left_out_answer(step)
             unsent = [step for step in steps if step.answer is None]
         # Within a part, the answers that abandon a step may still change, so they are not logged.
         if self._unlogged and unsent and not (parts.steps or later):
@@ -491,6 +497,14 @@ class FlowRun:
         parts.steps += steps
         self._sent = unsent
         return Send(unsent, record) if unsent else self._after_locking(wall_ms)
+
+    def _left_out_answer(self, step: FlowStep) -> StepAnswer | None:
+        identity = identity_of(logged_step_of(step))
+        if identity not in self.left_out:
+            for one in (one for stage in self.stages for one in stage.left_out):
+                if identity_of(one.step)[:3] == identity[:3] and self._extends(step, one.step):
+                    self.left_out[identity] = one.answer
+        return self.left_out.get(identity)
 
     def _after_locking(self, wall_ms: int) -> Next | None:
         """Continue with the compensating steps of a mixed `gather`, unless a step has failed."""
@@ -504,18 +518,16 @@ class FlowRun:
         return self._stage(others, wall_ms) if others else None
 
     def _stage(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
-        logged = [logged_step_of(step) for step in steps]
         number = self._position
         self._parts.has_called, self._sent = bool(self._parts.steps), steps
         if self._inbox is not None and self._inbox.logged_before(number):
             return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
         if number == len(self.stages):
-            return Send(steps, self._new_stage(logged, None, wall_ms))
-        stored = self.stages[number].steps
-        if [*map(identity_of, logged)] != [*map(identity_of, stored)] and not _matches_unsorted(
-            steps, stored
-        ):
-            return self._steps_mismatch(steps, logged, stored)
+            return Send(
+                steps, self._new_stage([logged_step_of(one) for one in steps], None, wall_ms)
+            )
+        if failure := self._compare(steps, self.stages[number].steps):
+            return failure
         self._position += 1
         if number not in self._answers:
             return Send(steps, None)
@@ -703,17 +715,26 @@ class FlowRun:
             return Fail(checked.code, checked.message, error.service, error.step)
         return Fail(checked.code, checked.message)
 
-    def _steps_mismatch(
-        self, steps: list[FlowStep], logged: list[LoggedStep], stored: list[LoggedStep]
-    ) -> Fail:
-        if [identity_of(one)[:3] for one in logged] != [identity_of(one)[:3] for one in stored]:
+    def _compare(self, steps: list[FlowStep], stored: list[LoggedStep]) -> Fail | None:
+        """Return a failure unless the function has asked for the logged steps again."""
+        asked = [(step.name, step.service, step.operation) for step in steps]
+        if asked != [identity_of(one)[:3] for one in stored]:
             return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
-        step = next(
-            step
-            for step, new, old in zip(steps, logged, stored, strict=True)
-            if new.fingerprint != old.fingerprint
-        )
-        return self._mismatch(f"made a different request for {step.name}", step.site)
+        for step, old in zip(steps, stored, strict=True):
+            if not (_was_sent(old, step.request) or _unsort(step, old) or self._extends(step, old)):
+                self.changed_step = step
+                did = f"made a different request for {step.name} ({step.site})"
+                return self._diverged(f"the flow {did} than the one that was sent")
+        return None
+
+    def _extends(self, step: FlowStep, old: LoggedStep) -> bool:
+        """Whether a request is the logged one, apart from new fields that hold their defaults."""
+        codec = self._flow.targets[f"{step.service}.{step.operation}"].request
+        search = partial(extends_any, codec, step.request, partial(_was_sent, old), b"")
+        try:
+            return self._loop.run(self._context, search)
+        except BaseException:  # noqa: BLE001 - a user's validator may raise anything
+            return False
 
     def _mismatch(self, did: str, site: CallSite | None, logged: str = "") -> Fail:
         stage = self.stages[min(self._position, len(self.stages) - 1)]
@@ -726,7 +747,11 @@ class FlowRun:
             logged or f"has {_wait_text(stage.wait) if stage.wait else _steps_text(stage.steps)}"
         )
         where = f" ({site})" if site else location_of(self._flow.run)
-        found = f"the flow {did}{where}, but stage {stage.number} in the log {logged}"
+        return self._diverged(
+            f"the flow {did}{where}, but stage {stage.number} in the log {logged}"
+        )
+
+    def _diverged(self, found: str) -> Fail:
         if any(step.operation not in BUILT_IN for step in self._parts.steps):
             # This is not a bug in the flow: the data that the locking steps read has changed since
             # the crash.
@@ -740,12 +765,16 @@ def _fault(message: str, site: CallSite) -> Fail:
     return Fail(ErrorCode.FLOW_FAILED, f"{message} ({site})", is_fault=True)
 
 
-def _matches_unsorted(steps: list[FlowStep], stored: list[LoggedStep]) -> bool:
-    """Whether the steps match those logged by an earlier release, which left some sets unsorted."""
-    for step, logged in zip(steps, stored, strict=False):
-        if step.given is not None and logged_step_of(step).fingerprint != logged.fingerprint:
-            step.request = encode_unchecked(step.given) or step.request
-    return [identity_of(logged_step_of(step)) for step in steps] == [*map(identity_of, stored)]
+def _was_sent(logged: LoggedStep, request: bytes) -> bool:
+    return fingerprint_of(logged.operation, request) == logged.fingerprint
+
+
+def _unsort(step: FlowStep, logged: LoggedStep) -> bool:
+    """Give a step the request of an earlier release, which left some sets unsorted, if it fits."""
+    if step.given is None or not _was_sent(logged, request := encode_unchecked(step.given)):
+        return False
+    step.request = request
+    return True
 
 
 def _performed(step: FlowStep) -> LoggedStep:

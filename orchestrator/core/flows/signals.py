@@ -31,6 +31,8 @@ from raytx.orchestrator.limits import (
     clipped,
     escape_control_characters,
 )
+from raytx.orchestrator.values.added_fields import extends
+from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import same_content, without_notes
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import SignalRequest
@@ -191,9 +193,11 @@ class Signals:
 
 
 def _is_repeat(event: Event[Any], first: bytes, body: bytes) -> bool:
-    """Whether a body equals that of the first event, allowing for an earlier release's encoding."""
+    """Whether a body equals that of the first event, allowing for an earlier model or release."""
+    if same_content(first, body) or extends(codec_of(event.model), body, first):
+        return True
     try:
-        return same_content(first, body) or same_content(encode_again(event, first), body)
+        return same_content(encode_again(event, first), body)
     except DefiniteError:
         return False
 

@@ -165,6 +165,14 @@ def test_code_beyond_the_point_that_a_flow_has_reached_may_change(
     assert "different request for charge" in inn.refusal(DEARER)
 
 
+def test_a_new_field_is_refused_only_if_a_sent_request_sets_it(inn: Hostel) -> None:
+    inn.run("waits", "ends", lost="door")
+    added = ("(BaseModel):\n", "(BaseModel):\n    tip: int = 0\n")
+    inn.check(added)
+    assert "in book): field 'amount' differs" in inn.refusal(added, DEARER)
+    assert "field 'tip' differs" in inn.refusal(added, ("Charge(amount", "Charge(tip=1, amount"))
+
+
 def test_a_stored_event_must_remain_readable(inn: Hostel) -> None:
     (sleeper,) = inn.run("waits")
     required = ("    approved: bool\n", "    approved: bool\n    reason: str\n")
