@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
 from raytx.actors.runtime.held_values import HeldValues
+from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.migration_identity import (
     decode_identities,
@@ -36,6 +37,7 @@ from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Position, f
 from raytx.orchestrator.wire.records import FlowRecords
 
 LOG_EVERY_S: Final = 5.0
+HOLDERS_PER_CALL: Final = 500
 
 
 def migration_record(service: Any, stored: str | None = None) -> str | None:
@@ -69,7 +71,8 @@ class Migrator:
         """
         if pending:
             await self._settle_lock_rows(now_ms)
-        await self._writer.result(partial(self._replace_state, pending))
+        held = HeldValues(await self._live_holds() if pending else ())
+        await self._writer.result(partial(self._replace_state, pending, held))
         return await self._writer.result(partial(Store, self._store.tables))
 
     async def _settle_lock_rows(self, now_ms: int) -> None:
@@ -86,6 +89,17 @@ class Migrator:
             await self._run(runner, runner.commits_of(redo), retention, now_ms)
         else:
             await self._writer.result(partial(runner.check_applied, redo))
+
+    async def _live_holds(self) -> list[LockRow]:
+        """Return the holds that may commit. The others stay unchanged until their rollback."""
+        rows = await self._writer.result(lambda: list(self._store.lock_rows()))
+        holds = {lock.row.transaction: lock for lock in rows if lock.is_hold}
+        ids = list(holds)
+        for start in range(0, len(ids), HOLDERS_PER_CALL):
+            ask = partial(self._owner.aborted, ids[start : start + HOLDERS_PER_CALL])
+            for transaction in await call_until_answered(ask):
+                del holds[transaction]
+        return list(holds.values())
 
     async def _finish_locking_steps(
         self, runner: BatchRunner, retention: Retention, now_ms: int
@@ -124,13 +138,12 @@ class Migrator:
             while first_execution(await call_until_answered(ask)) <= execution:  # noqa: ASYNC110 - another process takes the partition
                 await asyncio.sleep(RETRY_S)
 
-    def _replace_state(self, pending: Sequence[StateMigration]) -> None:
+    def _replace_state(self, pending: Sequence[StateMigration], held: HeldValues) -> None:
         store, tables, name = self._store, self._store.tables, self._service.name
         meta = (
             STATE_MIGRATIONS,
             migration_record(self._service, tables.meta(STATE_MIGRATIONS)) or "[]",
         )
-        held = HeldValues(lock for lock in store.lock_rows() if pending and lock.is_hold)
         try:
             if not pending or not (held.rows or tables.keys_from("", 1)):
                 tables.begin()

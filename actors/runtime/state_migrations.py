@@ -150,12 +150,14 @@ def migrated_copy(
 ) -> Iterator[ScratchStore]:
     """Migrate encoded entries, and yield a scratch store that has the result.
 
-    The values in `held` are migrated in place.
+    The values in `held` are migrated in place. The store's table `moves` lists each `key` that a
+    migration has returned for a different key, its `source`.
 
     Raises:
         DefiniteError: E_CONFIG, naming the migration and the key; E_DATA_DIR.
     """
     with closing(ScratchStore()) as scratch:
+        scratch.rows("CREATE TABLE moves (key TEXT, source TEXT)")
         for migration in migrations:
             run = _Pass(service, migration, key_length_max, held or HeldValues())
             # Appending and then sorting once is much faster than inserting keys in random order.
@@ -167,6 +169,7 @@ def migrated_copy(
             )
             if scratch.value("SELECT count(*) FROM state") != run.written:
                 raise run.duplicate(*scratch.rows(_DUPLICATE)[0])
+            scratch.rows("INSERT INTO moves SELECT key, source FROM draft WHERE key != source")
             scratch.rows("DROP TABLE draft")
             items = scratch.stream("SELECT key, value FROM state ORDER BY key")
         yield scratch

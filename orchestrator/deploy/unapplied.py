@@ -22,7 +22,7 @@ from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import BUILT_IN
-from raytx.orchestrator.wire.records import Decision
+from raytx.orchestrator.wire.records import Decision, TransactionState
 
 
 class PendingChanges(NamedTuple):
@@ -31,6 +31,7 @@ class PendingChanges(NamedTuple):
     writes: Writes
     # The ledger rows of the steps that commit.
     rows: list[Row]
+    # The holds that may still commit.
     holds: list[LockRow]
 
 
@@ -58,6 +59,10 @@ def pending_changes(service: str, store: StoreSnapshot, log: StoreSnapshot) -> P
             for row in map(attrgetter("row"), steps_of(rows))
             if row.operation not in BUILT_IN
         ]
+    query = "SELECT txn, state FROM transactions WHERE txn IN"
+    for transaction, state in log.rows_in(query, list(holds)):
+        if state in (TransactionState.ABORTING, TransactionState.ABORTED):
+            del holds[transaction]
     return PendingChanges(writes, ledger, list(holds.values()))
 
 
