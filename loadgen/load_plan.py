@@ -26,7 +26,7 @@ from raytx.loadgen.workloads.transfers import Transfers
 from raytx.loadgen.workloads.workload import ShopWorkload, Source, new_run
 from raytx.orchestrator.admin.number_text import plain_number
 from raytx.orchestrator.definitions.settings import Settings, Transport, make_settings
-from raytx.orchestrator.deploy.code_copy import add_deployed_code
+from raytx.orchestrator.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
@@ -321,11 +321,13 @@ def app_for(
 
     `serializable` and `flow` choose among the example apps.
     """
+    if (place := place_at(data)).running():
+        prefer_deployed_code(place)
     example = example_app(workload, chosen, serializable=serializable, flow=flow)
     if ":" in workload:
-        add_deployed_code(place_at(data), workload)
+        add_deployed_code(place, workload)
         return _saga_of(workload, chosen or "")[1]
-    return app_path(place_at(data), example if serializable or flow else chosen, example)
+    return app_path(place, example if serializable or flow else chosen, example)
 
 
 def _from_trace(plan: LoadPlan, trace: Trace, run: str) -> Prepared:

@@ -4,21 +4,33 @@ import json
 import os
 import sys
 import sysconfig
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import quote, unquote_to_bytes
 
 # The subfolder of the data directory that holds the copies of the code.
 CODE_FOLDER = "code"
 # The manifest that lists the files of a deployment's code copy, stored at its top level.
 CODE_MANIFEST = "code.json"
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
-# The environment variable that gives a deployment's processes the path of the code copy.
+# The environment variable that gives a deployment's processes the path of the code copy, in the
+# form of `join_paths`.
 CODE_PATH = "RAYTX_CODE_PATH"
 
 
 def code_path() -> list[str]:
     """Return the folders of the deployed code copy; empty outside a deployment."""
-    return [entry for entry in os.environ.get(CODE_PATH, "").split(os.pathsep) if entry]
+    return split_paths(os.environ.get(CODE_PATH, ""))
+
+
+def join_paths(entries: Iterable[str]) -> str:
+    """Encode paths as one word. A path may contain the separator, or a `$` that Ray expands."""
+    return os.pathsep.join(quote(os.fsencode(entry)) for entry in entries)
+
+
+def split_paths(text: str) -> list[str]:
+    return [os.fsdecode(unquote_to_bytes(entry)) for entry in text.split(os.pathsep) if entry]
 
 
 def import_deployed_first() -> None:
@@ -46,6 +58,28 @@ def import_path() -> list[str]:
         Path(entry or ".").resolve() for entry in sys.path if entry not in deployed
     )
     return [str(entry) for entry in entries if entry.is_dir() and not is_installed(entry)]
+
+
+def named_import_path() -> list[str]:
+    """Like `import_path`, but keep the links through which the user has named the folders."""
+    given = map(named_path, [*sys.path, *os.environ.get("PYTHONPATH", "").split(os.pathsep), ""])
+    links = {real: name for name in given if (real := os.path.realpath(name)) != name}
+    return [links.get(entry, entry) for entry in import_path()]
+
+
+def named_path(path: str) -> str:
+    """Make a path absolute without resolving links, including those in the shell's folder."""
+    real = os.path.realpath(path)
+    names = (Path(os.environ.get("PWD", "/"), path), Path(path).absolute())
+    return next((n for n in map(os.path.normpath, names) if os.path.realpath(n) == real), real)
+
+
+def leave_deleted_folder() -> None:
+    """Change to the shell's folder, or else the root, if the working directory has been deleted."""
+    try:
+        Path.cwd()
+    except FileNotFoundError:
+        os.chdir(named if Path(named := os.environ.get("PWD", "/")).is_dir() else "/")
 
 
 def source_file_of(file: str) -> str:

@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from raytx.orchestrator.deploy.app_outline import AppOutline
-from raytx.orchestrator.deploy.code_copy import add_deployed_code
+from raytx.orchestrator.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
@@ -54,7 +54,8 @@ def deployed_versions(place: Place) -> dict[str, list[int]]:
 
 
 def import_app(place: Place, path: str) -> App:
-    """Import an app with the deployment's module search path, or raise E_CONFIG."""
+    """Import the app from the deployed copy, or another app from its files; or raise E_CONFIG."""
+    prefer_deployed_code(place, path)
     record = place.record()
     if record is not None:
         sys.path.extend(entry for entry in record.app_path if entry not in sys.path)

@@ -17,7 +17,7 @@ import msgspec
 
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings, make_settings
 from raytx.orchestrator.deploy.app_outline import AppOutline
-from raytx.orchestrator.deploy.code_copy import add_deployed_code
+from raytx.orchestrator.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.orchestrator.deploy.gateway_client import RECORD_S_MAX, ask, silence_of
 from raytx.orchestrator.deploy.record import (
     START_S_MAX,
@@ -208,13 +208,16 @@ class Deployment:
 def attach(data_dir: Path | str) -> Deployment:
     """Find the deployment on a data directory. If it is still starting, wait for it.
 
-    Attaching does not keep an embedded deployment alive.
+    Attaching does not keep an embedded deployment alive. The app comes from the deployed copy,
+    unless this process has already imported it.
 
     Raises:
         DefiniteError: E_DATA_DIR; E_CONFIG if another version of raytx runs on the directory.
         IndefiniteError: E_UNREACHABLE if no deployment runs on the directory.
     """
-    return _attach(place_at(data_dir), used=False)
+    wait_for_deployment(place := place_at(data_dir))
+    prefer_deployed_code(place)
+    return _attach(place, used=False)
 
 
 def attach_or_start(

@@ -39,10 +39,21 @@ from raytx.orchestrator.deploy.deploy_check import (
     progress_of,
     unfinished_in,
 )
-from raytx.orchestrator.deploy.migration_check import applied_migrations, migration_obstacles
+from raytx.orchestrator.deploy.migration_check import (
+    MigrationTrials,
+    applied_migrations,
+    migration_obstacles,
+    one_way_warnings,
+)
 from raytx.orchestrator.deploy.obstacles import Obstacle, ending_soon, refuse
 from raytx.orchestrator.deploy.record import POLL_S, START_S_MAX
 from raytx.orchestrator.deploy.replay_check import NextRequests
+from raytx.orchestrator.deploy.required_fields import (
+    CallerSchemas,
+    caller_schemas,
+    recorded_schemas,
+    required_field_warnings,
+)
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.import_path import code_path, import_path
 from raytx.orchestrator.runtime.app import App, load_app
@@ -219,11 +230,26 @@ class Checker:
         left = self.obstacles(ids)
         return [one for one in left if not one.transactions or ids.intersection(one.transactions)]
 
-    def migration_obstacles(self, *, tries: bool = True) -> list[Obstacle]:
-        """Compare the state migrations with the applied ones, and try the new ones if asked to."""
-        job = _Job.TRY_MIGRATIONS if tries else _Job.COMPARE_MIGRATIONS
-        answer = self._ask(job, "tries the state migrations")
+    def migration_obstacles(self) -> list[Obstacle]:
+        """Try the new state migrations, and audit the result."""
+        answer = self._ask(_Job.TRY_MIGRATIONS, "tries the state migrations")
         return msgspec.json.decode(answer, type=list[Obstacle])
+
+    def latest_migration_obstacles(self) -> list[Obstacle]:
+        """Try the new migrations on the holds, and on the entries that have not passed this yet."""
+        answer = self._ask(_Job.RETRY_MIGRATIONS, "tries the state migrations")
+        return msgspec.json.decode(answer, type=list[Obstacle])
+
+    def warnings(self) -> list[str]:
+        """Describe the risks of deploying a release that has no obstacles."""
+        decode, old = msgspec.json.Decoder(CallerSchemas).decode, None
+        with suppress(DefiniteError):
+            old = self._old.ask(_Task(_Job.CALLER_SCHEMAS), self._progress) if self._old else None
+        record = self._place.record()
+        before = decode(old) if old else recorded_schemas(record.input_shapes if record else {})
+        after = decode(self._ask(_Job.CALLER_SCHEMAS, "imports the app"))
+        one_way = self._ask(_Job.ONE_WAY_MIGRATIONS, "imports the app")
+        return [*msgspec.json.decode(one_way), *required_field_warnings(before, after)]
 
     @contextmanager
     def previous_requests(self, only: Collection[str] | None) -> Iterator[str]:
@@ -260,8 +286,10 @@ class _Job(IntEnum):
     OUTLINE_AND_SETTINGS = 1
     NEXT_REQUESTS = 2
     CHECK = 3
-    COMPARE_MIGRATIONS = 4
-    TRY_MIGRATIONS = 5
+    TRY_MIGRATIONS = 4
+    RETRY_MIGRATIONS = 5
+    ONE_WAY_MIGRATIONS = 6
+    CALLER_SCHEMAS = 7
 
 
 class _Task(msgspec.Struct):
@@ -358,6 +386,7 @@ class _Worker:
         self._app = load_app(app_path)
         _limit_time(0)
         self._definitions = definitions_of(self._app, app_path, digest)
+        self._trials = MigrationTrials(self._place, self._app, reporter.progress)
 
     def answer(self, task: _Task) -> object:
         place, app = self._place, self._app
@@ -366,9 +395,14 @@ class _Worker:
                 self._write_requests(task)
             case _Job.CHECK:
                 self._check(task)
-            case _Job.COMPARE_MIGRATIONS | _Job.TRY_MIGRATIONS:
-                tries = task.job is _Job.TRY_MIGRATIONS
-                return list(migration_obstacles(place, app, self._reporter.progress, tries=tries))
+            case _Job.TRY_MIGRATIONS:
+                return list(migration_obstacles(place, app, self._reporter.progress))
+            case _Job.RETRY_MIGRATIONS:
+                return self._trials.obstacles()
+            case _Job.ONE_WAY_MIGRATIONS:
+                return list(one_way_warnings(place, app))
+            case _Job.CALLER_SCHEMAS:
+                return caller_schemas(app)
             case _Job.OUTLINE | _Job.OUTLINE_AND_SETTINGS:
                 return self._outline(checks_settings=task.job is _Job.OUTLINE_AND_SETTINGS)
         return None

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
-from raytx.orchestrator.import_path import CODE_PATH, code_path
+from raytx.orchestrator.import_path import CODE_PATH, code_path, join_paths
 
 Child = subprocess.Popen[bytes]
 
@@ -108,13 +108,19 @@ def start_importer(
     stdin: int = subprocess.DEVNULL,
 ) -> tuple[Child, BinaryIO]:
     """Run a module in a process that imports from `deployed` first, then from `entries`."""
-    paths = {CODE_PATH: os.pathsep.join(deployed), "PYTHONPATH": python_path(entries, code_path())}
+    first = [*deployed, *(entry for entry in entries if os.pathsep in entry)]
+    paths = {CODE_PATH: join_paths(first), "PYTHONPATH": python_path(entries, code_path())}
     command = [sys.executable, "-P", "-m", module, *arguments]
     return start_child(command, os.environ | paths, stdin=stdin, stdout=output, stderr=output)
 
 
 def python_path(entries: Sequence[str], without: Sequence[str] = ()) -> str:
-    """Return a PYTHONPATH with these entries before the inherited ones."""
+    """Return a PYTHONPATH with these entries before the inherited ones.
+
+    PYTHONPATH cannot express a path that contains its separator, so such entries are left out.
+    """
     inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     kept = [entry for entry in inherited if entry not in without]
-    return os.pathsep.join(dict.fromkeys(filter(None, [*entries, *kept])))
+    return os.pathsep.join(
+        dict.fromkeys(one for one in [*entries, *kept] if one and os.pathsep not in one)
+    )

@@ -10,6 +10,7 @@ machines get the copy from the database.
 """
 
 import ast
+import fcntl
 import hashlib
 import importlib.util
 import io
@@ -18,7 +19,7 @@ import sys
 import tempfile
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
@@ -28,9 +29,16 @@ import msgspec
 from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
 from raytx.orchestrator.deploy.unwatched import DRAFT, remove_folder, workshop_for
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
-from raytx.orchestrator.import_path import CODE_FOLDER, CODE_MANIFEST, is_installed
+from raytx.orchestrator.import_path import (
+    CODE_FOLDER,
+    CODE_MANIFEST,
+    is_installed,
+    join_paths,
+    split_paths,
+)
 from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.storage.place import Place, directory_errors
+from raytx.orchestrator.storage.owner_lock import try_lock
+from raytx.orchestrator.storage.place import Place, directory_errors, write_durably
 
 # The size limit of one copy. Code is copied first, followed by data files, smallest first.
 BYTES_MAX = 64 << 20
@@ -64,6 +72,7 @@ class DeployedCode(msgspec.Struct, frozen=True):
 
     `entries` (the import path) and the keys of `files` and `links` are paths inside the copy.
     `sagas` is keyed by `name version`. `working_dir` is the folder that was copied for a cluster.
+    `search_path` is the import path on which the app was found, with its links unresolved.
     """
 
     digest: str
@@ -73,6 +82,21 @@ class DeployedCode(msgspec.Struct, frozen=True):
     sagas: dict[str, list[StepShape]]
     warnings: list[str] = []
     working_dir: str = ""
+    search_path: list[str] = []
+
+    @property
+    def folders(self) -> list[str]:
+        """The originals of `entries`."""
+        found = (
+            file.source.removesuffix(place.removeprefix(entry))
+            for entry in self.entries
+            for place, file in self.files.items()
+            if place.startswith(f"{entry}/")
+        )
+        return list(dict.fromkeys(found))
+
+    def describe(self) -> str:
+        return f"release {self.digest} from {', '.join(self.folders) or 'installed packages'}"
 
     def changed(self) -> list[str]:
         """Return the original files that were changed or deleted since the deploy.
@@ -139,11 +163,38 @@ def add_deployed_code(directory: Place, app_path: str) -> str:
     return code.digest
 
 
+def prefer_deployed_code(place: Place, app_path: str = "") -> None:
+    """Make this process import the app from the copy that runs, or that served last.
+
+    Nothing changes if the process has already imported the app, or if `app_path` names the module
+    of another app.
+    """
+    if (record := place.record()) is None:
+        return
+    served, module = record.definitions or record, (app_path or record.app).partition(":")[0]
+    if module != served.app.partition(":")[0] or module.partition(".")[0] in sys.modules:
+        return
+    if (code := fetch_code(place, served.code)) is None:
+        return
+    entries = entries_of(place.path, code)
+    if not set(entries) <= set(sys.path):
+        sys.path[:0] = entries
+        # The lock keeps the copy in place until this process exits.
+        with suppress(OSError):
+            try_lock(os.open(place.path / FOLDER / code.digest, os.O_RDONLY), fcntl.LOCK_SH)
+
+
 def remove_other_code(data_dir: Path, *kept: str) -> None:
-    """Remove all copies but those with these digests; the caller holds the directory's lock."""
+    """Remove the copies that no command uses, except for these digests.
+
+    The caller holds the directory's lock.
+    """
     for path in (data_dir / FOLDER).iterdir():
         if path.name not in kept and path.is_dir():
-            remove_folder(path)
+            with suppress(FileNotFoundError), ExitStack() as stack:
+                stack.callback(os.close, folder := os.open(path, os.O_RDONLY))
+                if try_lock(folder):
+                    remove_folder(path)
 
 
 class CodeCopier:
@@ -157,8 +208,11 @@ class CodeCopier:
     ) -> None:
         entries = [working_dir] if working_dir else entries
         self._data_dir = data_dir
-        arguments = [str(data_dir), app_path, *([] if working_dir is None else [working_dir])]
-        self._process, self._answer = start_importer(__spec__.name, arguments, entries)
+        # Resolve links once, so that the copy stays with one release when a link is switched.
+        real = [*map(os.path.realpath, entries)]
+        arguments = [str(data_dir), app_path, join_paths(dict.fromkeys(entries))]
+        arguments += [] if working_dir is None else [working_dir and real[0]]
+        self._process, self._answer = start_importer(__spec__.name, arguments, real)
 
     def wait(self) -> DeployedCode:
         """Return the manifest once the copy is complete, or raise the child's `DefiniteError`."""
@@ -182,6 +236,7 @@ def copy_code(
     app: App,
     working_dir: str | None = None,
     only: Mapping[Path, Path] | None = None,
+    search_path: Sequence[str] = (),
 ) -> DeployedCode:
     """Copy the code of an app that this process has just imported.
 
@@ -202,7 +257,7 @@ def copy_code(
     folder = data_dir / FOLDER
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
-        code, contents = _read(projects, app, working_dir)
+        code, contents = _read(projects, app, working_dir, search_path)
         _publish(folder / code.digest, code, contents)
     except OSError as error:
         raise DefiniteError(
@@ -299,10 +354,9 @@ def _is_foreign(folder: Path) -> bool:
 def _publish(final: Path, code: DeployedCode, contents: Mapping[str, _Content]) -> None:
     """Write a copy and move it into place. An existing copy is replaced only if it is damaged."""
     if (there := read_code(final.parents[1], final.name)) is not None and _is_whole(final, there):
-        # Link any files that have been added next to the code since the existing copy was made.
-        for place in code.links.keys() - there.links.keys():
-            with suppress(OSError):
-                (final / place).symlink_to(code.links[place])
+        # A program that runs from the copy itself does not know the original files.
+        if code != there and not any(Path(one).is_relative_to(final) for one in code.folders):
+            _relink(final, there, code)
         return
     with workshop_for(final.parent) as workshop:
         draft = workshop / "copy"
@@ -318,6 +372,17 @@ def _publish(final: Path, code: DeployedCode, contents: Mapping[str, _Content]) 
         if final.exists():
             remove_folder(final)
         draft.replace(final)
+
+
+def _relink(copy: Path, before: DeployedCode, code: DeployedCode) -> None:
+    """Point a copy at the present neighbours of its code, which may now be in another folder."""
+    for place, target in code.links.items() - before.links.items():
+        with suppress(OSError):
+            (draft := copy / f"{DRAFT}{os.getpid()}").symlink_to(target)
+            draft.replace(copy / place)
+    # The copy itself is complete, so a full disk must not keep it from starting.
+    with suppress(DefiniteError):
+        write_durably(copy / CODE_MANIFEST, code)
 
 
 def _is_whole(copy: Path, code: DeployedCode) -> bool:
@@ -433,7 +498,7 @@ def _top_of_project(entry: Path) -> Path:
 
 
 def _read(
-    projects: Sequence[_Project], app: App, working_dir: str | None
+    projects: Sequence[_Project], app: App, working_dir: str | None, search_path: Sequence[str]
 ) -> tuple[DeployedCode, dict[str, _Content]]:
     """Return the manifest of a copy, and the content of each of its files."""
     contents: dict[str, _Content] = {}
@@ -455,7 +520,14 @@ def _read(
         for entry in sorted(entries, key=lambda entry: order.get(str(entry.resolve()), len(order)))
     ]
     code = DeployedCode(
-        "", places, files, links, _steps_of(app), _warnings(left_out), working_dir or ""
+        "",
+        places,
+        files,
+        links,
+        _steps_of(app),
+        _warnings(left_out),
+        working_dir or "",
+        [*search_path],
     )
     digest = hashlib.sha256(
         msgspec.json.encode([places, {place: file.sha256 for place, file in files.items()}])
@@ -524,9 +596,12 @@ def _is_changed(file: CopiedFile) -> bool:
         return True
 
 
-def _main(reporter: Reporter, data: str, app_path: str, working_dir: str | None = None) -> None:
+def _main(
+    reporter: Reporter, data: str, app_path: str, search_path: str, working_dir: str | None = None
+) -> None:
     try:
-        reporter.result(copy_code(Path(data), load_app(app_path), working_dir).digest)
+        app, entries = load_app(app_path), split_paths(search_path)
+        reporter.result(copy_code(Path(data), app, working_dir, search_path=entries).digest)
     except RaytxError as error:
         reporter.error(error)
 

@@ -105,7 +105,7 @@ def new_record(
         namespace=f"raytx-{log_uuid[:8]}-{run}",
         run=run,
         app=app_path,
-        app_path=import_path(),
+        app_path=app_path_of(supervision.code),
         **split_settings(settings),
         owner=this_process(),
         host=os.uname().nodename,
@@ -118,6 +118,13 @@ def new_record(
         input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
         # Keep the previous definitions until the new run is serving.
         definitions=stored_definitions(place),
+    )
+
+
+def app_path_of(code: DeployedCode | None) -> list[str]:
+    """Return the folders in which other programs find the original files of a copy."""
+    return (
+        [*map(os.path.realpath, code.search_path)] if code and code.search_path else import_path()
     )
 
 

@@ -82,15 +82,15 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
 
 def still_starting(place: Place) -> IndefiniteError:
     return unreachable_error(
-        f"the deployment on {place.data} is still starting, and continues to: the event logs in "
-        f"{place.path}/logs show what it waits for, such as a long state migration"
+        f"the deployment on {place.data} is still starting, and will keep trying: the event logs "
+        f"in {place.path}/logs show what it waits for, such as a long state migration"
     )
 
 
 def still_reloading(place: Place) -> IndefiniteError:
     return unreachable_error(
-        f"the deployment on {place.data} is still reloading, and continues to: `raytx status` "
-        "shows what it waits for, such as a long state migration"
+        f"the deployment on {place.data} is still reloading, and the deploy goes on: "
+        "`raytx status` shows what it waits for, such as a long state migration"
     )
 
 

@@ -5,15 +5,19 @@ the copy; see `supervisor.handover`. From then on, the reload does not depend on
 """
 
 import os
-import signal
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
+from typing import NamedTuple
 
-from raytx.orchestrator.deploy.check_process import Checker, Release, release_of
+from raytx.orchestrator.deploy.app_folder import choose_folder, refuse_other_app
+from raytx.orchestrator.deploy.app_outline import AppOutline
+from raytx.orchestrator.deploy.attachment import Deployment
+from raytx.orchestrator.deploy.check_process import Checker, release_of
 from raytx.orchestrator.deploy.code_copy import CodeCopier, DeployedCode, fetch_code
+from raytx.orchestrator.deploy.launch import app_path_of
 from raytx.orchestrator.deploy.obstacles import WAIT_S_MAX, Obstacle, refuse
 from raytx.orchestrator.deploy.record import (
     POLL_S,
@@ -21,30 +25,34 @@ from raytx.orchestrator.deploy.record import (
     still_reloading,
     wait_for_deployment,
 )
+from raytx.orchestrator.deploy.reload_requests import reload_turn, request_here, wanted_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
-from raytx.orchestrator.import_path import CODE_FOLDER, import_path
 from raytx.orchestrator.runtime.app import not_importable
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
-from raytx.orchestrator.wire.runs import of_start
 
-RELOAD_SIGNAL = signal.SIGUSR1
-# This file is stored next to the copies of the code. It names the copy that a reload has requested,
-# until the supervisor has answered the request.
-_WANTED = "wanted"
+Report = Callable[[str], None]
+
+
+class Reload(NamedTuple):
+    """The code that a reload has read, and whether deploying it changes anything."""
+
+    code: DeployedCode
+    is_changed: bool
 
 
 def reload_code(
     place: Place,
-    progress: Callable[[str], None] = lambda _: None,
+    progress: Report = lambda _: None,
     working_dir: str = "",
     *,
     previous: bool = False,
-) -> DeploymentRecord | None:
-    """Deploy the app's current code, or the `previous` code. Return None if the code is unchanged.
+    warn: Report = lambda _: None,
+) -> Reload:
+    """Deploy the app's current code, or the `previous` code, after any reload that is in progress.
 
-    On a cluster, `working_dir` is the folder with the code. By default, the previous folder is
-    used.
+    `working_dir` is the folder with the code; see `app_folder` for the default. `warn` receives the
+    risks of the deploy before it begins, and its fate if this call is interrupted.
 
     Raises:
         DefiniteError: E_CONFIG if the new code was refused or failed to start. The old code is
@@ -52,46 +60,30 @@ def reload_code(
         IndefiniteError: E_UNREACHABLE if no deployment runs at the data location, or the deployment
             did not finish the reload.
     """
-    record = wait_for_deployment(place)
-    _refuse_unless_reloadable(place, record)
-    entries = import_path() if record.on_cluster else record.app_path
-    if previous:
-        wanted = _previous_code(place, record)
-    else:
-        progress("copying the app's code")
-        wanted = _copy(place.path, record.app, entries, _cluster_folder(place, record, working_dir))
-    # Code that is installed on a cluster's nodes cannot be compared from here.
-    if wanted.digest == record.code and (wanted.files or not record.on_cluster):
-        return None
-    _check(place, release_of(place.path, record.app, wanted), entries, progress)
-    progress("starting the new code beside the old")
-    if record.on_cluster:
-        from raytx.orchestrator.deploy.remote_control import reload_cluster  # noqa: PLC0415 - psycopg is an extra
-
-        found = reload_cluster(place, wanted)
-    else:
-        found = _reload_here(place, record, wanted)
-    if found.reload_error:
-        raise config_error(found.reload_error)
-    if found.code != wanted.digest:
-        raise config_error(
-            "a restart or another reload has interrupted this one, and other code is running: run "
-            "`raytx reload` again"
+    command = _Command(place, progress, warn, working_dir, previous=previous)
+    try:
+        return command.deploy()
+    except KeyboardInterrupt:
+        warn(
+            f"interrupted, but the deploy of release {command.requested} goes on: `raytx status` "
+            "shows it, and `raytx reload --previous` takes it back once it is running"
+            if command.requested
+            else "interrupted: the reload is cancelled, and has deployed nothing"
         )
-    return found
+        raise
 
 
 def check_reload(
     place: Place,
-    progress: Callable[[str], None] = lambda _: None,
+    progress: Report = lambda _: None,
     working_dir: str = "",
     *,
     previous: bool = False,
-) -> bool:
-    """Refuse the code if `reload_code` would, and return whether it differs from the deployed code.
+    warn: Report = lambda _: None,
+) -> Reload:
+    """Refuse the code, or warn about it, if `reload_code` would.
 
-    Nothing is changed, and the deployment need not run, nor be on this machine. `working_dir` is
-    the folder with the code. By default, the folders of the deployed code are used.
+    Nothing is changed, and the deployment need not run, nor be on this machine.
     """
     record = place.record()
     if record is None:
@@ -101,30 +93,96 @@ def check_reload(
     if not record.app:
         raise not_importable()
     place.prepare()
-    entries = [working_dir] if working_dir else [*record.app_path, *import_path()]
+    command = _Command(place, progress, warn, working_dir, previous=previous)
     with tempfile.TemporaryDirectory(prefix="raytx-check-") as scratch:
-        if previous:
-            folder, wanted = place.path, _previous_code(place, record)
-        else:
-            folder, shipped = Path(scratch), _cluster_folder(place, record, working_dir)
-            wanted = _copy(folder, record.app, entries, shipped)
-        _check(place, release_of(folder, record.app, wanted), entries, progress)
-    return wanted.digest != record.code
+        folder = place.path if previous else Path(scratch)
+        wanted = command.read(record, folder)
+        with command.checker(record, folder, wanted) as checker:
+            _check(place, checker, warn)
+            return Reload(wanted, _is_changed(record, wanted, checker))
 
 
-def wanted_code(data_dir: Path) -> str:
-    """Return the digest of the code that `raytx reload` is waiting for, or ""."""
-    try:
-        return (data_dir / CODE_FOLDER / _WANTED).read_text(encoding="utf-8")
-    except FileNotFoundError:
-        return ""
+class _Command:
+    """One `raytx reload`. `requested` is the digest that the supervisor may have been asked for."""
 
+    def __init__(
+        self, place: Place, progress: Report, warn: Report, working_dir: str, *, previous: bool
+    ) -> None:
+        self._place, self._progress, self._warn = place, progress, warn
+        self._working_dir, self._previous = working_dir, previous
+        self.requested = ""
 
-def note_answered(data_dir: Path, digest: str) -> None:
-    """Tell `raytx reload` that the record has its outcome, unless another reload is waiting."""
-    if wanted_code(data_dir) == digest:
-        with suppress(OSError):
-            (data_dir / CODE_FOLDER / _WANTED).unlink()
+    def deploy(self) -> Reload:
+        place, first = self._place, wait_for_deployment(self._place)
+        _refuse_unless_reloadable(place, first)
+        while True:
+            with reload_turn(place, self._progress):
+                _refuse_unless_reloadable(place, record := wait_for_deployment(place))
+                # Two rollbacks at once must not undo each other.
+                if self._previous and record.code == first.previous_code:
+                    return Reload(_previous_code(place, first), is_changed=False)
+                if (done := self._attempt(record)) is not None:
+                    return done
+
+    def read(self, record: DeploymentRecord, data_dir: Path) -> DeployedCode:
+        """Return the code to deploy, after copying it into a directory if it is new."""
+        if self._previous:
+            return _previous_code(self._place, record)
+        before = fetch_code(self._place, record.code)
+        folder = choose_folder(record, before, self._working_dir)
+        source = os.path.realpath(folder.path) if folder.path else "installed packages"
+        self._progress(f"copying the app's code from {source}")
+        if folder.passed_over:
+            self._warn(
+                f"the app is read from {source}, although {folder.passed_over} has another "
+                "version: to deploy that one, name it with --working-dir"
+            )
+        is_shipped = record.on_cluster or (before and before.working_dir)
+        shipped = folder.path if is_shipped else None
+        with closing(CodeCopier(data_dir, record.app, folder.entries, shipped)) as copying:
+            refuse_other_app(folder, before, wanted := copying.wait())
+        return wanted
+
+    def checker(
+        self, record: DeploymentRecord, data_dir: Path, wanted: DeployedCode
+    ) -> closing[Checker]:
+        release = release_of(data_dir, record.app, wanted)
+        return closing(Checker(self._place, release, app_path_of(wanted), self._progress))
+
+    def _attempt(self, record: DeploymentRecord) -> Reload | None:
+        """Deploy the code; return None if a reload from another machine has come first."""
+        place, wanted = self._place, self.read(record, self._place.path)
+        # Code that is installed on a cluster's nodes cannot be compared from here.
+        is_unknown = record.on_cluster and not wanted.files
+        with self.checker(record, place.path, wanted) as checker:
+            if not (
+                is_unknown or _is_changed(record, wanted, checker) or _has_refused(place, record)
+            ):
+                return Reload(wanted, is_changed=False)
+            _check(place, checker, self._warn)
+        self._progress("starting the new code beside the old")
+        if (found := self._hand_over(record, wanted)) is None:
+            return None
+        if found.reload_error:
+            raise config_error(found.reload_error)
+        if found.code != wanted.digest:
+            raise config_error(
+                "a restart or another reload has interrupted this one, and other code is running: "
+                "run `raytx reload` again"
+            )
+        return Reload(wanted, is_changed=True)
+
+    def _hand_over(self, record: DeploymentRecord, wanted: DeployedCode) -> DeploymentRecord | None:
+        self.requested = wanted.digest
+        if not record.on_cluster:
+            request_here(self._place.path, record, wanted.digest)
+            return _await_here(self._place, record)
+        from raytx.orchestrator.deploy import remote_control  # noqa: PLC0415 - psycopg is an extra
+
+        if remote_control.request_on_cluster(self._place, wanted):
+            return remote_control.await_cluster(self._place, wanted.digest)
+        self.requested = ""
+        return None
 
 
 def _refuse_unless_reloadable(place: Place, record: DeploymentRecord) -> None:
@@ -154,59 +212,44 @@ def _previous_code(place: Place, record: DeploymentRecord) -> DeployedCode:
     return code
 
 
-def _cluster_folder(place: Place, record: DeploymentRecord, working_dir: str) -> str | None:
-    """Return the folder that a cluster gets, "" if its nodes have the code, or None elsewhere."""
-    before = fetch_code(place, record.code)
-    if not (record.on_cluster or (before and before.working_dir)):
-        return None
-    folder = working_dir or (before.working_dir if before else "")
-    if folder and not Path(folder).is_dir():
-        raise config_error(
-            f"--working-dir: the code came from {folder}, which does not exist on this machine: "
-            "name the folder with the new code"
-        )
-    return folder
+def _is_changed(record: DeploymentRecord, wanted: DeployedCode, checker: Checker) -> bool:
+    if wanted.digest != record.code:
+        return True
+    if record.definitions is None or record.in_process:
+        return False
+    # The copy omits installed packages, which may define the app or its services.
+    return checker.outline(checks_settings=False).definitions != record.definitions
 
 
-def _copy(data_dir: Path, app: str, entries: Sequence[str], folder: str | None) -> DeployedCode:
-    with closing(CodeCopier(data_dir, app, entries, folder)) as copying:
-        return copying.wait()
+def _has_refused(place: Place, record: DeploymentRecord) -> bool:
+    """Whether an actor has refused to start. The same code may start now that the cause is gone."""
+    statuses = Deployment(place, record, AppOutline(record)).statuses()
+    return any(one["state"] == "refused" for one in statuses)
 
 
-def _check(
-    place: Place, release: Release, entries: Sequence[str], progress: Callable[[str], None]
-) -> None:
+def _check(place: Place, checker: Checker, warn: Report) -> None:
     """Raise E_CONFIG with all obstacles, after waiting for those that pass within seconds."""
-    with closing(Checker(place, release, entries, progress)) as checker:
-        checker.start()
-        found = checker.obstacles()
-        if place.running() is not None:
-            found = checker.wait_out(found, time.monotonic() + WAIT_S_MAX)
-        found += checker.migration_obstacles()
-        try:
-            checker.outline(checks_settings=False)
-        except DefiniteError as error:
-            if error.code != ErrorCode.CONFIG:
-                raise
-            found.append(Obstacle(error.message))
+    checker.start()
+    found = checker.obstacles()
+    if place.running() is not None:
+        found = checker.wait_out(found, time.monotonic() + WAIT_S_MAX)
+    found += checker.migration_obstacles()
+    try:
+        checker.outline(checks_settings=False)
+    except DefiniteError as error:
+        if error.code != ErrorCode.CONFIG:
+            raise
+        found.append(Obstacle(error.message))
     refuse(found)
+    for text in checker.warnings():
+        warn(text)
 
 
-def _reload_here(place: Place, before: DeploymentRecord, code: DeployedCode) -> DeploymentRecord:
-    draft = place.path / CODE_FOLDER / f".{_WANTED}-{os.getpid()}"
-    draft.write_text(code.digest, encoding="utf-8")
-    draft.replace(draft.with_name(_WANTED))
-    if is_alive(before.owner):
-        os.kill(before.owner.pid, RELOAD_SIGNAL)
+def _await_here(place: Place, before: DeploymentRecord) -> DeploymentRecord:
     until_s = time.monotonic() + RELOAD_S_MAX
     while time.monotonic() < until_s and is_alive(before.owner):
         is_answered, record = not wanted_code(place.path), place.running()
-        # A supervisor that loses its Ray head starts again without answering.
-        if (
-            record is not None
-            and record.state == "serving"
-            and (is_answered or of_start(record.run) != of_start(before.run))
-        ):
+        if is_answered and record is not None and record.state == "serving":
             return record
         time.sleep(POLL_S)
     if is_alive(before.owner):

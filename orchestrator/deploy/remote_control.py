@@ -40,28 +40,45 @@ def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
     _wait(place, lambda _: not place.is_taken(), KILL_S_MAX)
 
 
-def reload_cluster(place: Place, code: DeployedCode) -> DeploymentRecord:
-    """Have a cluster's supervisor deploy a copy of the code, and return the record afterwards."""
+def requested_code(place: Place) -> str:
+    """Return the digest of the code that a reload has requested, or ""."""
     assert isinstance(place, PostgresPlace)
-    if not read_lease(place.url).is_held(LEASE_S):
+    return "" if (request := read_lease(place.url).request) == STOP else request
+
+
+def request_on_cluster(place: Place, code: DeployedCode) -> bool:
+    """Ask a cluster's supervisor to deploy a copy; return False if it has another request."""
+    assert isinstance(place, PostgresPlace)
+    if not (state := read_lease(place.url)).is_held(LEASE_S):
         raise unreachable_error(
             f"the deployment on {place.data} has no supervisor: start one (`raytx up --address`)"
         )
+    if state.request == STOP:
+        raise _stopped(place)
     place.store_code(code.digest, pack_code(place.path, code))
-    send_request(place.url, code.digest)
-    state = _wait(place, _is_settled, RELOAD_S_MAX)
-    if not _is_settled(state):
+    return send_request(place.url, code.digest)
+
+
+def await_cluster(place: Place, digest: str) -> DeploymentRecord:
+    """Wait until the request for a copy has been answered, and return the record of that moment."""
+    assert isinstance(place, PostgresPlace)
+    state = _wait(place, lambda now: _is_settled(now, digest), RELOAD_S_MAX)
+    if not _is_settled(state, digest):
         raise still_reloading(place)
-    if state.request or state.record is None or state.record.state != "serving":
-        raise unreachable_error(f"the deployment on {place.data} was stopped during the reload")
+    if state.request == STOP or state.record is None or state.record.state != "serving":
+        raise _stopped(place)
     return state.record
 
 
-def _is_settled(state: LeaseState) -> bool:
+def _stopped(place: Place) -> RaytxError:
+    return unreachable_error(f"the deployment on {place.data} was stopped during the reload")
+
+
+def _is_settled(state: LeaseState, digest: str) -> bool:
     if state.record is not None and state.record.state == "stopped":
         return True
     has_started = state.record is not None and state.record.state != "starting"
-    return has_started and state.request in ("", STOP)
+    return has_started and state.request != digest
 
 
 def _wait(place: PostgresPlace, is_done: Callable[[LeaseState], bool], wait_s: float) -> LeaseState:

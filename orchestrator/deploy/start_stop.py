@@ -19,7 +19,7 @@ from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
-from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.import_path import import_path, named_import_path
 from raytx.orchestrator.runtime.app import not_importable
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local
@@ -147,7 +147,7 @@ def forward_signals(supervisor: Child) -> int:
 
 def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Child, BinaryIO]:
     environment = supervisor_environment(os.environ, own_head="--address" not in command)
-    environment["PYTHONPATH"] = python_path(import_path())
+    environment["PYTHONPATH"] = python_path([*import_path(), *named_import_path()])
     if foreground:
         return start_child(command, environment)
     with open(_log_path(place), "ab", opener=partial(os.open, mode=0o600)) as log:

@@ -35,6 +35,7 @@ from raytx.cli.testing import prove
 from raytx.cli.top import top
 from raytx.cli.transactions import audit, list_transactions, watch
 from raytx.cli.web import console, serve
+from raytx.orchestrator.import_path import leave_deleted_folder
 from raytx.orchestrator.telemetry.event_log import redact_user_lines
 from raytx.orchestrator.version import VERSION
 
@@ -65,6 +66,7 @@ def build_cli(default_app: str) -> typer.Typer:
     ) -> None:
         context.obj = default_app
         redact_user_lines()
+        leave_deleted_folder()
         # Add the working directory to the import path. Apps usually live there, but Python does not
         # add it for an installed script.
         if str(Path.cwd()) not in sys.path:

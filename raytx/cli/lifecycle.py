@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import typer
 
 from raytx.cli import output
+from raytx.cli.backup import interrupted_by_sigterm
 from raytx.cli.options import (
     DATA_DEFAULT,
     SECONDS_MAX,
@@ -164,28 +165,34 @@ def reload(
 
     The new code starts beside the old, and clients wait only for the handover. The new code is
     refused if it cannot be imported or would change an open transaction. In that case the old code
-    keeps running, and the command lists every obstacle and exits 2.
+    keeps running, and the command lists every obstacle and exits 2. If another reload is in
+    progress, the command waits for it first.
 
     Example: raytx reload --data orders
     """
     place = place_at(data)
     if previous and working_dir:
         raise invalid_input("--working-dir: --previous deploys a stored copy; omit one of the two")
-    running = place.running()
-    folder = cluster_folder(working_dir, on_cluster=check or running is None or running.on_cluster)
+    warnings: list[str] = []
+
+    def warn(text: str) -> None:
+        warnings.append(text)
+        print_note(f"warning: {output.complete_commands(text)}")
+
+    with interrupted_by_sigterm(), output.progress_messages() as progress:
+        run = check_reload if check else reload_code
+        found = run(place, progress, str(working_dir or ""), previous=previous, warn=warn)
     code = "previous" if previous else "new"
-    with output.progress_messages() as progress:
-        if check:
-            is_changed = check_reload(place, progress, folder, previous=previous)
-            result = {"reloaded": False, "changed": is_changed}
-            text = f"the {code} code can be deployed on {place.data}"
-        else:
-            is_changed = reload_code(place, progress, folder, previous=previous) is not None
-            result = {"reloaded": is_changed}
-            text = f"the deployment on {place.data} runs the {code} code"
-    if not is_changed:
+    if not found.is_changed:
         text = f"the code has not changed; the deployment on {place.data} was not restarted"
-    print_result({"data": place.data, **result}, text, as_json=as_json)
+    elif check:
+        text = f"the {code} code can be deployed on {place.data}"
+    else:
+        text = f"the deployment on {place.data} runs the {code} code"
+    result: dict[str, Any] = {"data": place.data, "reloaded": found.is_changed and not check}
+    result |= {"changed": found.is_changed} if check else {}
+    result |= {"release": found.code.digest, "folders": found.code.folders, "warnings": warnings}
+    print_result(result, f"{text}: {found.code.describe()}", as_json=as_json)
 
 
 def down(

@@ -18,6 +18,7 @@ from raytx.orchestrator.admin.typed_times import parse_age, parse_time, utc_rema
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError, invalid_input
+from raytx.orchestrator.import_path import named_path
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
@@ -84,8 +85,7 @@ WorkingDir = Annotated[
         metavar="DIR",
         exists=True,
         file_okay=False,
-        resolve_path=True,
-        help="Folder with the app's code, for a cluster whose nodes lack it (PostgreSQL only).",
+        help="Folder with the app's code. With up, only for a cluster whose nodes lack it.",
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON on stdout instead of text.")]
@@ -208,7 +208,7 @@ def cluster_folder(working_dir: Path | None, *, on_cluster: bool) -> str:
             "--working-dir: only a deployment with --address and a postgresql:// URL uses this "
             "option; omit the option, and start the deployment in that folder"
         )
-    return str(working_dir or "")
+    return named_path(str(working_dir)) if working_dir else ""
 
 
 def app_path(place: Place, chosen: str | None, default: str) -> str:

@@ -20,6 +20,7 @@ import typer
 
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_path, option
 from raytx.orchestrator.admin.deployed import existing
+from raytx.orchestrator.deploy.code_copy import prefer_deployed_code
 from raytx.orchestrator.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.engines import place_at
@@ -248,6 +249,8 @@ def serve(
     from raytx.serve.tokens import read_tokens  # noqa: PLC0415
 
     place, limited = place_at(data), None if tokens is None else read_tokens(tokens)
+    if place.running():
+        prefer_deployed_code(place)
     with (
         listen(host, port) as listener,
         connect(place.path, app=app_path(place, app, str(context.obj)), address=address) as client,

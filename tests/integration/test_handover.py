@@ -27,7 +27,7 @@ from integration.releases import (
     until,
 )
 from raytx import connect
-from raytx.orchestrator.deploy.reload import wanted_code
+from raytx.orchestrator.deploy.reload_requests import wanted_code
 
 pytestmark = pytest.mark.slow
 

@@ -35,10 +35,15 @@ from raytx.orchestrator.deploy.code_copy import (
 )
 from raytx.orchestrator.deploy.launch import Supervision
 from raytx.orchestrator.deploy.record import log_serving
-from raytx.orchestrator.deploy.reload import RELOAD_SIGNAL, note_answered, wanted_code
+from raytx.orchestrator.deploy.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
-from raytx.orchestrator.import_path import CODE_PATH, import_path
+from raytx.orchestrator.import_path import (
+    CODE_PATH,
+    join_paths,
+    leave_deleted_folder,
+    named_import_path,
+)
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DirectoryLock, Place
 from raytx.orchestrator.storage.processes import open_pidfd, wait_for_end
@@ -104,7 +109,10 @@ def _supervise(
     code = _deployed_code(options, place.path)
     from raytx.orchestrator.deploy.supervisor.deployment import start_deployment  # noqa: PLC0415 - `_deployed_code` has imported it
 
-    unused, reload = os.eventfd(0) if options.embedded else None, os.eventfd(0)
+    # A stop or restart has ended any earlier reload. The signal of a new request may have been
+    # ignored, so the first look for one does not wait for a signal.
+    note_answered(place.path)
+    unused, reload = os.eventfd(0) if options.embedded else None, os.eventfd(1)
     signal.signal(RELOAD_SIGNAL, lambda *_: os.eventfd_write(reload, 1))
     with ExitStack() as stack:
         try:
@@ -177,10 +185,9 @@ class _Reloads:
                 # The outcome cannot be written on a full disk, but the next reload must still run.
                 with suppress(RaytxError, OSError):
                     reload_deployment(self._deployment, digest, self._is_closed.is_set)
-                    now, following = self._deployment.record, wanted_code(self._folder)
-                    kept = (first, now.code, now.previous_code, following.replace(digest, ""))
-                    remove_other_code(self._folder, *kept)
-                note_answered(self._folder, digest)
+                    now = self._deployment.record
+                    remove_other_code(self._folder, first, now.code, now.previous_code)
+                note_answered(self._folder)
 
 
 class Stopped(BaseException):
@@ -208,11 +215,11 @@ def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
     """Make this process and its children import from the named copy of the code, or a new copy."""
     code = read_code(data_dir, options.code) if options.code else None
     if code is None:
-        with closing(CodeCopier(data_dir, options.app, import_path())) as copying:
+        with closing(CodeCopier(data_dir, options.app, named_import_path())) as copying:
             import raytx.orchestrator.deploy.supervisor.deployment  # noqa: F401, PLC0415 - it takes a second, and so does the copy
 
             code = copying.wait()
-    os.environ[CODE_PATH] = os.pathsep.join(entries_of(data_dir, code))
+    os.environ[CODE_PATH] = join_paths(entries_of(data_dir, code))
     return code
 
 
@@ -242,6 +249,7 @@ def _restart(options: argparse.Namespace, lock: int, code: str, **more: object) 
     # The signal stays ignored until a deployment runs again.
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     command = supervisor_command(**kept, lock_fd=str(lock), code=code, **more)
+    leave_deleted_folder()
     os.execv(sys.executable, command)  # noqa: S606 - itself
 
 

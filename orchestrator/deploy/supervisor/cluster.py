@@ -59,7 +59,7 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     kill_run,
 )
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
-from raytx.orchestrator.import_path import CODE_PATH, import_path
+from raytx.orchestrator.import_path import CODE_PATH, import_path, join_paths
 from raytx.orchestrator.runtime.app import same_app
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.postgres.lease import POLL_S, STOP, Lease, read_lease
@@ -170,7 +170,7 @@ class _Supervisor:
             # Reject an incompatible installed app now, rather than when this supervisor takes over.
             check_deploy(self._place, running.app, self._code, import_path(), self._progress)
         entries = entries_of(self._place.path, self._code)
-        os.environ[CODE_PATH] = os.pathsep.join(entries)
+        os.environ[CODE_PATH] = join_paths(entries)
         self._progress(f"joining Ray at {self._options.address}")
         self._await_head()
         self._head = join(self._options.address, None, *entries)

@@ -68,7 +68,7 @@ from raytx.orchestrator.errors import (
     config_error,
     unreachable_error,
 )
-from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path
+from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path, join_paths
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport, namespace_of
 from raytx.orchestrator.rpc.transport import LOG_ACTOR
@@ -571,9 +571,10 @@ class Launcher:
             variables[CODE_PATH] = os.curdir
             return {"runtime_env": {"env_vars": variables, "working_dir": self._uploaded_code}}
         if not self.record.on_cluster:
-            variables[CODE_PATH] = os.pathsep.join(self._code)
+            variables[CODE_PATH] = join_paths(self._code)
             if not self.head.own:
-                variables["PYTHONPATH"] = os.pathsep.join([*self._code, *import_path()])
+                entries = (one for one in [*self._code, *import_path()] if os.pathsep not in one)
+                variables["PYTHONPATH"] = os.pathsep.join(entries)
         return {"runtime_env": {"env_vars": variables}}
 
     @cached_property

@@ -2,7 +2,8 @@
 
 1. The new actors import the app and stand by, and the new code is checked. The old ones serve.
 2. The old shards hold new submits, and the log holds appends. The transactions that have begun or
-   advanced since step 1 are checked. The holds are leases, which end if the supervisor is killed.
+   advanced since step 1 are checked, and new migrations are tried on what has changed or is held by
+   flows. Submits and appends are held under leases, which end if the supervisor is killed.
 3. One durable write of the record names the new run. Before it the old release runs, and after it
    the new one does, because the log and the new actors read the record by themselves.
 4. The old actors are killed. The new ones take their partitions and stores under higher epochs.
@@ -23,13 +24,14 @@ from ray.exceptions import RayError
 from raytx.orchestrator.deploy.app_outline import AppOutline
 from raytx.orchestrator.deploy.check_process import Checker, Outline, release_of
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
+from raytx.orchestrator.deploy.launch import app_path_of
 from raytx.orchestrator.deploy.migration_check import applied_migrations
 from raytx.orchestrator.deploy.obstacles import WAIT_S_MAX, refuse
 from raytx.orchestrator.deploy.record import POLL_S, actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import Launcher, ServingDeployment
 from raytx.orchestrator.deploy.supervisor.ray_head import find_actor, kill_other_runs
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
-from raytx.orchestrator.import_path import import_path
+from raytx.orchestrator.import_path import leave_deleted_folder
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.shard.held_requests import Hold
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord
@@ -50,6 +52,7 @@ def reload_deployment(
 ) -> None:
     """Deploy a copy of the code, and write the outcome to the record's `reload_error`."""
     before = deployment.record
+    leave_deleted_folder()
     log_event("reloading", message=f"replacing the deployed code {before.code}")
     problem = why = _attempt(deployment, digest, is_cancelled)
     if why and deployment.record.run == before.run:
@@ -104,13 +107,13 @@ class _Handover:
         self._deployment, self._place, self._old = deployment, deployment.place, deployment.record
         self._code, self._is_cancelled = code, is_cancelled
         self._log = find_actor(self._old.namespace, LOG_ACTOR)
-        self._old_shards = _Shards(self._old)
+        self._old_shards, self._is_frozen = _Shards(self._old), False
 
     def run(self) -> None:
         release = release_of(self._place.path, self._old.app, self._code)
         with ExitStack() as stack:
             checker = stack.enter_context(
-                closing(Checker(self._place, release, import_path(), self._go_on))
+                closing(Checker(self._place, release, app_path_of(self._code), self._checking))
             )
             stack.callback(self._clean_up)
             launcher = self._prepare(checker)
@@ -134,7 +137,7 @@ class _Handover:
                 f"raytx {outline.raytx} is installed, but the deployment runs {VERSION}: use "
                 "`raytx down` and `raytx up` to upgrade raytx"
             )
-        refuse(checker.migration_obstacles(tries=False))
+        refuse(checker.latest_migration_obstacles())
         record = self._record_of(outline)
         launcher = Launcher(
             self._place,
@@ -150,6 +153,7 @@ class _Handover:
         checker.latest_obstacles()
         launcher.await_standby(self._go_on, lambda _: self._go_on())
         # Catch up with the transactions that began while the actors were starting.
+        refuse(checker.latest_migration_obstacles())
         checker.latest_obstacles()
         return launcher
 
@@ -162,6 +166,7 @@ class _Handover:
             run=of_reload(old.run, suffix),
             namespace=of_reload(old.namespace, suffix),
             code=self._code.digest,
+            app_path=app_path_of(self._code),
             services=outline.services,
             input_shapes=outline.input_shapes,
             warnings=[*others, *self._code.warnings],
@@ -175,7 +180,11 @@ class _Handover:
             pauses.renew(None)
             self._old_shards.hold(None)
             position = self._hold_log(LEASE_MS)
-            found = checker.latest_obstacles()
+            if not (found := checker.latest_obstacles()):
+                self._is_frozen = True
+                refuse(checker.latest_migration_obstacles())
+                self._is_frozen = False
+                pauses.renew(None)
             # The log has moved if its hold has expired, or if it has restarted.
             if not found and self._hold_log(LEASE_MS) == position:
                 return
@@ -187,6 +196,13 @@ class _Handover:
             held = None if "" in sagas else sagas
             self._old_shards.hold(held)
             refuse(checker.wait_out(found, until_s, lambda: self._old_shards.renew(held)))  # noqa: B023 - called at once
+
+    def _checking(self, _progress: str) -> None:
+        """Keep the old run frozen through a check that takes longer than a lease."""
+        self._go_on()
+        if self._is_frozen:
+            self._old_shards.renew(None)
+            self._hold_log(LEASE_MS)
 
     def _hold_log(self, lease_ms: int) -> bytes:
         until_s = time.monotonic() + LOG_S_MAX

@@ -94,5 +94,11 @@ def _is_forked() -> bool:
         return False
 
 
-if __name__ == "__main__" and not _is_forked():
-    run_worker(find_worker())
+if __name__ == "__main__":
+    try:
+        Path.cwd()
+    except FileNotFoundError:
+        # The release's folder in which the head started is gone; see `leave_deleted_folder`.
+        os.chdir(_named if Path(_named := os.environ.get("PWD", "/")).is_dir() else "/")
+    if not _is_forked():
+        run_worker(find_worker())

@@ -91,9 +91,11 @@ def read_lease(url: DatabaseUrl) -> LeaseState:
     )
 
 
-def send_request(url: DatabaseUrl, request: str) -> None:
+def send_request(url: DatabaseUrl, request: str) -> bool:
+    """Leave a request, and return whether it was stored. Only `STOP` replaces another request."""
     with borrowed(url) as connection:
-        connection.rows("UPDATE deployment SET request = ? WHERE request <> ?", [request, STOP])
+        update = "UPDATE deployment SET request = ? WHERE request = '' OR ? RETURNING request"
+        return bool(connection.rows(update, [request, request == STOP]))
 
 
 def overwrite_record(url: DatabaseUrl, record: DeploymentRecord) -> None:

@@ -42,7 +42,7 @@ def test_the_check_lists_each_kind_of_obstacle_once_and_changes_nothing(hostel: 
     assert "ZeroDivisionError" in migration
 
     hostel.load(("a reviewer", "the manager"))
-    assert check_reload(hostel.place, working_dir=str(hostel.folder))
+    assert check_reload(hostel.place, working_dir=str(hostel.folder)).is_changed
     assert files_of(hostel) == before
 
 

@@ -91,12 +91,13 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
     second = next_run(directory, first)
     assert (second.namespace, second.code, second.owner) == ("old", first.code, first.owner)
 
-    third = reload_code(directory)
+    assert reload_code(directory).is_changed
+    third = directory.running()
     assert third is not None
     assert (third.run, third.owner, third.keeper) == (second.run, first.owner, True)
     # A new file that is not code changes nothing
     shop.with_name("letter.txt").touch()
-    assert reload_code(directory) is None
+    assert not reload_code(directory).is_changed
     assert list((directory.path / "code" / third.code).rglob("letter.txt"))
     # After a restart of its head, the supervisor runs the reloaded code.
     os.kill(third.servers["head"], signal.SIGKILL)
