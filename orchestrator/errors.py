@@ -286,12 +286,12 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.FAILOVER: CatalogueEntry(
-        "the transaction is parked because a failover or restore of the database may have lost its "
-        "decision, and it has external steps",
+        "the transaction, tick or step has external effects, and is parked because it may have run "
+        "or been cancelled in the commits that a failover or restore lost",
         "wait for an operator's decision",
-        parked_remedy="a provider may have served it before a failover or restore: compare first "
-        "(`raytx reconcile`), then run `raytx retry ID` to continue, `raytx cancel ID` to abort, "
-        "or `raytx resolve` for a step that is done",
+        parked_remedy="it may have been served or cancelled before a failover or restore: run "
+        "`raytx reconcile`, which names the right command for each item. A cancel can void a "
+        "captured payment",
         definite=False,
     ),
     ErrorCode.UNKNOWN: CatalogueEntry(

@@ -261,7 +261,14 @@ def call_of(row: Row, command: Command, kind: Kind = Kind.PREPARE) -> Command:
     By default, the message is a prepare.
     """
     return Command(
-        row.transaction, row.step, kind, command.attempt, command.epoch, row.operation, row.request
+        row.transaction,
+        row.step,
+        kind,
+        command.attempt,
+        command.epoch,
+        row.operation,
+        row.request,
+        identity=command.identity,
     )
 
 

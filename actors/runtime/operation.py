@@ -120,7 +120,8 @@ class Call:
 
     Attributes:
         key: identifies the step, as `TRANSACTION-STEP`. The key is the same in all of the step's
-            calls.
+            calls. In a tick or a started transaction, the first part is not the id but a value that
+            stays the same if a restore or failover makes the transaction begin again.
         request_key: the idempotency key to send to the provider. Prepare, commit, rollback and
             perform each have their own key, which stays the same across retries. The exception is a
             rollback that receives None as the result. Such a rollback gets a new key each time,
@@ -143,7 +144,7 @@ class Call:
 
         `undoes_unknown` marks the rollback of a prepare whose result is unknown.
         """
-        key = f"{command.transaction}-{command.step}"
+        key = f"{command.identity or command.transaction}-{command.step}"
         again = f"-{token_hex(4)}" if undoes_unknown else ""
         return cls(
             key,

@@ -229,4 +229,4 @@ def _payment(request: RecordRequest, phase: str) -> dict[str, Any]:
 
 
 def _is_old(call: Call) -> bool:
-    return time.time_ns() // 1_000_000 - began_ms_of(call.transaction) > KEYS_KEPT_MS
+    return time.time_ns() // 1_000_000 - began_ms_of(call.key) > KEYS_KEPT_MS

@@ -19,6 +19,7 @@ from raytx.orchestrator.admin.label_names import unknown_label
 from raytx.orchestrator.admin.schedules import stuck_tick
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
+from raytx.orchestrator.core.decisions import RESOLVED_WHOLE
 from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -41,7 +42,13 @@ from raytx.orchestrator.transaction_log.queries import (
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import Act, Pauses, ScheduleMove, StoredTransaction
+from raytx.orchestrator.wire.records import (
+    WHOLE_TRANSACTION,
+    Act,
+    Pauses,
+    ScheduleMove,
+    StoredTransaction,
+)
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000
@@ -128,7 +135,7 @@ class Operator:
         """Retry the waiting and parked steps of the selected transactions now.
 
         A query without a state selects open transactions. An empty filter, such as `key=""`, is an
-        error.
+        error. After a restore or failover, retrying a sleeper lets it wake without being parked.
 
         Args:
             selection: a list of ids, or a query. No more transactions are selected than the query's
@@ -161,11 +168,16 @@ class Operator:
             ActKind.CANCEL, with_defaults(selection, "preparing"), who, reason, dry_run=dry_run
         )
 
-    def resolve(self, transaction: str, step: str, *, who: str, reason: str) -> ActionResult:
+    def resolve(
+        self, transaction: str, step: str | None = None, *, who: str, reason: str
+    ) -> ActionResult:
         """Mark a parked step as done, after it was committed or rolled back by hand.
 
-        The step then counts as committed or rolled back, according to the decision. See `retry` for
-        the result.
+        Without a step, abort a transaction that is parked with E_FAILOVER, and send no rollback to
+        the providers that have served it.
+
+        A resolved step counts as committed or rolled back, according to the decision. See
+        `retry` for the result.
 
         Args:
             transaction: an id, an id prefix or a key.
@@ -180,7 +192,10 @@ class Operator:
         _check_text("transaction", transaction)
         if not reason.strip():
             raise invalid_input("reason: describe how the step was finished by hand", "reason")
-        return self._act(ActKind.RESOLVE, [transaction], who, reason, step=step)[0]
+        if step == "":
+            raise invalid_input("step: is empty; name the parked step", "step")
+        name = WHOLE_TRANSACTION if step is None else step
+        return self._act(ActKind.RESOLVE, [transaction], who, reason, step=name)[0]
 
     def forget(
         self,
@@ -402,10 +417,13 @@ class Operator:
         if (problem := check_act(who, reason, step)) is not None:
             raise invalid_input(problem, "step")
         selected = self.select(selection)
+        # After a loss of commits, the retry of a sleeper records that an operator has checked it.
+        is_check = kind is ActKind.RETRY and bool(self._place.losses())
+        refusal = partial(_refusal, kind, is_check=is_check)
         if dry_run:
-            return [_refusal(kind, one) or one.result(ActionStatus.DRY_RUN) for one in selected]
+            return [refusal(one) or one.result(ActionStatus.DRY_RUN) for one in selected]
         send = partial(self._client.act, kind, who=who, reason=reason, step=step)
-        handles = [_refusal(kind, one) or send(one.transaction) for one in selected]
+        handles = [refusal(one) or send(one.transaction) for one in selected]
         until_s = time.monotonic() + self._timeout_s
         return [
             self._result(kind, one, handle, max(until_s - time.monotonic(), 0.001))
@@ -428,7 +446,8 @@ class Operator:
             return selected.result(ActionStatus.UNKNOWN, error.code, error.message)
         if outcome.status is OutcomeKind.OPEN:
             return selected.result(ActionStatus.DONE, "", outcome.message)
-        if kind is ActKind.CANCEL and outcome.status is OutcomeKind.ABORTED:
+        is_resolved = kind is ActKind.RESOLVE and outcome.message == RESOLVED_WHOLE
+        if (kind is ActKind.CANCEL or is_resolved) and outcome.status is OutcomeKind.ABORTED:
             return selected.result(ActionStatus.DONE, outcome.code, outcome.message)
         return selected.result(
             ActionStatus.REFUSED, ErrorCode.TOO_LATE, f"already decided: {outcome.status}"
@@ -555,9 +574,9 @@ def _expected_status(selected: Selected) -> ForgetStatus:
     return ForgetStatus.STORED if selected.state in ("committed", "aborted") else ForgetStatus.OPEN
 
 
-def _refusal(kind: ActKind, selected: Selected) -> ActionResult | None:
+def _refusal(kind: ActKind, selected: Selected, *, is_check: bool) -> ActionResult | None:
     """Refuse to retry or resolve a sleeping flow, because it has no step in progress."""
-    if not selected.sleeping or kind is ActKind.CANCEL:
+    if not selected.sleeping or kind is ActKind.CANCEL or is_check:
         return None
     code = ErrorCode.NOT_RESOLVABLE if kind is ActKind.RESOLVE else ErrorCode.INVALID_INPUT
     message = (

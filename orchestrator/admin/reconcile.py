@@ -1,28 +1,32 @@
 """Lists what an operator must compare with each provider after a failover or restore."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 
 import msgspec
 
+from raytx.actors.service import Service
+from raytx.orchestrator.admin import loss_advice
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.forget import all_matches
+from raytx.orchestrator.admin.loss_advice import Advice, Exposure, OpenCall
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Loss, Place
+from raytx.orchestrator.storage.tables import OPEN_STATES
+from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
-# The services whose steps call other systems, by saga and version.
-Providers = Mapping[tuple[str, int], list[str]]
 
+class DoubtfulWork(msgspec.Struct, frozen=True):
+    """A transaction, or one step after its decision, that may have been served or cancelled.
 
-class ParkedWork(msgspec.Struct, frozen=True):
-    """A transaction, or one step after its decision, that a provider may have served already.
-
-    `due_ms` is the earliest time at which that may have happened. The idempotency keys that the
-    provider got begin with `provider_key`. It is None for work that has begun again under a new id,
-    which the provider can only find by its time and content.
+    `due_ms` is the earliest time at which a provider may have served it. The idempotency keys that
+    the provider got begin with `provider_key`. If that is None, the keys are unknown, and the
+    provider can only find the work by its time and content.
     """
 
     transaction: str
@@ -34,65 +38,145 @@ class ParkedWork(msgspec.Struct, frozen=True):
     services: list[str]
     due_ms: int
     provider_key: str | None
+    if_served: Advice
+    if_cancelled: Advice | None
+    otherwise: Advice
 
 
 class Reconciliation(msgspec.Struct, frozen=True):
-    """The periods whose commits may be lost, the services with providers, and the parked work."""
+    """The periods whose commits may be lost, the services with providers, and the work to check.
+
+    Unless an operator retries the `sleeping` work, it or its children are parked when it wakes.
+    """
 
     losses: list[Loss]
     services: list[str]
-    parked: list[ParkedWork]
+    parked: list[DoubtfulWork]
+    sleeping: list[DoubtfulWork]
 
 
-def reconciliation(place: Place, app: App | None) -> Reconciliation:
+def reconciliation(place: Place, app: App | None, now_ms: int) -> Reconciliation:
     """Read what must be compared. Without the app, the services of most work are unknown."""
-    providers = _providers_of(app) if app else {}
+    losses, providers = place.losses(), _Providers(app)
     with open_log(place) as log:
-        query = TransactionQuery(parked=True, code=ErrorCode.FAILOVER.value)
-        parked = [
-            work
-            for summary in all_matches(log, query)
-            if (stored := log.stored(summary.transaction))
-            for work in _work_of(summary, stored, providers)
-        ]
-    services = {*(name for names in providers.values() for name in names)}
-    services.update(name for work in parked for name in work.services)
-    parked.sort(key=lambda work: (work.due_ms, work.key, work.step))
-    return Reconciliation(place.losses(), sorted(services), parked)
-
-
-def _providers_of(app: App) -> Providers:
-    external = {(one.name, name) for one in app.services for name in one.external_operations()}
-    return {
-        (saga.name, saga.version): sorted(
-            {
-                operation[0]
-                for operation, performs in saga.operations().items()
-                if (performs or operation in external) and operation[0] != OWN_SERVICE
-            }
+        finder = _Finder(log, losses, providers, _open_calls(place, providers), now_ms)
+        parked, sleeping = (
+            sorted(found, key=_order) for found in (finder.parked(), finder.sleeping())
         )
-        for saga in app.sagas
-    }
+    services = {name for names in providers.by_saga.values() for name in names}
+    services.update(name for work in parked for name in work.services)
+    return Reconciliation(losses, sorted(services), parked, sleeping)
 
 
-def _work_of(
-    summary: TransactionSummary, stored: StoredTransaction, providers: Providers
-) -> Iterator[ParkedWork]:
-    begun = stored.begun
-    for parked in (one for one in stored.parked if one.code == ErrorCode.FAILOVER):
-        if parked.step == WHOLE_TRANSACTION:
-            services = providers.get((begun.saga, begun.version), [])
-            provider_key = None if begun.due_ms else f"{begun.transaction}-"
-        else:
-            services, provider_key = [parked.service], f"{begun.transaction}-{parked.step}-"
-        names = begun.transaction, begun.key, begun.saga, summary.business_key, summary.labels
-        yield ParkedWork(*names, parked.step, services, _due_ms(stored), provider_key)
+class _Providers:
+    """How an app's sagas use other systems. The sagas are keyed by name and version."""
+
+    def __init__(self, app: App | None) -> None:
+        services, sagas = (app.services, app.sagas) if app else ((), ())
+        operations = {
+            (one.name, name): operation
+            for one in services
+            if isinstance(one, Service)
+            for name, operation in one.bound.items()
+        }
+        self.local = {name for name, one in operations.items() if not one.asks}
+        self.with_keys = {name for name, one in operations.items() if one.is_async}
+        asking = {name for name, one in operations.items() if one.ask is not None}
+        self.by_saga: dict[tuple[str, int], list[str]] = {}
+        self.after_abort: dict[tuple[str, int], list[str]] = {}
+        # An `ask_x` gets no `Call`, so its keys may be made from the transaction's id.
+        self.with_own_keys: set[tuple[str, int]] = set()
+        for saga in sagas:
+            key, used = (saga.name, saga.version), saga.operations()
+            names = {one[0] for one, performs in used.items() if performs or one not in self.local}
+            self.by_saga[key] = sorted(names - {OWN_SERVICE})
+            self.after_abort[key] = [step.name for step in saga.abort_performs]
+            if not asking.isdisjoint(used):
+                self.with_own_keys.add(key)
 
 
-def _due_ms(stored: StoredTransaction) -> int:
-    if stored.decided is not None:
-        return stored.decided.at_ms
-    begun, stages = stored.begun, stored.flow.stages if stored.flow else []
-    waits = [stage.wait for stage in stages if stage.wait is not None]
-    slept_ms = [wait.since_ms if wait.event else wait.until_ms for wait in waits[-1:]]
-    return begun.due_ms or max(begun.began_ms, begun.start_ms, *slept_ms)
+class _Finder:
+    def __init__(
+        self,
+        log: LogReader,
+        losses: list[Loss],
+        providers: _Providers,
+        open_calls: Mapping[str, list[OpenCall]],
+        now_ms: int,
+    ) -> None:
+        self._log, self._providers, self._open_calls = log, providers, open_calls
+        self._loss = LastLoss(at_ms=losses[-1].at_ms if losses else 0, losses=tuple(losses))
+        self._now_ms = now_ms
+
+    def parked(self) -> Iterator[DoubtfulWork]:
+        query = TransactionQuery(parked=True, code=ErrorCode.FAILOVER.value)
+        for summary, stored in self._matches(query):
+            for one in stored.parked:
+                if one.code == ErrorCode.FAILOVER:
+                    yield self._work(summary, stored, one.step, one.service)
+
+    def sleeping(self) -> Iterator[DoubtfulWork]:
+        at_ms = self._loss.at_ms
+        for summary, stored in self._matches(TransactionQuery(sleeping=True)) if at_ms else ():
+            is_in_doubt = stored.begun.due_ms or stored.begun.began_ms < at_ms
+            if is_in_doubt and stored.decided is None and stored.checked_loss_ms < at_ms:
+                yield self._work(summary, stored, WHOLE_TRANSACTION, "")
+
+    def _matches(
+        self, query: TransactionQuery
+    ) -> Iterator[tuple[TransactionSummary, StoredTransaction]]:
+        for summary in all_matches(self._log, query):
+            if stored := self._log.stored(summary.transaction):
+                yield summary, stored
+
+    def _work(
+        self, summary: TransactionSummary, stored: StoredTransaction, step: str, service: str
+    ) -> DoubtfulWork:
+        begun, providers = stored.begun, self._providers
+        saga = begun.saga, begun.version
+        services = [service] if step else providers.by_saga.get(saga, [])
+        due_ms = stored.decided.at_ms if stored.decided else self._loss.earliest_ms(stored)
+        # A flow without external steps only starts others, which are checked in their turn.
+        is_harmless = due_ms >= self._loss.at_ms > 0 or (saga in providers.by_saga and not services)
+        exposure = Exposure(
+            begun.transaction,
+            step,
+            is_harmless or self._has_same_keys(stored),
+            0 if is_harmless else self._now_ms - due_ms,
+            stored.sleeper is not None,
+            stored.checked_loss_ms >= self._loss.at_ms > 0,
+            self._open_calls.get(begun.transaction, []),
+            providers.after_abort.get(saga, [one.name for one in begun.after_abort]),
+        )
+        prefix = f"{begun.identity}-{step}-" if step else f"{begun.identity}-"
+        return DoubtfulWork(
+            *(begun.transaction, begun.key, begun.saga, summary.business_key, summary.labels),
+            *(step, services, due_ms, prefix if exposure.has_same_keys else None),
+            loss_advice.if_served(exposure),
+            loss_advice.if_cancelled(exposure),
+            loss_advice.if_not_served(exposure),
+        )
+
+    def _has_same_keys(self, stored: StoredTransaction) -> bool:
+        begun = stored.begun
+        if not begun.due_ms or stored.decided is not None:
+            return True
+        is_derived = begun.identity != begun.transaction and begun.due_ms >= self._log.other_keys_ms
+        return is_derived and (begun.saga, begun.version) not in self._providers.with_own_keys
+
+
+def _open_calls(place: Place, providers: _Providers) -> dict[str, list[OpenCall]]:
+    """Return the steps whose rollback may reach a provider, by transaction."""
+    manifest, found = place.manifest(), dict[str, list[OpenCall]]()
+    for service in manifest.services if manifest else ():
+        with closing(place.read_service(service)) as store:
+            query = f"SELECT txn, step, operation FROM {store.prefix}ledger"  # noqa: S608 - constants
+            for txn, step, operation in store.stream(f"{query} WHERE state IN {OPEN_STATES}"):
+                if (service, operation) not in providers.local:
+                    call = OpenCall(step, (service, operation) not in providers.with_keys)
+                    found.setdefault(txn, []).append(call)
+    return found
+
+
+def _order(work: DoubtfulWork) -> tuple[int, str, str]:
+    return work.due_ms, work.key, work.step

@@ -17,6 +17,7 @@ from raytx.orchestrator.wire.records import Decided, Decision
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PARKED = RunState.PARKED
 _ABORT = Decision.ABORT
+RESOLVED_WHOLE = "resolved by an operator: a provider had served it before a failover or restore"
 
 
 class Decisions:
@@ -54,6 +55,21 @@ class Decisions:
 
     def decide_cancelled(self, txn: Transaction) -> None:
         self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
+
+    def decide_resolved(self, txn: Transaction) -> None:
+        """Propose an ABORT that leaves the transaction's effects at providers in place."""
+        self.decide(
+            txn,
+            Decided(
+                txn.id,
+                _ABORT,
+                self._call.wall_ms,
+                ErrorCode.CANCELLED.value,
+                RESOLVED_WHOLE,
+                flow=txn.driver.end_of_abort(txn),
+                is_resolved=True,
+            ),
+        )
 
     def decide_abort(
         self,

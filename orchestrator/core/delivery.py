@@ -23,7 +23,7 @@ PAUSED_CHECK_MS = 1_000
 # A perform that its lane holds back is sent after this time, unless it is deferred by then.
 HELD_BACK_MS = 1_000
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_PREPARE, _NO_CAUTION = Kind.PREPARE, Caution.NONE
+_PREPARE, _ROLLBACK, _NO_CAUTION = Kind.PREPARE, Kind.ROLLBACK, Caution.NONE
 # After this many restarts a STRICT step is trusted, so that a slow or failing handler can end.
 DOUBTED_RESTARTS_MAX = 32
 
@@ -58,7 +58,7 @@ class Delivery:
         if progress.due_ms < txn.armed_ms:
             self.arm(txn, progress.due_ms)
         caution, is_speculative, restarts = _NO_CAUTION, False, 0
-        may_skip_sync = False
+        may_skip_sync, origin = False, txn.begun.origin
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
             self._call.effects.urgent.add(step.service)
@@ -81,16 +81,17 @@ class Delivery:
                 step.operation,
                 progress.request,
                 "",
-                progress.resolved,
+                progress.resolved or (kind is _ROLLBACK and txn.is_resolved),
                 False,
                 progress.execution,
                 caution,
-                txn.woken_ms > 0 or txn.begun.origin is not None,
+                txn.woken_ms > 0 or origin is not None,
                 progress.vote.position,
                 is_speculative,
                 restarts,
                 may_skip_sync,
                 txn.held_execution,
+                "" if origin is None else origin.identity,
             )
         )
 

@@ -6,12 +6,14 @@ again later.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.executions import execution_of, finishing_execution, release_command
 from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction, fate_of
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, epoch_of_execution
-from raytx.orchestrator.wire.records import Decided, FlowRecords, StoredTransaction
+from raytx.orchestrator.wire.records import Begun, Decided, FlowRecords, StoredTransaction
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
@@ -25,13 +27,13 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
             return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
         progress = txn.steps.get(inquiry.step)
         resolved = progress.resolved if progress else inquiry.step in txn.resolved_steps
-        return settle(inquiry, txn.decided, txn.epoch, resolved=resolved)
+        return _identified(settle(inquiry, txn.decided, txn.epoch, resolved=resolved), txn.begun)
     if _is_orphan(txn, inquiry):
         return _release(inquiry, txn.epoch, txn.held_execution)
     progress = txn.steps.get(inquiry.step)
     if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
         # The flow has abandoned this step.
-        return _release(inquiry, txn.epoch)
+        return _identified(_release(inquiry, txn.epoch), txn.begun)
     if txn.is_waiting or txn.waits_for_lock or txn.run_state is RunState.PARKED:
         return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
     return None
@@ -43,8 +45,10 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
         # A sleeper needs no locks, so its entry is an orphan or a hold. The holds of a cancelled
         # sleeper are rolled back when the sleeper wakes.
         is_over = inquiry.execution or _may_roll_back(records, inquiry.step)
-        return _release(inquiry, epoch, records.held_execution) if is_over else None
-    return None if stored.decided is None else settle(inquiry, stored.decided, epoch)
+        command = _release(inquiry, epoch, records.held_execution) if is_over else None
+    else:
+        command = None if stored.decided is None else settle(inquiry, stored.decided, epoch)
+    return command and _identified(command, stored.begun)
 
 
 def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command | None:
@@ -84,7 +88,7 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
         0,
         epoch,
         "",
-        resolved=resolved,
+        resolved=resolved or decided.is_resolved,
         execution=execution,
     )
 
@@ -119,6 +123,11 @@ def _may_roll_back(records: FlowRecords, step: str) -> bool:
         if step in names or not all(abandoned.get(name, True) for name in names):
             return step in names
     return False
+
+
+def _identified(command: Command, begun: Begun) -> Command:
+    """Add the identity, which a commit or rollback at a provider needs for its keys."""
+    return replace(command, identity=begun.origin.identity) if begun.origin else command
 
 
 def _release(inquiry: Inquiry, epoch: int, held: int = 0) -> Command:

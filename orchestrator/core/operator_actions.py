@@ -5,7 +5,8 @@ record. *Retry* only brings the next attempt forward. *Cancel* proposes ABORT, w
 also do. *Resolve* declares that a parked step has reached the state that the durable decision
 requires. A resolve is validated both here and by the log, which checks the stored decision and
 parked steps inside the append's transaction. Otherwise a payment could be resolved as rolled back,
-and then be committed.
+and then be committed. A resolve without a step aborts a transaction that is parked with E_FAILOVER,
+and sends no rollback to the providers that have served it.
 """
 
 from __future__ import annotations
@@ -28,7 +29,13 @@ from raytx.orchestrator.wire.messages import (
     OutcomeMessage,
     OutcomeStatus,
 )
-from raytx.orchestrator.wire.records import Act, AppendResult, AppendStatus, Resolved
+from raytx.orchestrator.wire.records import (
+    WHOLE_TRANSACTION,
+    Act,
+    AppendResult,
+    AppendStatus,
+    Resolved,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -44,6 +51,14 @@ WHO_CHARS_MAX = 256
 STEP_CHARS_MAX = 64 + len(f".{FLOW_STEPS_MAX}")
 REASON_CHARS_MAX = 1_000
 _UNDECIDED = "the transaction is not decided yet, so no step can be resolved: cancel it, or wait"
+_NEEDS_STEP = (
+    "only an undecided transaction that is parked with E_FAILOVER can be resolved as a whole: "
+    "name a parked step"
+)
+_ASLEEP = (
+    "the flow is waiting for an event or a timer, so no message was sent; if it has slept through "
+    "a restore or failover, it will continue without being parked"
+)
 
 
 class OperatorActions:
@@ -60,6 +75,8 @@ class OperatorActions:
         self._open, self._protocol, self._recovery = open_transactions, protocol, recovery
         # The callers of each record that is on its way to the log.
         self._callers: dict[Act | Resolved, list[ReplyTo]] = {}
+        # Those of the records that retry a sleeper.
+        self._for_sleepers: set[Act | Resolved] = set()
 
     def act(self, caller: ReplyTo, request: ActRequest) -> None:
         """Validate an action and append its record. The action runs once the record is durable."""
@@ -76,6 +93,10 @@ class OperatorActions:
             self._call.look_up(Lookup(subscriber, "", request.transaction, request=request))
         elif request.kind is ActKind.CANCEL and txn.decided is not None:
             self._recovery.join(txn, [Subscriber(caller, None)])
+        elif request.kind is ActKind.RESOLVE and request.step == WHOLE_TRANSACTION:
+            act = Act(txn.id, request.kind, request.who, request.reason, request.at_ms)
+            if self._may_resolve_whole(txn, [caller]):
+                self._append(caller, act)
         elif request.kind is ActKind.RESOLVE:
             self._request_resolution(caller, txn, request)
         elif request.kind in (ActKind.RETRY, ActKind.CANCEL):
@@ -91,22 +112,25 @@ class OperatorActions:
 
     def act_on_sleeper(self, caller: ReplyTo, request: ActRequest) -> None:
         """Handle an action on an undecided flow that exists only in the log."""
-        if request.kind is ActKind.CANCEL:
+        if request.kind in (ActKind.RETRY, ActKind.CANCEL):
             act = Act(request.transaction, request.kind, request.who, request.reason, request.at_ms)
+            if act.kind is ActKind.RETRY:
+                self._for_sleepers.add(act)
             self._append(caller, act)
-        elif request.kind is ActKind.RESOLVE:
-            self._refuse(caller, _UNDECIDED)
         else:
-            why = "the flow is waiting for an event or a timer, so no message was sent"
-            self._report([caller], request.transaction, 0, why)
+            self._refuse(caller, _UNDECIDED if request.step else _NEEDS_STEP)
 
     def on_appended(self, record: Act | Resolved, result: AppendResult) -> None:
         """Perform an action once the log has stored its record, and answer the action's callers."""
         callers = self._callers.pop(record, [])
         txn = self._open.by_id.get(record.transaction)
+        is_retry = record in self._for_sleepers
+        self._for_sleepers.discard(record)
         if result.status is AppendStatus.REFUSED and isinstance(record, Resolved):
             for caller in callers:
                 self._refuse(caller, f"step {record.step!r} is not parked any more")
+        elif result.status is AppendStatus.STORED and txn is None and is_retry:
+            self._report(callers, record.transaction, 0, _ASLEEP)
         elif result.status is not AppendStatus.STORED or txn is None:
             is_cancel = isinstance(record, Act) and record.kind is ActKind.CANCEL
             # A sleeping flow is cancelled once it has been loaded.
@@ -120,6 +144,11 @@ class OperatorActions:
         elif record.kind is ActKind.CANCEL:
             self._recovery.allow_abort(txn)
             self._recovery.join(txn, [Subscriber(caller, None, cancel=True) for caller in callers])
+        elif record.kind is ActKind.RESOLVE:
+            if self._may_resolve_whole(txn, callers):
+                self._recovery.allow_abort(txn)
+                self._protocol.decisions.decide_resolved(txn)
+                self._recovery.join(txn, [Subscriber(caller, None) for caller in callers])
         else:
             count = self._retry(txn)
             self._report(callers, txn.id, count, f"{count} messages were sent again")
@@ -127,8 +156,20 @@ class OperatorActions:
     def hand_over(self, partitions: Collection[int]) -> None:
         """Ask callers to resend their actions, because another shard owns these partitions."""
         for record in [one for one in self._callers if partition_of(one.transaction) in partitions]:
+            self._for_sleepers.discard(record)
             for caller in self._callers.pop(record):
                 self._call.ask_to_retry(caller)
+
+    def _may_resolve_whole(self, txn: Transaction, callers: Collection[ReplyTo]) -> bool:
+        """Whether the whole transaction can be resolved now. If not, the callers are answered."""
+        if txn.is_parked_by_loss:
+            return True
+        if (decided := txn.decided or txn.deciding) and decided.is_resolved:
+            self._recovery.join(txn, [Subscriber(caller, None) for caller in callers])
+        else:
+            for caller in callers:
+                self._refuse(caller, _NEEDS_STEP)
+        return False
 
     def _request_resolution(self, caller: ReplyTo, txn: Transaction, request: ActRequest) -> None:
         progress = txn.steps.get(request.step)

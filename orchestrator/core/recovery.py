@@ -211,7 +211,9 @@ class Recovery:
             return pending
         # After an operator's retry, the transaction may commit but must not abort, even if it has
         # slept again since.
-        txn.decision_may_be_lost = stored.retried_after_loss and stored.decided is None
+        txn.decision_may_be_lost = (
+            stored.retried_after_loss and stored.decided is None and self._is_external(txn.saga)
+        )
         self._trials.judge(txn, stored)
         if not pending.may_resume:
             self._trials.request(txn, stored)

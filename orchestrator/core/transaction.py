@@ -341,6 +341,14 @@ class Transaction(msgspec.Struct, eq=False):
         return self.deciding is None and self.decided is None
 
     @property
+    def is_resolved(self) -> bool:
+        return self.decided is not None and self.decided.is_resolved
+
+    @property
+    def is_parked_by_loss(self) -> bool:
+        return self.decision_may_be_lost and self.run_state is _PARKED
+
+    @property
     def may_prepare(self) -> bool:
         """Whether the transaction is neither parked nor about to be decided."""
         return self.deciding is None and self.run_state is not _PARKED

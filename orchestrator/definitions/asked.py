@@ -115,6 +115,7 @@ class Asked:
         "_counts",
         "_limit",
         "_misuses",
+        "_starts",
         "abandoned",
         "awaitables",
         "branches",
@@ -171,6 +172,7 @@ class Asked:
         self.parks_on_fault = False
         self.has_branch_contexts = True
         self._counts: dict[str, int] = {}
+        self._starts: dict[str, int] = {}
         self._limit, self._misuses = limit, 0
 
     def checked(self) -> Asked:
@@ -256,6 +258,12 @@ class Asked:
         if self.is_replaying:
             step.given = request
         return step
+
+    def count_start(self, key: str) -> int:
+        """Count a start, and return how many earlier ones had the same key."""
+        earlier = self._starts.get(key, 0)
+        self._starts[key] = earlier + 1
+        return earlier
 
     def send(self, request: StartStep | SignalStep, site: CallSite) -> None:
         """Add a step that raytx itself performs after the commit."""

@@ -323,7 +323,9 @@ class Tx:
         child, key = asked.newest(saga), asked.other_key(key)
         at_ms = 0 if at is None else max(asked.time_ms(at, "at"), 1)
         payload = asked.payload(lambda given: child.encode_input(child.adapt_input(given)), input)
-        asked.send(StartStep(key, child.name, payload, at_ms), caller_site())
+        asked.send(
+            StartStep(key, child.name, payload, at_ms, asked.count_start(key)), caller_site()
+        )
 
     def signal(self, event: Event[Any], body: Any, *, key: str, item: str = "") -> None:
         """Send an event to another flow, exactly once, if and only if this transaction commits.

@@ -349,16 +349,18 @@ class Shard(Actor):
             self._apply(self._core.expect_sleepers(self._now_ms()))
         self._start_serving()
         if not is_paused:
-            self._start_timers(app)
+            self._start_timers(app, taken.deployment)
         if is_shared:
             self._spawn(self._confirm())
             self._spawn(self._confirm_regularly(self._confirm))
 
-    def _start_timers(self, app: App) -> None:
+    def _start_timers(self, app: App, deployment: str) -> None:
         self._spawn(self._poll_sleepers(has_flows=any(isinstance(one, Flow) for one in app.sagas)))
         for schedule in app.schedules if self._spec.index == 0 else ():
             saga = app.saga(schedule.saga_name)
-            scheduler = Scheduler(schedule, saga, self._log, self._relay, self._process.wall_ms)
+            scheduler = Scheduler(
+                schedule, saga, self._log, self._relay, self._process.wall_ms, deployment=deployment
+            )
             self._schedulers.append(scheduler)
             self._spawn(scheduler.run())
 

@@ -16,6 +16,7 @@ import msgspec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
 from raytx.orchestrator.rpc.transport import MakePort, shard_actor
+from raytx.orchestrator.wire.identities import child_identity
 from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
@@ -150,6 +151,8 @@ def _request_of(number: int, command: Command) -> RelayedRequest:
     step = decode_send(command.request)
     parent = Parent(command.transaction, command.step, command.traceparent)
     if isinstance(step, StartStep):
+        identity = child_identity(parent.transaction, command.identity or parent.transaction, step)
+        parent = msgspec.structs.replace(parent, identity=identity)
         return SubmitRequest(
             number, step.key, step.saga, step.input, 0, origin=parent, start_ms=step.at_ms
         )

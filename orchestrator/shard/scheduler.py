@@ -20,6 +20,7 @@ from raytx.orchestrator.shard.relay import Relay, is_temporary
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.undone_work import DAY_MS
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.identities import tick_identity
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest, Tick
 from raytx.orchestrator.wire.records import ScheduleMove, ScheduleState
@@ -52,8 +53,10 @@ class Scheduler:
         log: RemoteLog,
         relay: Relay,
         wall_ms: Callable[[], int],
+        *,
+        deployment: str,
     ) -> None:
-        self._schedule, self._saga = schedule, saga
+        self._schedule, self._saga, self._deployment = schedule, saga, deployment
         self._log, self._relay, self._wall_ms = log, relay, wall_ms
         self.next_ms = 0
         self.code = self.message = ""
@@ -168,7 +171,8 @@ class Scheduler:
         schedule, self.next_ms = self._schedule, tick_ms
         if (payload := self._input_of(tick_ms)) is None:
             return False
-        key, origin = schedule.key_of(tick_ms), Tick(schedule.name, tick_ms)
+        identity = tick_identity(self._deployment, schedule.name, tick_ms)
+        key, origin = schedule.key_of(tick_ms), Tick(schedule.name, tick_ms, identity)
         answer = await self._relay.submit(
             SubmitRequest(0, key, self._saga.name, payload, 0, origin=origin)
         )

@@ -169,6 +169,7 @@ def load_stored(
             # and in a copy of the data the Parked record is then the only evidence of a lossy
             # failover.
             any(isinstance(one, Parked) and one.code == ErrorCode.FAILOVER for one in history),
+            checked_loss_ms=max([0, *(one.loss_ms for one in history if isinstance(one, Act))]),
         )
         found.append(stored.with_records(flows[begun.transaction]) if begun.may_sleep else stored)
     return found

@@ -126,8 +126,7 @@ class LogProcess(Process):
         if taken_ms and store.start_from_backup(taken_ms, self.wall_ms()):
             message = f"started from a backup of {iso(taken_ms)}: run `raytx reconcile`"
             log_event("restored", level="WARNING", message=message)
-        unwitnessed = (one.at_ms for one in place.losses() if not one.is_counted)
-        store.restore_ms = max(unwitnessed, default=0)
+        store.losses = tuple(place.losses())
 
 
 class TransactionLog(Actor):

@@ -49,7 +49,7 @@ from raytx.orchestrator.storage.tables import (
     OpenTransaction,
 )
 from raytx.orchestrator.storage.vote_rows import StoredVotes, vote_row
-from raytx.orchestrator.transaction_log.lost_work import LastLoss, due_ms_of_child
+from raytx.orchestrator.transaction_log.lost_work import Doubt, LastLoss
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.values.notes import same_content
 from raytx.orchestrator.wire.erasure import ERASED
@@ -125,8 +125,8 @@ class AppendBatch:
     """Applies append requests in order, and collects their changes.
 
     The batch modifies `memory` and `known` in place. After `finish`, `changes` is complete and
-    `last_record` includes the batch's records. `parents` has the `LastLoss.earliest_commit_ms` of
-    each flow whose children begin in the batch.
+    `last_record` includes the batch's records. `parents` has the `LastLoss.doubt_of` each flow
+    whose children begin in the batch.
     """
 
     def __init__(
@@ -142,7 +142,7 @@ class AppendBatch:
         watermark_ms: int,
         service_epochs: Mapping[str, int],
         loss: LastLoss,
-        parents: Mapping[str, int],
+        parents: Mapping[str, Doubt | None],
     ) -> None:
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self._last_act = memory.last_act
@@ -249,23 +249,17 @@ class AppendBatch:
         return STORED if record.origin is None else self._started(record.transaction)
 
     def _dated(self, record: Begun) -> Begun:
-        """Set `due_ms` if the transaction may have run before, in commits that were lost."""
-        if record.origin is None:
-            return record
-        if isinstance(record.origin, Tick):
-            due_ms = record.origin.at_ms
-        else:
-            parent = record.origin.transaction
-            decided = self._open[parent].decided
-            assert decided is not None
-            earliest_ms = self._parents.get(parent, self._loss.at_ms)
-            due_ms = due_ms_of_child(record, earliest_ms, decided.at_ms)
-        return replace(record, due_ms=due_ms) if due_ms < self._loss.at_ms else record
+        """Set `due_ms` if the transaction is in doubt."""
+        origin = record.origin
+        if isinstance(origin, Tick) and origin.at_ms < self._loss.at_ms:
+            return replace(record, due_ms=origin.at_ms)
+        doubt = self._parents.get(origin.transaction) if isinstance(origin, Parent) else None
+        return doubt.passed_to(record) if doubt else record
 
     def _started(self, txn: str) -> AppendResult:
         """Answer the Begun record of a tick or a child. A delayed one is flagged when it wakes."""
         begun = self._new.get(txn) or self._stored[txn].begun
-        if begun.start_ms or not self._loss.may_be_repeat(begun):
+        if begun.start_ms or not begun.due_ms:
             return STORED
         stored = replace(self._load(txn), predates_loss=True)
         return AppendResult(AppendStatus.STORED, stored=stored)
@@ -511,6 +505,12 @@ class AppendBatch:
         transaction = self._open.get(record.transaction) or self._unsettled.get(record.transaction)
         if transaction is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else REFUSED
+        if record.kind is ActKind.RETRY:
+            record = replace(record, loss_ms=self._loss.at_ms)
+            stored = self._stored.get(record.transaction)
+            # The only effect of a sleeper's retry is to end its need for a check.
+            if stored and stored.sleeper and not self._loss.needs_check(stored):
+                return STORED
         if record not in self._acts:
             self._store_parking(transaction, record)
             self._store_act(record)
@@ -573,8 +573,9 @@ class AppendBatch:
     def _woken_result(self, record: Woken) -> AppendResult:
         txn = record.transaction
         flow, stored = self._flows[txn], self._load(txn)
-        may_be_lost = self._loss.may_have_woken(stored, flow, record.stage)
-        is_retried = txn in self._stored and self._stored[txn].predates_loss
+        before = self._stored.get(txn, stored)
+        may_be_lost = self._loss.needs_check(before)
+        is_retried = before.predates_loss or self._loss.may_have_run(stored)
         if record.known_events is not None:
             flow = FlowRecords([], flow.wakes[-1:], flow.events[record.known_events :])
         stored = replace(

@@ -1,81 +1,111 @@
-"""Finds the work that may already have run in the commits that a failover or restore lost.
+"""Finds the work that is *in doubt* after a failover or restore has lost commits.
 
-A transaction that the log still has keeps its id, so providers recognise its calls. A tick or a
-`Tx.start` that the log has lost begins again under a new id, which providers take for a new
-request. The log therefore works out when such a transaction was *due*, which is the earliest time
-at which it may have begun in the lost commits. If that time precedes the loss, the log stores it in
-the Begun record. The children of the transaction are dated from it in turn.
+The lost commits may have run or cancelled any transaction that existed at that time. Doubt
+therefore begins with the open transactions that survive and with the ticks that were due, and
+passes from parents to children. Work in doubt waits for an operator if it has an external step.
 
-A delay may have been computed from the current time, in which case the lost run had the same delay
-and an earlier end. The dates assume this, so they err on the side of asking an operator.
+Doubt ends where time rules out a lost run. For that, the log works out when each child was *due*,
+which is the earliest time at which it may have run in the lost commits. A delay may have been
+computed from the current time, so the dates assume that the lost run had the same delays.
+
+A flow that cannot have committed may still have been cancelled. Unless an operator has checked the
+flow, its descendants stay in doubt until a saga recurs, which is one period of a series.
 """
 
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
 
 from raytx.orchestrator.storage.log_rows import decode_record
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import Loss, Place
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
 from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.records import Begun, FlowRecords, StoredTransaction
 
+# For this long after a loss, any event may be the repeat of one that came at once in the lost run.
+# Without a limit, a series that only waits for events would stay in doubt forever.
+RESENT_EVENTS_MS: Final = 7 * 24 * 3_600_000
+
+
+class Doubt(NamedTuple):
+    """What a committed flow passes on to its children.
+
+    The flow committed at `decided_ms`, and may have done so at `earliest_ms` in the lost commits.
+    """
+
+    earliest_ms: int
+    decided_ms: int
+    doubted_sagas: tuple[str, ...]
+
+    def passed_to(self, child: Begun) -> Begun:
+        if child.saga in self.doubted_sagas:
+            return child
+        due_ms = self.earliest_ms + max(child.start_ms - self.decided_ms, 0)
+        return replace(child, due_ms=due_ms, doubted_sagas=self.doubted_sagas)
+
 
 class LastLoss(NamedTuple):
-    """The latest failover or restore that may have lost commits; all fields are 0 without one.
+    """The latest failover or restore that may have lost commits; `at_ms` is 0 without one.
 
     `epoch` is higher than every epoch issued before the loss, and `at_ms` is when the loss was
-    noticed. `restore_ms` is that time for the latest loss that no running actor witnessed.
+    noticed. `losses` has the earlier losses too.
     """
 
     epoch: int = 0
     at_ms: int = 0
-    restore_ms: int = 0
+    losses: tuple[Loss, ...] = ()
 
-    def may_have_run(self, begun: Begun) -> bool:
-        """Whether the lost commits may include progress of this transaction, under any id."""
-        return epoch_of(begun.transaction) < self.epoch or self.may_be_repeat(begun)
+    def is_in_doubt(self, begun: Begun) -> bool:
+        return self.at_ms > 0 and (begun.due_ms > 0 or epoch_of(begun.transaction) < self.epoch)
 
-    def may_be_repeat(self, begun: Begun) -> bool:
-        """Whether the lost commits may include this transaction under another id."""
-        return 0 < begun.due_ms < self.at_ms
+    def needs_check(self, stored: StoredTransaction) -> bool:
+        """Whether a transaction is in doubt, and no operator has retried it since the loss."""
+        return self.is_in_doubt(stored.begun) and stored.checked_loss_ms < self.at_ms
 
-    def may_have_woken(self, stored: StoredTransaction, flow: FlowRecords, stage: int) -> bool:
-        """Whether the lost commits may include the end of this wait."""
-        is_delay = not stage and stored.begun.start_ms > 0
-        return _earliest_wake_ms(flow, stage) < self.at_ms or (
-            is_delay and self.may_be_repeat(stored.begun)
-        )
+    def may_have_run(self, stored: StoredTransaction) -> bool:
+        """Whether the lost commits may include progress beyond the transaction's latest wait."""
+        return self.is_in_doubt(stored.begun) and self.earliest_ms(stored) < self.at_ms
 
     def may_have_performed(self, stored: StoredTransaction) -> bool:
-        """Whether steps after the decision may have run so long ago that providers forgot them."""
-        return stored.decided is not None and stored.decided.at_ms < self.restore_ms
+        """Whether steps after the decision may have run so long ago that providers forgot them.
 
-    def earliest_commit_ms(self, parent: StoredTransaction) -> int:
-        """Return when a committed flow may have started its children in the lost commits."""
-        begun, flow = parent.begun, parent.flow or FlowRecords()
-        assert parent.decided is not None
-        if parent.decided.at_ms < self.at_ms:
-            return parent.decided.at_ms
-        if not self.may_have_run(begun):
-            return self.at_ms
-        at_ms = begun.due_ms or begun.began_ms
-        for stage in (woken.stage for woken in flow.wakes):
-            wait = flow.stages[stage].wait
-            assert wait is not None
+        That is not so after a loss that a running actor has witnessed and counted.
+        """
+        return (decided := stored.decided) is not None and any(
+            decided.at_ms < one.at_ms and not one.is_counted for one in self.losses
+        )
+
+    def doubt_of(self, parent: StoredTransaction) -> Doubt | None:
+        """Return what a committed flow passes on, or None if its children are not in doubt."""
+        begun, decided = parent.begun, parent.decided
+        assert decided is not None
+        if self.may_have_run(parent):
+            return Doubt(min(self.earliest_ms(parent), decided.at_ms), decided.at_ms, ())
+        if self.needs_check(parent):
+            return Doubt(decided.at_ms, decided.at_ms, (*begun.doubted_sagas, begun.saga))
+        return None
+
+    def earliest_ms(self, stored: StoredTransaction) -> int:
+        """Return how early the lost run of a transaction may have passed all its waits so far."""
+        begun, flow = stored.begun, stored.flow or FlowRecords()
+        woken_ms = {one.stage: one.at_ms for one in flow.wakes}
+        at_ms, delays_ms = begun.due_ms or max(begun.began_ms, begun.start_ms), 0
+        # Stage 0 of a delayed transaction is its delay, which `at_ms` includes.
+        for stage in flow.stages[begun.start_ms > 0 :]:
+            if (wait := stage.wait) is None:
+                continue
             if wait.since_ms < self.at_ms and not begun.due_ms:
-                at_ms = _earliest_wake_ms(flow, stage)
-            elif not wait.event and (stage or not begun.start_ms):
-                # `due_ms` includes the delay, which is stage 0. An event may have come at once.
-                at_ms += max(wait.until_ms - wait.since_ms, 0)
-        return at_ms
-
-
-def due_ms_of_child(child: Begun, earliest_commit_ms: int, decided_ms: int) -> int:
-    """Return when a child was due, from the earliest and actual time of its parent's commit."""
-    if child.start_ms > decided_ms:
-        return earliest_commit_ms + child.start_ms - decided_ms
-    return max(earliest_commit_ms, child.start_ms)
+                # The lost run had this very wait.
+                at_ms = max(wait.since_ms, 0 if wait.event else wait.until_ms)
+            elif not wait.event:
+                delays_ms += max(wait.until_ms - wait.since_ms, 0)
+            else:
+                since_ms = max(wait.since_ms, self.at_ms + RESENT_EVENTS_MS)
+                delays_ms += max(woken_ms.get(stage.number, 0) - since_ms, 0)
+        kept_ms = min((one.kept_ms for one in self.losses if at_ms < one.at_ms), default=0)
+        return max(at_ms, kept_ms) + delays_ms
 
 
 def backup_time_ms(place: Place) -> int:
@@ -102,19 +132,3 @@ def last_write_ms(log: StoreSnapshot) -> int:
     """Return when the newest record was stored, or the watermark if that record has expired."""
     data = log.value("SELECT data FROM records WHERE sequence = ?", [log.meta["last_record"]])
     return int(log.meta["watermark_ms"]) if data is None else decode_record(data).at_ms
-
-
-def _earliest_wake_ms(flow: FlowRecords, stage: int) -> int:
-    """Return the earliest time at which a wait may have ended without the log knowing it.
-
-    The record that ended the wait may have been among the commits that a failover lost.
-
-    If the awaited event is missing, the failover may have lost the event too, at any time since the
-    wait began. An event that arrived after the failover lets the flow continue, because otherwise
-    every sleeper would need an operator.
-    """
-    wait = flow.stages[stage].wait
-    assert wait is not None
-    if event := flow.awaited(wait):
-        return max(wait.since_ms, min(event.at_ms, wait.until_ms))
-    return wait.since_ms if wait.event else max(wait.since_ms, wait.until_ms)

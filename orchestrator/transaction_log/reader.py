@@ -32,6 +32,7 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.restores import OTHER_KEYS_MS
 from raytx.orchestrator.storage.sql_tables import load_vote_rows
 from raytx.orchestrator.storage.tables import CUTS, StoreSnapshot
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
@@ -87,6 +88,7 @@ class LogReader:
         self.uuid: str = snapshot.meta["uuid"]
         self.watermark_ms: int = snapshot.meta["watermark_ms"]
         self.last_record: int = snapshot.meta["last_record"]
+        self.other_keys_ms: int = snapshot.meta.get(OTHER_KEYS_MS, 0)
 
     def find(self, query: TransactionQuery) -> list[TransactionSummary]:
         return find(self._sql, query)

@@ -23,7 +23,14 @@ from raytx.orchestrator.storage.log_rows import (
     decode_pins,
     split_queue,
 )
-from raytx.orchestrator.storage.restores import RESTORES, Restore, decode_restores
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.restores import (
+    DEPLOYMENT_ID,
+    OTHER_KEYS_MS,
+    RESTORES,
+    Restore,
+    decode_restores,
+)
 from raytx.orchestrator.storage.system import boot_ms
 from raytx.orchestrator.storage.tables import (
     LAST_VERSION,
@@ -38,7 +45,7 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
 from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_row
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasures
-from raytx.orchestrator.transaction_log.lost_work import LastLoss
+from raytx.orchestrator.transaction_log.lost_work import Doubt, LastLoss
 from raytx.orchestrator.transaction_log.positions import OwnBranch
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import (
@@ -137,8 +144,8 @@ class LogStore:
         self.undone: UndoneWork
         self.last_record = 0
         # See `LastLoss`.
-        self.restore_ms = 0
-        self._parent_dates: dict[str, int] = {}
+        self.losses: tuple[Loss, ...] = ()
+        self._doubts: dict[str, Doubt | None] = {}
         # No sleeper is due before this time.
         self._first_wake_ms: float
         try:
@@ -379,7 +386,7 @@ class LogStore:
                 watermark_ms=self._watermark.ms,
                 service_epochs=self._service_epochs,
                 loss=loss,
-                parents=self._date_parents(requests, loss) if loss.at_ms else {},
+                parents=self._doubts_of_parents(requests, loss) if loss.at_ms else {},
             )
             results = [batch.apply(request, admitting=admitting) for request in requests]
             batch.finish()
@@ -443,11 +450,16 @@ class LogStore:
             sizes = self.tables.sizes(open_ids)
             count = count_that_fits(open_ids, sizes.__getitem__, TAKE_BYTES_MAX)
             loss = self._last_loss()
+            if self.tables.meta(OTHER_KEYS_MS) is None:
+                changes.meta.append((OTHER_KEYS_MS, loss.at_ms))
+            deployment = self.tables.meta(DEPLOYMENT_ID) or self.tables.uuid
             stored = [
                 replace(
                     one,
                     recoveries=held[one.begun.transaction].recoveries,
-                    predates_loss=one.predates_loss or loss.may_have_run(one.begun),
+                    predates_loss=one.predates_loss
+                    or loss.needs_check(one)
+                    or loss.may_have_run(one),
                     may_be_performed=loss.may_have_performed(one),
                 )
                 for one in self.tables.stored(open_ids[:count])
@@ -466,6 +478,7 @@ class LogStore:
             self.tables.history,
             count < len(open_ids),
             any(self._sleepers.counts.values()),
+            deployment,
         )
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:
@@ -548,21 +561,23 @@ class LogStore:
         epoch, at_ms = self.tables.loss_epoch, self.tables.loss_ms
         for restore in self._restores[-1:]:
             epoch, at_ms = max(epoch, restore.epoch), max(at_ms, restore.at_ms)
-        return LastLoss(epoch, at_ms, self.restore_ms)
+        return LastLoss(epoch, at_ms, self.losses)
 
-    def _date_parents(self, requests: Sequence[AppendRequest], loss: LastLoss) -> dict[str, int]:
-        """Return `LastLoss.earliest_commit_ms` for the flows that start others in these requests.
+    def _doubts_of_parents(
+        self, requests: Sequence[AppendRequest], loss: LastLoss
+    ) -> dict[str, Doubt | None]:
+        """Return `LastLoss.doubt_of` each flow that starts others in these requests.
 
-        The dates are cached, because a parent may have thousands of children.
+        The results are cached, because a parent may have thousands of children.
         """
-        dates = {txn: at_ms for txn, at_ms in self._parent_dates.items() if txn in self._open}
+        doubts = {txn: one for txn, one in self._doubts.items() if txn in self._open}
         records = (item.record for request in requests for item in request.records)
         origins = (one.origin for one in records if isinstance(one, Begun))
         for txn in sorted({one.transaction for one in origins if isinstance(one, Parent)}):
-            if txn not in dates and txn in self._open and self._open[txn].decided:
-                dates[txn] = loss.earliest_commit_ms(self.tables.stored([txn])[0])
-        self._parent_dates = dates
-        return dates
+            if txn not in doubts and txn in self._open and self._open[txn].decided:
+                doubts[txn] = loss.doubt_of(self.tables.stored([txn])[0])
+        self._doubts = doubts
+        return doubts
 
     def _change_pause(self, act: Act, now_ms: int) -> bool:
         paused = {(one.saga, one.service): one for one in self.pauses.paused}

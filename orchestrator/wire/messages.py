@@ -137,6 +137,8 @@ class Command(Wire, frozen=True):
     may_skip_sync: bool = False
     # The execution of the flow's latest logged part, which the service first turns into a hold.
     held: int = 0
+    # The transaction's identity for providers, if that is not its id; see `identities`.
+    identity: str = ""
 
 
 class LockWait(Wire, frozen=True):
@@ -243,6 +245,8 @@ class Parent(Wire, frozen=True, tag="parent"):
     step: str
     # The step's position in the parent's trace; empty if the parent is not traced.
     traceparent: str = ""
+    # The identity of the started transaction; empty before data format 14.
+    identity: str = ""
 
     def is_same(self, other: Parent | Tick | None) -> bool:
         """Whether the other origin is this step, in whichever trace."""
@@ -255,6 +259,8 @@ class Tick(Wire, frozen=True, tag="tick"):
 
     schedule: str
     at_ms: int
+    # The identity of the tick's transaction; empty before data format 14.
+    identity: str = ""
 
 
 class SubmitRequest(Wire, frozen=True):

@@ -89,9 +89,16 @@ class Begun(Wire, frozen=True, tag="begun"):
     origin: Parent | Tick | None = None
     # If this is not 0, the transaction is delayed: it sleeps until this time, in Unix ms.
     start_ms: int = 0
-    # Set by the log for a tick or a child that may already have run under another id, in commits
-    # that were lost: the earliest time of that run, in Unix ms.
+    # Set by the log for a tick or a child that is in doubt after a loss of commits (see
+    # `lost_work`): the earliest time at which it may have run under another id, in Unix ms.
     due_ms: int = 0
+    # The sagas of the ancestors that cannot have run before that loss, but may have been cancelled.
+    doubted_sagas: tuple[str, ...] = ()
+
+    @property
+    def identity(self) -> str:
+        """The text with which the idempotency keys of the transaction's steps begin."""
+        return (self.origin.identity if self.origin else "") or self.transaction
 
     @property
     def may_sleep(self) -> bool:
@@ -274,6 +281,8 @@ class Decided(Wire, frozen=True, tag="decided"):
     # This field is not stored in the record either. The log stores the decision only if none of
     # these services has been replaced, and keeps the rows until they are acknowledged.
     votes: tuple[CarriedVotes, ...] = ()
+    # For an abort, whether an operator has resolved the work, so that providers get no rollback.
+    is_resolved: bool = False
 
     @property
     def has_results(self) -> bool:
@@ -415,6 +424,8 @@ class Act(Wire, frozen=True, tag="act"):
     schedule: str = ""
     # The version to which `saga` was pinned.
     version: int = 0
+    # Set by the log for a retry: the time of the latest loss of commits, in Unix ms.
+    loss_ms: int = 0
 
 
 FlowRecord = Staged | Woken | Signalled | Sent
@@ -538,6 +549,8 @@ class StoredTransaction(Wire, frozen=True):
     woken_ms: int = 0
     # Whether the decision predates a restore, so that the steps after it may have run long ago.
     may_be_performed: bool = False
+    # The highest `Act.loss_ms` of an open transaction.
+    checked_loss_ms: int = 0
 
     @property
     def sleeper(self) -> FlowRecords | None:
@@ -786,6 +799,8 @@ class TakeReply(Wire, frozen=True):
     # True if more transactions are open than one reply can carry.
     has_more: bool = False
     has_sleepers: bool = False
+    # See `DEPLOYMENT_ID`.
+    deployment: str = ""
 
 
 def encode(value: Wire) -> bytes:

@@ -16,6 +16,8 @@ class StartStep(Wire, frozen=True, tag="start"):
     input: bytes
     # If this is not 0, the transaction sleeps until this time, in Unix ms.
     at_ms: int = 0
+    # How many earlier starts of the same flow have this key.
+    earlier_starts: int = 0
 
 
 class SignalStep(Wire, frozen=True, tag="signal"):

@@ -143,7 +143,7 @@ cancel = _bulk_command(
 
 def resolve(
     transaction: TransactionId,
-    step: Annotated[str, typer.Argument(metavar="STEP", help="The parked step.")],
+    step: Annotated[str | None, typer.Argument(metavar="[STEP]", help="The parked step.")] = None,
     *,
     reason: Annotated[str, option("TEXT", "What you did manually; stored with the action.")],
     acting: Acting,
@@ -151,8 +151,9 @@ def resolve(
 ) -> None:
     """Mark a parked step as done after you have committed it or rolled it back by hand.
 
-    Only a step of a decided transaction can be resolved. The command exits 1 if the resolution is
-    refused.
+    Only a step of a decided transaction can be resolved. Without STEP, the command aborts a
+    transaction that is parked with E_FAILOVER and sends no rollback to providers, so that a
+    captured payment stands. The command exits 1 if the resolution is refused.
 
     Example: raytx resolve 01a20528b877ed0000000100000003e2 pay --reason "refunded, ticket 4711"
     """

@@ -1,5 +1,6 @@
 """`raytx reconcile`: what to compare with each provider after a failover or restore."""
 
+import time
 from collections.abc import Iterator
 
 import msgspec
@@ -7,10 +8,10 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raytx.cli.options import DATA_DEFAULT, Data, Json, app_path
-from raytx.cli.output import complete_commands, make_table, print_note, print_result
+from raytx.cli.output import complete_commands, print_note, print_result
 from raytx.orchestrator.admin.deployed import existing, import_app
 from raytx.orchestrator.admin.number_text import plural
-from raytx.orchestrator.admin.reconcile import ParkedWork, Reconciliation, reconciliation
+from raytx.orchestrator.admin.reconcile import DoubtfulWork, Reconciliation, reconciliation
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
@@ -18,25 +19,30 @@ from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.values.redaction import redact
 
 _UNKNOWN = "an unknown service"
+_SLEEPERS_SHOWN = 20
 _ADVICE = """\
 1. Get each provider's records for the lost window, and compare them first.
-2. For parked work that the provider has served, run `raytx cancel ID` and enter its other effects
-   by hand. For a single step, run `raytx resolve ID STEP --reason TEXT`.
-3. For parked work that it has not served, run `raytx retry ID`.
-4. Look up the provider's other requests with `raytx list --key KEY`. Submit a missing key only
+2. For each item, run the one command that applies. Work is served if the provider has captured or
+   delivered anything for it. It is cancelled if somebody cancelled it in the lost window, if the
+   provider has voided it, or if your retry was refused.
+3. If the provider has served an item under other keys than those shown, do not retry it. Run
+   `raytx resolve ID --reason served`, and enter its other effects by hand.
+4. Run `raytx reconcile` again, because a retried transaction may start others that are parked.
+5. Look up the provider's other requests with `raytx list --key KEY`. Submit a missing key only
    after its payment was refunded, because it runs under a new id."""
 
 
 def reconcile(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
     """List what to compare with each provider after a restore or a failover.
 
-    The list has the period whose commits are lost, and the work that is parked with E_FAILOVER
-    because it may have run in that period. Nothing is changed.
+    The list has the period whose commits are lost, and the work that may have run or been
+    cancelled in that period. For each item, it names the right command and what that command sends
+    to the provider. Nothing is changed.
 
     Example: raytx reconcile --data orders
     """
     place = existing(data)
-    found = reconciliation(place, _app_of(place))
+    found = reconciliation(place, _app_of(place), time.time_ns() // 1_000_000)
     running = place.running()
     if running is None or running.all_settings.get("paused"):
         print_note("more work may be parked once the deployment runs: repeat this command then")
@@ -44,6 +50,7 @@ def reconcile(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
         "losses": [one._asdict() for one in found.losses],
         "services": found.services,
         "parked": [_plain(one) for one in found.parked],
+        "sleeping": [_plain(one) for one in found.sleeping],
     }
     print_result(result, Group(*_text(found)), as_json=as_json)
 
@@ -56,9 +63,10 @@ def _app_of(place: Place) -> App | None:
         return None
 
 
-def _plain(work: ParkedWork) -> dict[str, object]:
-    ids = {"transaction": work.transaction, "provider_key": work.provider_key}
-    return {**redact(msgspec.to_builtins(work)), **ids}
+def _plain(work: DoubtfulWork) -> dict[str, object]:
+    # Only the user's own text is redacted, because digits in an id may look like a card number.
+    texts = {"key": work.key, "business_key": work.business_key, "labels": work.labels}
+    return {**msgspec.to_builtins(work), **redact(texts)}
 
 
 def _text(found: Reconciliation) -> Iterator[RenderableType]:
@@ -71,15 +79,34 @@ def _text(found: Reconciliation) -> Iterator[RenderableType]:
         parked = [one for one in found.parked if service in (one.services or [_UNKNOWN])]
         if parked or service != _UNKNOWN:
             yield Text(f"\n{service}: {plural(len(parked), 'parked item')}")
-        if parked:
-            yield _table(parked)
+        yield from map(_item, parked)
+    if sleeping := found.sleeping:
+        yield Text(
+            f"\n{plural(len(sleeping), 'sleeping transaction')} to check. Unless you decide them "
+            "now, their external work is parked when they wake."
+        )
+        yield from map(_item, sleeping[:_SLEEPERS_SHOWN])
+        if len(sleeping) > _SLEEPERS_SHOWN:
+            yield Text(f"\n  and {len(sleeping) - _SLEEPERS_SHOWN:,} more, which --json lists")
     yield Text(f"\n{complete_commands(_ADVICE)}")
 
 
-def _table(parked: list[ParkedWork]) -> RenderableType:
-    table = make_table("transaction", "saga", "key", "step", "due", "provider's idempotency keys")
-    for one in parked:
-        keys = f"{one.provider_key}*" if one.provider_key else "unknown: search by time and key"
-        cells = one.transaction, one.saga, redact(one.key), one.step, iso(one.due_ms), keys
-        table.add_row(*map(Text, cells))
-    return table
+def _item(work: DoubtfulWork) -> Text:
+    step = f", step {work.step}" if work.step else ""
+    keys = f"{work.provider_key}*" if work.provider_key else "unknown, so search by time and key"
+    lines = [
+        f"\n  {redact(work.key)} ({work.saga}{step}), due {iso(work.due_ms)}",
+        f"    idempotency keys: {keys}",
+    ]
+    cases = {
+        "if served": work.if_served,
+        "if cancelled": work.if_cancelled,
+        "otherwise": work.otherwise,
+    }
+    for case, advice in cases.items():
+        if advice is not None:
+            first = f"first {advice.first}; then " if advice.first else ""
+            then = f"; then {advice.then}" if advice.then else ""
+            lines.append(f"    {case}: {first}{complete_commands(f'`{advice.command}`')}")
+            lines.append(f"      sends {advice.sends}{then}")
+    return Text("\n".join(lines))

@@ -42,21 +42,29 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         found = billing.ask("reconcile")
         (loss,), taken = found["losses"], json.loads((backup / "backup.json").read_text())
         assert loss["kept_ms"] == taken["taken_ms"] < found["parked"][0]["due_ms"] < loss["at_ms"]
-        assert [(one["key"], one["services"], one["provider_key"]) for one in found["parked"]] == [
-            (key, ["cards"], None) for key in ticks
+        assert [(one["key"], one["services"]) for one in found["parked"]] == [
+            (key, ["cards"]) for key in ticks
+        ]
+        assert {f"{one['provider_key']}charge-prepare" for one in found["parked"]} == {
+            *billing_app.charged
+        }
+        # The provider may have forgotten the keys of the first tick, which is over a day old.
+        assert [one["if_served"]["command"].split()[1] for one in found["parked"]] == [
+            "resolve",
+            "retry",
         ]
         text = billing.run("reconcile").stdout
         assert text.index("lost window") < text.index(ticks[1]) < text.index("compare")
         assert text.index("compare") < text.index("Submit")
         assert len(charges()) == 2
 
-        billing.ask("cancel", ticks[0])
+        billing.ask("resolve", ticks[0], "--reason", "served")
         billing.ask("retry", ticks[1])
         assert client.lookup(key=ticks[1]).outcome(60).committed
         until(lambda: billing.ask("status")["healthy"], True)
         billing.days_ahead = 3
         until(lambda: len(keys(client, saga="fee", state="committed")), 2)
-        assert (len(charges()), parked(client)) == (4, [])
+        assert (len(charges()), parked(client)) == (3, [])
     assert billing.run("audit").exit_code == 0
 
 
@@ -72,28 +80,31 @@ def test_a_series_repeats_no_period_of_the_lost_window(billing: Billing) -> None
         until(charges, ["ann/1", "ann/2"])
     billing.restore(backup)
     with billing.start() as client:
-        for period in (2, 3):
+        for period in (2, 3, 4):
             until(lambda: keys(client, sleeping=True), [f"renew/ann/{period}"])
             billing.days_ahead += 1.01
-        until(charges, ["ann/1", "ann/2", "ann/3"])
-        assert parked(client) == ["collect/ann/1", "collect/ann/2"]
+        until(charges, ["ann/1", "ann/2", "ann/4"])
+        # The third period cannot have run, but its cancellation may have been lost.
+        assert parked(client) == ["collect/ann/1", "collect/ann/2", "collect/ann/3"]
 
 
-def test_only_the_delayed_starts_that_were_due_are_parked(billing: Billing) -> None:
+def test_a_delayed_start_is_parked_unless_an_operator_has_checked_it(billing: Billing) -> None:
     with billing.start() as client:
-        for days in (1, 5):
+        for days in (1, 4, 5):
             client.submit("later", Bill(what=str(days), period=days))
-        until(lambda: keys(client, sleeping=True), ["fee/1", "fee/5"])
+        until(lambda: keys(client, sleeping=True), ["fee/1", "fee/4", "fee/5"])
     billing.restore(billing.back_up())
     billing.days_ahead = 2
     with billing.start() as client:
         until(lambda: parked(client), ["fee/1"])
-        (work,) = billing.ask("reconcile")["parked"]
+        billing.ask("retry", "fee/5")
+        found = billing.ask("reconcile")
+        assert [one["key"] for one in found["sleeping"]] == ["fee/4"]
         billing.days_ahead = 6
-        until(charges, ["5/5"])
+        until(lambda: (charges(), parked(client)), (["5/5"], ["fee/1", "fee/4"]))
         billing.ask("retry", "fee/1")
         until(charges, ["1/1", "5/5"])
-    assert any(key.startswith(work["provider_key"]) for key in billing_app.charged)
+    assert any(key.startswith(found["parked"][0]["provider_key"]) for key in billing_app.charged)
 
 
 def test_steps_after_an_earlier_commit_wait_for_an_operator(billing: Billing) -> None:

@@ -188,6 +188,8 @@ class LogContents(Contents):
                 self._set_step(txn, "parked", record.step, [record] if code else [])
                 if code == ErrorCode.FAILOVER:
                     self._update(txn, predates_loss=True)
+            elif record.loss_ms:
+                self._update(txn, checked_loss_ms=record.loss_ms)
         for txn, step, sequence, _ in sorted(changes.resolutions, key=lambda row: row[2]):
             self._set_step(txn, "resolved", step, [records[sequence]])
         for txn, step in changes.settled:

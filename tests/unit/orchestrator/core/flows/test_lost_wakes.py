@@ -9,7 +9,7 @@ import pytest
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.messages import ActKind, Kind
+from raytx.orchestrator.wire.messages import ActKind, Inquiry, Kind
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, approval, take
 
 PARKED = [("", "E_FAILOVER")]
@@ -67,10 +67,37 @@ def test_a_flow_that_was_due_at_the_failover_waits_for_an_operator() -> None:
     assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
 
 
-def test_resending_an_event_that_a_failover_lost_commits_the_flow() -> None:
+def test_a_resent_event_waits_for_an_operator() -> None:
     bench = after_lost_commit(approved, FlowBench.signal)
     bench.signal()
+    assert (bench.sent, bench.marks()) == ([], PARKED)
+    bench.act(ActKind.RETRY)
     assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
+
+
+def test_a_sleeper_that_an_operator_has_checked_commits_without_being_parked() -> None:
+    bench = after_lost_commit(approved, FlowBench.signal)
+    bench.act(ActKind.RETRY)
+    bench.restart()
+    bench.signal()
+    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
+
+
+def test_a_checked_sleeper_that_may_have_committed_is_still_not_rolled_back() -> None:
+    bench = after_lost_commit(approved, FlowBench.signal)
+    bench.act(ActKind.RETRY)
+    bench.wait(3 * DAY_MS)
+    assert (bench.sent, bench.marks()) == ([], PARKED)
+
+
+def test_only_a_parked_flow_is_resolved_and_its_rollback_then_spares_the_provider() -> None:
+    bench = after_lost_commit(approved, FlowBench.signal)
+    bench.act(ActKind.RESOLVE)
+    assert bench.stored().decided is None
+    bench.wait(3 * DAY_MS)
+    bench.act(ActKind.RESOLVE)
+    assert [(one.kind, one.resolved) for one in bench.sent] == [(Kind.ROLLBACK, True)]
+    assert bench.core.answer_loaded(Inquiry(bench.id(), "pay", 1), bench.stored(), 0).resolved
 
 
 def retried_and_asleep_again() -> FlowBench:

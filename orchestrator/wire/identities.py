@@ -1,0 +1,35 @@
+"""The identities from which providers' idempotency keys are made.
+
+A caller's transaction is identified by its id. A child or a tick gets a new id if a restore or
+failover makes it begin again, so its identity is derived from its origin instead. An identity looks
+like an id, and begins with a time before which the work cannot have run.
+
+These functions must never change, or repeated work would get other keys after an upgrade.
+"""
+
+import hashlib
+
+import msgspec
+
+from raytx.orchestrator.wire.ids import ID_LENGTH, began_ms_of, oldest_id
+from raytx.orchestrator.wire.sends import StartStep
+
+
+def tick_identity(deployment: str, schedule: str, at_ms: int) -> str:
+    return _identity(at_ms, "tick", deployment, schedule)
+
+
+def child_identity(parent_id: str, parent_identity: str, start: StartStep) -> str:
+    """Identify a child by its key among the starts of its parent.
+
+    The position of the start would not do. A repeated parent may read other data, and its third
+    start may then charge another customer.
+    """
+    key = start.key.replace(parent_id, parent_identity)
+    place = start.saga, key, start.earlier_starts
+    return _identity(began_ms_of(parent_identity), "child", parent_identity, *place)
+
+
+def _identity(at_ms: int, *parts: str | int) -> str:
+    digest = hashlib.blake2b(msgspec.msgpack.encode(parts)).hexdigest()
+    return (oldest_id(at_ms) + digest)[:ID_LENGTH]
