@@ -14,14 +14,18 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.failing_sagas import FailingSaga, failing_sagas
 from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.number_text import format_duration, plural
 from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.undone_work import undone_work
 from raytx.orchestrator.admin.waits import awaited, lock_waiters
+from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.deploy.reload_requests import reload_in_progress
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.shard.scheduler import LATE_MS
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import total
@@ -83,6 +87,12 @@ class Observed:
     is_inspected: bool = False
     # The transactions whose holds have refused steps.
     holders: Sequence[StoredTransaction] = ()
+    failing_sagas: Sequence[FailingSaga] = ()
+    # The digests of the running code and of the code to which a reload can return, or "".
+    release: str = ""
+    previous_release: str = ""
+    # See `reload_in_progress`.
+    deploying: str | None = None
 
 
 def observe(
@@ -94,7 +104,12 @@ def observe(
             backlog, pauses = log.backlog(now_ms), log.pauses()
             reports = filter(None, (actor.get("held_refusals") for actor in actors))
             holders = list(filter(None, (log.stored(one["holder"]) for one in reports)))
-        losses = place.losses()
+            sagas = [
+                one._replace(message=found.message) if (found := log.lookup(one.example)) else one
+                for one in failing_sagas(actors, now_ms)
+            ]
+        losses, deploying = place.losses(), reload_in_progress(place, record)
+        previous = fetch_code(place, record.previous_code) if sagas else None
     except IndefiniteError as error:
         return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
     return Observed(
@@ -108,6 +123,12 @@ def observe(
         pins=pauses.pins,
         losses=losses,
         holders=holders,
+        failing_sagas=sagas,
+        release=record.code,
+        previous_release=previous.digest
+        if previous and previous.files and not record.in_process
+        else "",
+        deploying=deploying,
         is_inspected=bool(record.all_settings.get("paused")),
     )
 
@@ -194,9 +215,12 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
 
 def refused(observed: Observed) -> Iterator[Advice]:
     for actor in _in_state(observed, "refused"):
+        is_code = (actor.get("refusal") or {}).get("code") == ErrorCode.CONFIG
         yield problem(
             f"{actor['name']} is not serving: {actor.get('detail') or 'it refused its database'}",
-            "restore the newest backup of the whole data directory, never a part of it, "
+            "its data is intact: remove the cause, and run `raytx reload`"
+            if is_code
+            else "restore the newest backup of the whole data directory, never a part of it, "
             "then `raytx up`",
         )
 
@@ -241,6 +265,32 @@ def overdue(observed: Observed) -> Iterator[Advice]:
         yield problem(
             f"{plural(count, 'transaction')} still undecided {late}",
             "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
+        )
+
+
+def deploying(observed: Observed) -> Iterator[Advice]:
+    if observed.deploying is None:
+        return
+    stage = f"release {observed.deploying} is starting beside release {observed.release}"
+    if not observed.deploying:
+        stage = "`raytx reload` is checking the new code"
+    elif observed.deploying == observed.release:
+        stage = f"release {observed.release} is taking over"
+    yield warning(f"a deploy is in progress: {stage}", "wait; any other reload waits for this one")
+
+
+def aborting(observed: Observed) -> Iterator[Advice]:
+    release = f" under release {observed.release}" if observed.release else ""
+    back = "put the previous code back and deploy it"
+    if observed.previous_release:
+        back = f"`raytx reload --previous` returns to release {observed.previous_release}"
+    for one in observed.failing_sagas:
+        example = f" ({clipped(redact(one.message), MESSAGE_CHARS_SHOWN)})" if one.message else ""
+        yield warning(
+            f"{one.failed:,} of {plural(one.decided, 'recent transaction')} of {one.saga} aborted "
+            f"for technical reasons{release}: {one.codes[0]}{example}"
+            + "".join(f", {code}" for code in one.codes[1:]),
+            f"`raytx show {one.example}` has the details. If this began with a deploy, {back}",
         )
 
 
@@ -334,6 +384,14 @@ def schedules(observed: Observed) -> Iterator[Advice]:
                 f"schedule {one.name} cannot start its tick of {iso(one.next_ms)} ({one.code}): "
                 f"{clipped(one.message, MESSAGE_CHARS_SHOWN)}",
                 remedy.format(name=one.name, tick=one.next_tick),
+            )
+        elif one.behind and observed.now_ms - one.next_ms > LATE_MS:
+            yield warning(
+                f"the ticks of schedule {one.name} since {iso(one.next_ms)} are queued behind the "
+                f"previous tick, {one.behind}, which is still open",
+                f"`raytx show {one.behind}` says what it is waiting for. The schedule's `overlap` "
+                "policy starts the next tick when that transaction has ended",
+                one.next_ms,
             )
 
 
@@ -445,6 +503,8 @@ RULES = (
     full_disk,
     breakers,
     overdue,
+    deploying,
+    aborting,
     refusals,
     recovering,
     parked,

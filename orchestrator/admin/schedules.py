@@ -24,6 +24,8 @@ class ScheduleReport(NamedTuple):
     # Why the next tick cannot start; empty if nothing is wrong.
     code: str
     message: str
+    # The open transaction of the previous tick, if the next tick is due and waits for it.
+    behind: str = ""
 
     @property
     def next_tick(self) -> str:
@@ -32,6 +34,7 @@ class ScheduleReport(NamedTuple):
 
     def describe(self) -> str:
         following = f"next tick {iso(self.next_ms)}" if self.next_ms else "next tick unknown"
+        following += " (queued)" if self.behind else ""
         last = (
             f"{iso(self.last_ms)} {self.outcome} ({self.transaction})" if self.outcome else "none"
         )
@@ -80,4 +83,5 @@ def _report(state: Mapping[str, Any], running: Mapping[str, Any]) -> ScheduleRep
         state["outcome"] or ("OPEN" if state["transaction"] else ""),
         running.get("code", ""),
         running.get("message", ""),
+        running.get("behind", ""),
     )

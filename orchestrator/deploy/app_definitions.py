@@ -12,12 +12,15 @@ from pathlib import Path
 from types import ModuleType
 from typing import cast
 
+from msgspec.structs import replace
+
 from raytx.actors.runtime.migration_identity import identities_of
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.runtime.app_styles import styles_of
 from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
 
 
@@ -35,7 +38,9 @@ def definitions_of(app: App, app_path: str, code: str) -> Definitions:
         for one in app.services
     }
     with_any = {service: names for service, names in migrations.items() if names}
-    return Definitions(app_path, code, _source_digest(app, app_path), sagas, with_any)
+    return Definitions(
+        app_path, code, _source_digest(app, app_path), sagas, with_any, json_styles=styles_of(app)
+    )
 
 
 def stored_definitions(place: Place) -> Definitions | None:
@@ -62,7 +67,8 @@ def is_unchanged(before: Definitions | None, new: Definitions | None) -> bool:
         return False
     if before.source is None:
         return (before.app, before.code) == (new.app, new.code)
-    return before == new
+    # The stored styles include their history, and earlier releases stored none.
+    return replace(before, json_styles=new.json_styles) == new
 
 
 def version_key(saga: str, version: int) -> str:

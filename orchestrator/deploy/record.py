@@ -104,7 +104,8 @@ def with_definitions(record: DeploymentRecord, new: Definitions) -> DeploymentRe
     before, previous = record.definitions, record.previous_code
     if before is not None and (before.app, before.code) != (new.app, new.code):
         previous = before.code if before.app == new.app else ""
-    return replace(record, definitions=new, previous_code=previous)
+    styles = new.json_styles.following(record.json_styles, time.time_ns() // 1_000_000)
+    return replace(record, definitions=replace(new, json_styles=styles), previous_code=previous)
 
 
 def unreachable(name: str, why: str) -> dict[str, Any]:

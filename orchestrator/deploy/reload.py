@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
+from raytx.orchestrator.deploy.app_definitions import is_unchanged
 from raytx.orchestrator.deploy.app_folder import choose_folder, refuse_other_app
 from raytx.orchestrator.deploy.app_outline import AppOutline
 from raytx.orchestrator.deploy.attachment import Deployment
@@ -218,7 +219,7 @@ def _is_changed(record: DeploymentRecord, wanted: DeployedCode, checker: Checker
     if record.definitions is None or record.in_process:
         return False
     # The copy omits installed packages, which may define the app or its services.
-    return checker.outline(checks_settings=False).definitions != record.definitions
+    return not is_unchanged(record.definitions, checker.outline(checks_settings=False).definitions)
 
 
 def _has_refused(place: Place, record: DeploymentRecord) -> bool:

@@ -51,10 +51,19 @@ def status(
     code = read_code(place.path, record.code) if record.code else None
     changed = code.changed() if code is not None else []
     before = read_code(place.path, record.previous_code) if record.previous_code else None
-    is_rolled_back = before is not None and not before.changed()
+    is_rolled_back = (
+        before is not None
+        and code is not None
+        and before.folders == code.folders
+        and not before.changed()
+    )
     advice = [
         *advise(observed),
-        *code_advice(changed, in_process=record.in_process, is_rolled_back=is_rolled_back),
+        *code_advice(
+            changed if observed.deploying is None else [],
+            in_process=record.in_process,
+            is_rolled_back=is_rolled_back,
+        ),
     ]
     version = None if observed.unreadable else data_version(place)
     result: dict[str, Any] = {
@@ -71,7 +80,13 @@ def status(
             for one in observed.pins
         ],
         "losses": [one._asdict() for one in observed.losses],
-        "code": {"digest": record.code, "changed": changed, "previous": record.previous_code},
+        "code": {
+            "digest": record.code,
+            "changed": changed,
+            "previous": record.previous_code,
+            "folders": code.folders if code else [],
+            "deploying": observed.deploying,
+        },
         "advice": [one._asdict() for one in advice],
         "actors": [_without_keys(one) for one in actors],
         "sleeping": [
@@ -86,6 +101,7 @@ def status(
     text = Group(
         output.deployment_text(record, place.data),
         Text(f"version     {version.describe() if version else 'unknown'}"),
+        *([Text(f"code        {code.describe()}")] if code else []),
         "",
         output.actors_table(actors),
         "",
@@ -137,10 +153,9 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
 
 
 def _without_keys(actor: dict[str, Any]) -> dict[str, Any]:
-    """Remove the lock waits, whose keys are not redacted yet, and the locks for `raytx show`."""
-    return {
-        name: value for name, value in actor.items() if name not in ("lock_waits", "carried_locks")
-    }
+    """Remove the lock waits, whose keys are not redacted yet, and the data for other reports."""
+    left_out = ("lock_waits", "carried_locks", "recent_decisions")
+    return {name: value for name, value in actor.items() if name not in left_out}
 
 
 def _pauses_json(place: Place) -> list[dict[str, Any]]:

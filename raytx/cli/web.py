@@ -12,7 +12,9 @@ import socket
 import ssl
 import sys
 import webbrowser
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
@@ -28,6 +30,7 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
 
 if TYPE_CHECKING:
+    from raytx.console.charts import Point
     from raytx.console.security import Access
 
 CONSOLE_PORT_DEFAULT = 8300
@@ -143,14 +146,31 @@ def console(
     check_packages("console", CONSOLE_PACKAGES)
     place = existing(data)
     check_certificate(certificate, private_key)
-    with listen(host, port) as listener:
-        server = WebServer(host, listener, certificate, private_key)
+    from raytx.console import succession  # noqa: PLC0415 - only this command needs it
+
+    before = succession.inherited()
+    with (
+        socket.socket(fileno=before.listener) if before else listen(host, port) as listener,
+        # The server closes its socket, but connections must still be queued for a successor.
+        listener.dup() as served,
+        closing(succession.ReleaseWatch(place)) as watch,
+    ):
+        server = WebServer(host, served, certificate, private_key)
+        login, new_token = login or new_token, new_token and not before
         access = _access(place, server, allow_host or [], login=login, new_token=new_token)
-        typer.echo(f"console of {place.data}: {server.url}  (press Ctrl-C to stop)")
-        _print_token(access, place)
-        if open_browser:
-            webbrowser.open(server.url)
-        _run_console(place, app_path(place, app, str(context.obj)), access, server)
+        if before:
+            access = replace(access, secret=before.secret, ended_s=before.ended_s)
+        else:
+            typer.echo(f"console of {place.data}: {server.url}  (press Ctrl-C to stop)")
+            _print_token(access, place)
+            if open_browser:
+                webbrowser.open(server.url)
+        path, points = app_path(place, app, str(context.obj)), before.points if before else []
+        points = _run_console(place, path, access, server, points, until=watch.changed.is_set)
+        if watch.changed.is_set():
+            succession.pass_on(
+                succession.Inheritance(listener.fileno(), access.secret, access.ended_s, points)
+            )
 
 
 def _access(
@@ -162,7 +182,7 @@ def _access(
     address, port = server.listener.getsockname()[:2]
     on_loopback = is_loopback(address)
     own = [] if on_loopback else [socket.gethostname(), socket.getfqdn(), server.host]
-    needs_token = login or new_token or not on_loopback
+    needs_token = login or not on_loopback
     token = security.AccessToken(place.path / TOKEN_FILE, renew=new_token) if needs_token else None
     return security.Access(
         token=token,
@@ -190,15 +210,23 @@ def _print_token(access: Access, place: Place) -> None:
         )
 
 
-def _run_console(place: Place, app: str, access: Access, server: WebServer) -> None:
+def _run_console(
+    place: Place,
+    app: str,
+    access: Access,
+    server: WebServer,
+    points: Sequence[Point],
+    *,
+    until: Callable[[], bool],
+) -> list[Point]:
+    """Serve the pages, and return the points of the charts."""
     # Import these modules lazily, because only this command needs them.
     from raytx.console.connection import ConsoleConnection  # noqa: PLC0415
     from raytx.console.queries import Queries  # noqa: PLC0415
     from raytx.console.site import build_site  # noqa: PLC0415
 
-    queries, connection = Queries(place, app), ConsoleConnection(place)
-    # Import the app before the connection can import it, so that the pages know which run of the
-    # deployment the imported code belongs to.
+    queries, connection = Queries(place, app), ConsoleConnection(place, points)
+    # Import the app in the main thread, before the connection can import it.
     queries.deployed()
     site = build_site(queries, connection, access)
     connection.start()
@@ -208,9 +236,11 @@ def _run_console(place: Place, app: str, access: Access, server: WebServer) -> N
             server,
             connections_max=CONSOLE_CONNECTIONS_MAX,
             shutdown_s_max=CONSOLE_SHUTDOWN_S_MAX,
+            until=until,
         )
     finally:
         connection.close()
+    return connection.metrics.points()
 
 
 def serve(
@@ -383,16 +413,21 @@ def run_server(
     before_shutdown: Callable[[], None] = lambda: None,
     lifespan: bool = False,
     outgoing_max: int = 0,
+    until: Callable[[], bool] = lambda: False,
 ) -> None:
     """Serve an ASGI application until SIGTERM or SIGINT, then finish the requests in flight.
 
     `before_shutdown` runs on the event loop when the shutdown begins. `outgoing_max` is the number
-    of sockets that the application opens itself, which count against the open-file limit.
+    of sockets that the application opens itself, which count against the open-file limit. The
+    server also shuts down once `until` returns True.
     """
     # Import this lazily, because only `console` and `serve` need it.
     import uvicorn  # noqa: PLC0415
 
     class Server(uvicorn.Server):
+        async def on_tick(self, counter: int) -> bool:
+            return await super().on_tick(counter) or until()
+
         async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
             before_shutdown()
             await super().shutdown(sockets)

@@ -57,9 +57,9 @@ class Point(NamedTuple):
 class RecentMetrics:
     """Keeps the latest samples and ten minutes of points; thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, points: Sequence[Point] = ()) -> None:
         self._samples: deque[ChartSample] = deque(maxlen=_WINDOW_SAMPLES)
-        self._points: deque[Point] = deque()
+        self._points = deque(points)
         self._lock = threading.Lock()
 
     def add(self, sample: ChartSample) -> None:

@@ -2,12 +2,13 @@
 
 import threading
 import time
+from collections.abc import Sequence
 from enum import StrEnum
 from typing import Any, NamedTuple
 
 import msgspec
 
-from raytx.console.charts import ChartSample, RecentMetrics
+from raytx.console.charts import ChartSample, Point, RecentMetrics
 from raytx.orchestrator.admin.operator import TIMEOUT_S, Operator
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.definitions.event import Event
@@ -48,9 +49,9 @@ class ConsoleConnection:
     All methods are thread-safe. Only the methods that send an action can block.
     """
 
-    def __init__(self, place: Place) -> None:
+    def __init__(self, place: Place, points: Sequence[Point] = ()) -> None:
         self.status = ConnectionStatus(ConnectionState.DOWN, _now_ms(), "")
-        self.metrics = RecentMetrics()
+        self.metrics = RecentMetrics(points)
         self._place = place
         self._deployment: Deployment | None = None
         self._closing = threading.Event()

@@ -59,19 +59,11 @@ class Queries:
     """Reads the log. Each method sees a consistent snapshot, and redacts the summaries."""
 
     def __init__(self, place: Place, app_path: str) -> None:
-        self.place, self._app_path, self._app_run = place, app_path, ""
+        self.place, self._app_path = place, app_path
 
     @cached_property
     def app(self) -> App:
-        record = self.place.record()
-        self._app_run = record.run if record else ""
         return app_or_outline(self.place, self._app_path)
-
-    @property
-    def is_app_outdated(self) -> bool:
-        """Whether the deployment was restarted since this process imported the app."""
-        record = self.place.record() if self._app_run else None
-        return record is not None and record.run != self._app_run
 
     def deployed(self) -> Deployed:
         """Return the names that the app defines. The sagas are missing if the import fails."""

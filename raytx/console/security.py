@@ -90,6 +90,7 @@ class Access:
         cookie: the name of the session cookie. Each console needs its own name, because browsers
             share cookies between the ports of a host.
         secret: the key that signs the cookies. A restart replaces the key, which ends all sessions.
+        ended_s: the Unix time at which a logout or another login ended each session, by its id.
     """
 
     token: AccessToken | None = None
@@ -98,6 +99,7 @@ class Access:
     over_tls: bool = False
     cookie: str = "raytx_console"
     secret: str = field(default_factory=lambda: secrets.token_urlsafe(_TOKEN_BYTES))
+    ended_s: dict[str, float] = field(default_factory=dict)
 
     def is_host(self, header: str) -> bool:
         return is_own_host(header, self.names, any_address=self.any_address)
@@ -122,8 +124,7 @@ class Guard:
     ) -> None:
         self._pages, self._access = pages, access
         self._refusal_page = refusal_page
-        # The Unix time at which each session was ended by a logout or another login, by session id.
-        self._ended_s: dict[str, float] = {}
+        self._ended_s = access.ended_s
         self._with_session = SessionMiddleware(
             self._handle,
             secret_key=access.secret,

@@ -174,3 +174,17 @@ def test_the_check_replays_logged_parts_and_built_in_steps(data, monkeypatch) ->
         assert pay(client, "ann").committed
         assert client.lookup(key="bob").applied().answer(30).committed
     assert state_of(data) == {"B1": "ann", "Standing ann": "ann", "tea": 3}
+
+
+def test_the_hold_of_an_aborted_flow_blocks_no_migration(data, monkeypatch) -> None:
+    with start(data) as client:
+        run(client, "restock", teas=10)
+        asleep(client, "reserve", "ann")
+        until(lambda: lock_rows(data) == ["(held)"])
+    with theatre.losing(monkeypatch, lambda one: one.kind is Kind.ROLLBACK), start(data) as client:
+        assert client.cancel(key="ann").outcome().code == "E_CANCELLED"
+        client.deployment.stop()
+    assert lock_rows(data) == ["(held)"]
+    with start(data, migrating(lambda key, value: {f"{key} ml": value * 200})):
+        until(lambda: not lock_rows(data))
+    assert state_of(data) == {"tea ml": 2_000}

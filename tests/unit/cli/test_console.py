@@ -28,7 +28,7 @@ def data(tmp_path_factory):
 def run(data, monkeypatch):
     """Runs the command, and stores the arguments of the server instead of starting it."""
 
-    def keep(directory, app, access, server):
+    def keep(directory, app, access, server, _points, **_options):
         SERVED.update(
             app=app,
             access=access,

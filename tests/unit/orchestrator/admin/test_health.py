@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raytx.orchestrator.admin.failing_sagas import FailingSaga
 from raytx.orchestrator.admin.health import (
     RESTARTS_MAX,
     RULES,
@@ -52,6 +53,7 @@ def shard(**reports: str) -> dict[str, Any]:
 HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome": ""}
 HELD |= {"code": "E_SCHEDULE_HELD"}
 UNDONE = {"name": "pay", "code": "E_TIMEOUT", "count": 2, "at_ms": 1, "example": "0" * 32}
+TYPO = FailingSaga("pay", 54, 100, ["E_FLOW_FAILED"], "01ab", "amout")
 WELL = Observed(
     actors=[actor("log"), shard(payment="closed", inventory="closed"), actor()],
     now_ms=NOW_MS,
@@ -121,6 +123,25 @@ def test_without_problems_there_is_no_advice() -> None:
             "warn",
             "7 submits refused with E_OVERLOADED since the shards started, the last one 3 s",
             "same key",
+        ),
+        ({"deploying": ""}, "warn", "in progress: `raytx reload` is checking", "wait"),
+        ({"deploying": "b2", "release": "a1"}, "warn", "b2 is starting beside release a1", "wait"),
+        (
+            {"failing_sagas": [TYPO], "release": "b2", "previous_release": "a1"},
+            "warn",
+            "of pay aborted for technical reasons under release b2: E_FLOW_FAILED (amout)",
+            "`raytx reload --previous` returns to release a1",
+        ),
+        ({"failing_sagas": [TYPO]}, "warn", "54 of 100 recent", "put the previous code back"),
+        (
+            {
+                "actors": [
+                    actor(state="refused", detail="a migration", refusal={"code": "E_CONFIG"})
+                ]
+            },
+            "bad",
+            "a migration",
+            "`raytx reload`",
         ),
         ({"free_bytes": 500 << 20}, "warn", "only 500 MiB left", "free disk space"),
         (

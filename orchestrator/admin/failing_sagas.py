@@ -1,0 +1,44 @@
+"""Finds the sagas whose recent transactions abort for technical reasons."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.transaction_log.undone_work import is_failure
+
+RECENT_MINUTES: Final = 15
+# The same share as in the alert RaytxFailing.
+FAILED_SHARE_MAX: Final = 0.05
+# raytx reports these outcomes, but correct code meets them in the ordinary course of business.
+_EXPECTED: Final = (ErrorCode.TOO_LITTLE, ErrorCode.HELD, ErrorCode.WAIT_TIMEOUT)
+
+
+class FailingSaga(NamedTuple):
+    saga: str
+    failed: int
+    decided: int
+    # The most frequent code comes first.
+    codes: Sequence[str]
+    # The latest transaction that aborted with that code, and its message if it is known.
+    example: str
+    message: str = ""
+
+
+def failing_sagas(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> Iterator[FailingSaga]:
+    """Every deploy replaces the shards, so all of their decisions belong to the running release."""
+    recent: defaultdict[str, list[tuple[int, str, str]]] = defaultdict(list)
+    for status in statuses:
+        for saga, decisions in (status.get("recent_decisions") or {}).items():
+            recent[saga] += [
+                one for one in decisions if abs(now_ms - one[0]) < RECENT_MINUTES * 60_000
+            ]
+    for saga, decisions in sorted(recent.items()):
+        failed = [one[1:] for one in sorted(decisions) if _is_technical(one[1])]
+        if len(failed) > FAILED_SHARE_MAX * len(decisions):
+            codes = [code for code, _ in Counter(code for code, _ in failed).most_common()]
+            yield FailingSaga(saga, len(failed), len(decisions), codes, dict(failed)[codes[0]])
+
+
+def _is_technical(code: str) -> bool:
+    return is_failure(code) and code not in _EXPECTED
