@@ -39,7 +39,6 @@ def choose_folder(record: DeploymentRecord, code: DeployedCode | None, named: st
     """
     module, own = record.app.partition(":")[0], named_import_path()
     known = _remembered(record, code)
-    libraries = [one for one in [*own, *known] if not _has_module(one, module)]
     was = _first_with(code.folders, module, code) if code else ""
     if named:
         inner = [one for one in own if Path(one).resolve().is_relative_to(Path(named).resolve())]
@@ -49,7 +48,7 @@ def choose_folder(record: DeploymentRecord, code: DeployedCode | None, named: st
                 f"--working-dir: {named} has no module {module}: name the folder from which "
                 f"{record.app} can be imported"
             )
-        return AppFolder(path := found or named_path(named), [path, *libraries])
+        return AppFolder(path := found or named_path(named), _moved(known, was, path))
     before, here = _first_with(known, module), _first_with(own, module)
     if code is None:
         return AppFolder(before or here, [*known, *own])
@@ -59,16 +58,16 @@ def choose_folder(record: DeploymentRecord, code: DeployedCode | None, named: st
     # A shell that entered `current` stays in the old release's folder when the link is switched.
     is_left_behind = before == os.environ.get("PWD") and os.path.realpath(before) != before
     if before and (not here or is_left_behind or _have_same_files(code, was, before, here)):
-        return AppFolder(before, [*known, *libraries])
+        return AppFolder(before, known)
     if before and (os.path.realpath(before) != was or code.changed()):
-        return AppFolder(before, [*known, *libraries], passed_over=here)
+        return AppFolder(before, known, passed_over=here)
     if not here:
         raise config_error(
             f"app: the code came from {was}, which does not exist on this machine or no longer has "
             f"the module {module}: run the command in the folder with the new code, or name that "
             "folder with --working-dir"
         )
-    return AppFolder(here, [here, *libraries], is_inferred=True)
+    return AppFolder(here, _moved(known, was, here), is_inferred=True)
 
 
 def refuse_other_app(folder: AppFolder, before: DeployedCode | None, new: DeployedCode) -> None:
@@ -88,6 +87,20 @@ def _remembered(record: DeploymentRecord, code: DeployedCode | None) -> list[str
     if code is not None and code.working_dir:
         return code.search_path or [code.working_dir]
     return [] if record.on_cluster else (code and code.search_path) or record.app_path
+
+
+def _moved(entries: Sequence[str], was: str, now: str) -> list[str]:
+    """Return the import path of an app that has moved. The other folders of its release follow."""
+    old, new = Path(was), Path(now)
+    # From `releases/1/src` to `releases/2/src`, the release's folder is the parent.
+    while old.name and old.name == new.name:
+        old, new = old.parent, new.parent
+    found = [now]
+    for entry in entries:
+        real = Path(entry).resolve()
+        twin = new / real.relative_to(old) if real.is_relative_to(old) else None
+        found.append(str(twin) if twin and twin.is_dir() else entry)
+    return list(dict.fromkeys(found))
 
 
 def _first_with(entries: Sequence[str], module: str, code: DeployedCode | None = None) -> str:

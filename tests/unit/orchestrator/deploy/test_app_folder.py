@@ -95,3 +95,13 @@ def test_another_projects_app_is_deployed_only_if_it_is_named(server) -> None:
     refuse_other_app(server.choose("."), shop, bank)
     with pytest.raises(DefiniteError, match="none of the deployed sagas"):
         refuse_other_app(server.choose(), shop, bank)
+
+
+def test_the_libraries_of_a_release_move_with_it(server) -> None:
+    def paths(*names: str) -> list[str]:
+        return [str(server.root / name) for name in names]
+
+    (server.root / "2/vendor").mkdir()
+    server.code = replace(server.code, search_path=paths("1", "1/vendor", "shared"))
+    server.enter("2")
+    assert server.choose().entries == paths("2", "2/vendor", "shared")
