@@ -12,6 +12,7 @@ from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.transaction_log.names import Names, names_of
 from raytx.orchestrator.transaction_log.reader import LogReader
 
 
@@ -67,3 +68,22 @@ def app_or_outline(place: Place, path: str) -> App:
     """Like `import_app`, but return an outline of an app that has no import path."""
     record = None if path else place.record()
     return import_app(place, path) if record is None else AppOutline(record)
+
+
+def deployed_names(place: Place) -> Names:
+    """The names of the app that runs on a data directory, or ran there last."""
+    if (app := deployed_app(place)) is not None:
+        return names_of(app)
+    record = place.record()
+    return Names(None, None if record is None else record.services)
+
+
+def deployed_app(place: Place) -> App | None:
+    """The app that runs on a data directory, or ran there last; None if it cannot be imported."""
+    record = place.record()
+    if record is None:
+        return None
+    try:
+        return import_app(place, record.app)
+    except Exception:  # noqa: BLE001 - a broken app must not hide its transactions
+        return None

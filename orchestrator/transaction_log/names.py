@@ -7,15 +7,13 @@ name that was probably meant.
 from __future__ import annotations
 
 import difflib
-import sys
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
 import msgspec
 
 from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
-from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 
@@ -31,26 +29,6 @@ class Names(NamedTuple):
 
 def names_of(app: App) -> Names:
     return Names(app.saga_names, list(app.by_service))
-
-
-def deployed_names(place: Place) -> Names:
-    """The names of the app that runs on a data directory, or ran there last."""
-    if (app := deployed_app(place)) is not None:
-        return names_of(app)
-    record = place.record()
-    return Names(None, None if record is None else record.services)
-
-
-def deployed_app(place: Place) -> App | None:
-    """The app that runs on a data directory, or ran there last; None if it cannot be imported."""
-    record = place.record()
-    if record is None:
-        return None
-    sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
-    try:
-        return load_app(record.app)
-    except Exception:  # noqa: BLE001 - a broken app must not hide its transactions
-        return None
 
 
 def correct_names(

@@ -33,7 +33,7 @@ from raytx.cli.output import (
     print_result,
     progress_bar,
 )
-from raytx.orchestrator.admin.deployed import existing, open_log
+from raytx.orchestrator.admin.deployed import deployed_names, existing, open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.admin.operator import (
     TIMEOUT_S,
@@ -47,11 +47,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import StoredAct
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.transaction_log.names import (
-    correct_names,
-    deployed_names,
-    unknown_code_hint,
-)
+from raytx.orchestrator.transaction_log.names import correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import LIMIT_MAX, TransactionQuery
 from raytx.orchestrator.values.redaction import redact
 

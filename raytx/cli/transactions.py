@@ -26,7 +26,13 @@ from raytx.cli.options import (
 )
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, print_note, print_result, styled_state
 from raytx.orchestrator.admin.audit import audit as run_audit
-from raytx.orchestrator.admin.deployed import existing, import_app, open_log
+from raytx.orchestrator.admin.deployed import (
+    deployed_app,
+    deployed_names,
+    existing,
+    import_app,
+    open_log,
+)
 from raytx.orchestrator.admin.failing_steps import failing_in
 from raytx.orchestrator.admin.label_names import unknown_label
 from raytx.orchestrator.admin.number_text import age, format_duration
@@ -35,12 +41,7 @@ from raytx.orchestrator.admin.waits import awaited, wait_json
 from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
-from raytx.orchestrator.transaction_log.names import (
-    correct_names,
-    deployed_app,
-    deployed_names,
-    unknown_code_hint,
-)
+from raytx.orchestrator.transaction_log.names import correct_names, unknown_code_hint
 from raytx.orchestrator.transaction_log.reader import Change, LogFollower, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
 
