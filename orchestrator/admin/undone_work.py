@@ -7,15 +7,30 @@ from typing import Any
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS, Undone
+from raytx.orchestrator.wire.records import SkipCause
+
+_RESUBMIT = "submit the work that is still wanted"
+_INSPECT = "`raytx show {previous}` says why it took so long"
+_CAUSES = {
+    SkipCause.UNKNOWN: f"an earlier version of raytx did not record why: {_RESUBMIT}",
+    SkipCause.OPERATOR: f"an operator dropped them (`raytx acts`): {_RESUBMIT}",
+    SkipCause.NEW_RULE: f"they were overdue when a deploy changed the schedule: {_RESUBMIT}",
+    SkipCause.MISSED: f"they were late, so its `missed` policy dropped them: {_RESUBMIT}",
+    SkipCause.PAUSED: f"its saga was paused, so its `missed` policy dropped them: {_RESUBMIT}",
+    SkipCause.OVERLAP: "the previous tick was still open, so its `overlap` policy dropped them: "
+    f"{_INSPECT}",
+    SkipCause.QUEUED: "they were queued behind the previous tick, which was still open, until its "
+    f"`missed` policy dropped them: {_INSPECT}",
+}
 
 
 def undone_work(statuses: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
-    """Yield what happened and what to do, for each saga and code, and for each schedule."""
-    groups: defaultdict[tuple[str, str], list[Undone]] = defaultdict(list)
+    """Yield what happened and what to do, for each saga and code, and each schedule and cause."""
+    groups: defaultdict[tuple[str, str, int], list[Undone]] = defaultdict(list)
     for status in statuses:
         for fields in status.get("undone") or ():
             one = Undone(**fields)
-            groups[one.name, one.code].append(one)
+            groups[one.name, one.code, one.cause].append(one)
     for _, entries in sorted(groups.items()):
         yield _aborted(entries) if entries[0].code else _skipped(entries)
 
@@ -40,7 +55,4 @@ def _skipped(entries: Sequence[Undone]) -> tuple[str, str]:
         f"schedule {last.name} skipped {at_least}{plural(count, 'tick')} in the last {KEPT_DAYS} "
         f"days, including that of {last.example}"
     )
-    return what, (
-        "an operator, a change of the schedule or its `missed` policy dropped them: submit the "
-        "work that is still wanted"
-    )
+    return what, _CAUSES[last.cause].format(previous=last.previous)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import defaultdict, deque
 
 # Bucket bounds, used for both milliseconds and sizes.
 BOUNDS = (
@@ -63,6 +64,7 @@ BOUNDS_OF_COMMITS_MS = (
 # code creates a time series.
 CODES_MAX = 64
 OTHER = "OTHER"
+RECENT_MAX = 100
 
 
 class Histogram:
@@ -92,11 +94,15 @@ class Counts:
         decided: ms from submit, or from the last wake, to decision, by (saga, code); the code
             of a commit is empty.
         ended: ms from decision to end, by (saga, code).
+        recent: the time (Unix ms), code and transaction of each saga's latest decisions.
     """
 
     def __init__(self) -> None:
         self.decided: dict[tuple[str, str], Histogram] = {}
         self.ended: dict[tuple[str, str], Histogram] = {}
+        self.recent = defaultdict[str, deque[tuple[int, str, str]]](
+            lambda: deque(maxlen=RECENT_MAX)
+        )
         self._codes: dict[str, set[str]] = {}
 
     def decide(self, saga: str, code: str, took_ms: int) -> None:

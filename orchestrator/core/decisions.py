@@ -122,7 +122,9 @@ class Decisions:
         # the decision.
         if txn.deciding is not None:
             awake_ms = self._call.wall_ms - (txn.woken_ms or txn.begun.began_ms)
-            self._finishing.counts.decide(txn.begun.saga, decided.code, awake_ms)
+            counts, saga = self._finishing.counts, txn.begun.saga
+            counts.decide(saga, decided.code, awake_ms)
+            counts.recent[saga].append((decided.at_ms, decided.code, decided.transaction))
         txn.deciding = None
         txn.decided = decided
         if txn.execution is not None:

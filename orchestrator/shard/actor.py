@@ -268,6 +268,7 @@ class Shard(Actor):
         """
         lock_waits, crowded, failing = [], [], []
         epoch, detail, breakers, overloaded = 0, {"open": 0}, {}, {}
+        recent = {}
         if self._state == "serving":
             epoch = max(self._core.epochs.values(), default=0)
             detail = {"open": self._core.open_count}
@@ -277,6 +278,7 @@ class Shard(Actor):
             overloaded, crowded = self._core.overloaded, self._core.crowded
             lock_waits = [report._asdict() for report in self._core.lock_waits[:LOCK_WAITS_MAX]]
             failing = [one._asdict() for one in islice(self._core.failing_steps, FAILING_MAX)]
+            recent = {saga: list(latest) for saga, latest in self._core.counts.recent.items()}
         return self._status(
             "orchestrator",
             epoch=epoch,
@@ -288,6 +290,7 @@ class Shard(Actor):
             refusals=self._meter.refusals,
             lock_waits=lock_waits,
             failing=failing,
+            recent_decisions=recent,
             schedules=[scheduler.report() for scheduler in self._schedulers],
         )
 

@@ -23,7 +23,7 @@ from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.identities import tick_identity
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest, Tick
-from raytx.orchestrator.wire.records import ScheduleMove, ScheduleState
+from raytx.orchestrator.wire.records import ScheduleMove, ScheduleState, SkipCause
 
 # More missed ticks than this hold the schedule, because the clock may be wrong.
 MISSED_MAX = 1_000
@@ -44,6 +44,7 @@ class Scheduler:
         next_ms: the time of the next tick to start, which may be in the past; 0 if unknown.
         code: why that tick cannot start, or "" if nothing is wrong.
         message: an explanation of `code`.
+        behind: the open transaction of the previous tick, if the next tick is queued behind it.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class Scheduler:
         self._schedule, self._saga, self._deployment = schedule, saga, deployment
         self._log, self._relay, self._wall_ms = log, relay, wall_ms
         self.next_ms = 0
-        self.code = self.message = ""
+        self.code = self.message = self.behind = ""
         # When the latest catch-up began. Ticks that become due during it are not missed ones.
         self._missed_until_ms = wall_ms()
         # The tick whose `input` failed, and when to try it again, by the event loop's clock.
@@ -73,6 +74,7 @@ class Scheduler:
             "next_ms": self.next_ms,
             "code": self.code,
             "message": redact(self.message),
+            "behind": self.behind,
         }
 
     async def run(self) -> None:
@@ -122,29 +124,46 @@ class Scheduler:
         schedule, wall_ms = self._schedule, self._wall_ms()
         unconfirmed = self._due(max(state.through_ms, state.confirmed_ms), wall_ms)
         if doubt := self._doubt_about(unconfirmed, wall_ms):
-            self._note(ErrorCode.SCHEDULE_HELD, doubt)
+            await self._hold(doubt)
             return False
         if schedule.missed == "all":
             due = self._due(state.through_ms, wall_ms) if state.confirmed_ms else unconfirmed
         else:
             due = self._latest(state.through_ms, wall_ms)
             if due and self.next_ms < due[0]:
-                await self._move(due[0] - 1)
+                await self._drop_late(due[0] - 1)
         for tick_ms in due:
             if schedule.missed == "none" and wall_ms - tick_ms > LATE_MS:
-                await self._move(tick_ms)
+                await self._drop_late(tick_ms)
             elif not (previous := await self._overlapping()):
                 if not await self._start(tick_ms):
                     return False
                 if tick_ms > self._missed_until_ms:
                     self._missed_until_ms = wall_ms
             elif schedule.overlap == "skip" and not self._was_missed(tick_ms, previous):
-                await self._move(tick_ms)
+                await self._move(tick_ms, cause=SkipCause.OVERLAP)
             else:
                 self._note("", "")
-                self.next_ms = tick_ms
+                self.next_ms, self.behind = tick_ms, previous
                 return False
         return True
+
+    async def _hold(self, doubt: str) -> None:
+        """Report why the ticks are so late. Confirming the clock would not start a queued one."""
+        may_be_queued = (self._schedule.overlap, self._schedule.missed) == ("queue", "all")
+        if not may_be_queued:
+            self._note(ErrorCode.SCHEDULE_HELD, doubt)
+        elif previous := await self._overlapping():
+            self._note("", "")
+            self.behind = previous
+        else:
+            self._note(ErrorCode.SCHEDULE_HELD, f"{doubt}, or ticks were queued for that long")
+
+    async def _drop_late(self, through_ms: int) -> None:
+        cause = SkipCause.PAUSED if self.code == ErrorCode.PAUSED else SkipCause.MISSED
+        if self.behind or await self._overlapping():
+            cause = SkipCause.OVERLAP if self._schedule.overlap == "skip" else SkipCause.QUEUED
+        await self._move(through_ms, cause=cause)
 
     async def _overlapping(self) -> str:
         """Return the last tick's transaction if it is open and ticks must not overlap, else ""."""
@@ -182,7 +201,7 @@ class Scheduler:
             self._note("", "")
             return True
         if answer.code == ErrorCode.PAUSED and schedule.missed == "none":
-            await self._move(tick_ms)
+            await self._move(tick_ms, cause=SkipCause.PAUSED)
             return True
         level = "WARNING" if is_temporary(answer) else "ERROR"
         self._note(answer.code, answer.message, level)
@@ -218,13 +237,20 @@ class Scheduler:
             window_ms *= 2
 
     async def _move(
-        self, through_ms: int = 0, transaction: str = "", *, rewinds: bool = False
+        self,
+        through_ms: int = 0,
+        transaction: str = "",
+        *,
+        rewinds: bool = False,
+        cause: SkipCause = SkipCause.UNKNOWN,
     ) -> ScheduleState | None:
-        move = ScheduleMove(self._schedule.name, through_ms, transaction, rewinds=rewinds)
+        move = ScheduleMove(
+            self._schedule.name, through_ms, transaction, rewinds=rewinds, cause=cause
+        )
         return await call_until_answered(lambda: self._log.move_schedule(move))
 
     def _note(self, code: str, message: str, level: str = "ERROR") -> None:
         if code and code != self.code:
             name = self._schedule.name
             log_event("tick_failed", level=level, code=code, schedule=name, message=message)
-        self.code, self.message = str(code), message
+        self.code, self.message, self.behind = str(code), message, ""

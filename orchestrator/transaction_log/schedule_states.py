@@ -16,7 +16,7 @@ from raytx.orchestrator.runtime.cron import Cron, tick_text
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, Undone, UndoneWork
 from raytx.orchestrator.wire.messages import Tick
-from raytx.orchestrator.wire.records import Decided, ScheduleMove, ScheduleState
+from raytx.orchestrator.wire.records import Decided, ScheduleMove, ScheduleState, SkipCause
 
 _NAME: Final = "schedules"
 
@@ -47,7 +47,7 @@ class ScheduleStates:
         for name, rule in rules.items():
             state = self.by_name.get(name) or ScheduleState(name, rule, now_ms)
             if state.rule != rule:
-                self._count_skipped(state, now_ms, now_ms)
+                self._count_skipped(state, now_ms, now_ms, SkipCause.NEW_RULE)
                 state = replace(state, rule=rule, through_ms=max(state.through_ms, now_ms))
             found[name] = state
         if found != self.by_name:
@@ -67,7 +67,8 @@ class ScheduleStates:
             self._set(self.by_name | {state.name: state})
             self._undone.take_back_skips(state.name, back_ms)
         if not move.transaction:
-            self._count_skipped(state, move.through_ms, now_ms)
+            cause = SkipCause.OPERATOR if move.act else move.cause
+            self._count_skipped(state, move.through_ms, now_ms, cause)
         self.move(move)
 
     def move(self, move: ScheduleMove) -> None:
@@ -97,12 +98,17 @@ class ScheduleStates:
             changes.meta.append((_NAME, msgspec.msgpack.encode(list(self.by_name.values()))))
             self._saved = self.by_name
 
-    def _count_skipped(self, state: ScheduleState, through_ms: int, now_ms: int) -> None:
+    def _count_skipped(
+        self, state: ScheduleState, through_ms: int, now_ms: int, cause: SkipCause
+    ) -> None:
         if through_ms <= state.through_ms:
             return
         ticks = Cron.of_rule(state.rule).ticks_after(state.through_ms)
         if skipped := list(islice(takewhile(through_ms.__ge__, ticks), COUNTED_MAX)):
-            self._undone.add([Undone(state.name, "", len(skipped), now_ms, tick_text(skipped[-1]))])
+            count, last = len(skipped), tick_text(skipped[-1])
+            self._undone.add(
+                [Undone(state.name, "", count, now_ms, last, cause, state.transaction)]
+            )
 
     def _set(self, states: dict[str, ScheduleState]) -> None:
         self.by_name = states

@@ -11,6 +11,7 @@ import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
+from raytx.orchestrator.wire.records import SkipCause
 
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS
@@ -32,6 +33,9 @@ class Undone(msgspec.Struct, frozen=True, array_like=True):
     at_ms: int
     # The id of the latest transaction, or the time of the latest tick that was counted.
     example: str
+    cause: SkipCause = SkipCause.UNKNOWN
+    # For skipped ticks, the transaction of the last tick that had started.
+    previous: str = ""
 
 
 def is_failure(code: str) -> bool:
@@ -83,5 +87,5 @@ class UndoneWork:
             self._saved = self._entries
 
 
-def _group(entry: Undone) -> tuple[str, str, int]:
-    return entry.name, entry.code, entry.at_ms // HOUR_MS
+def _group(entry: Undone) -> tuple[str, str, int, int]:
+    return entry.name, entry.code, entry.cause, entry.at_ms // HOUR_MS

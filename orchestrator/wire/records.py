@@ -768,6 +768,20 @@ class ScheduleState(Wire, frozen=True):
     confirmed_ms: int = 0
 
 
+class SkipCause(IntEnum):
+    """Why a schedule has dropped ticks. Earlier releases stored no cause."""
+
+    UNKNOWN = 0
+    OPERATOR = 1
+    NEW_RULE = 2
+    MISSED = 3
+    PAUSED = 4
+    # The previous tick was still open, and the schedule skips such ticks.
+    OVERLAP = 5
+    # The ticks waited for the previous one until the `missed` policy dropped them.
+    QUEUED = 6
+
+
 class ScheduleMove(Wire, frozen=True):
     """A request to advance a schedule's state. A request with only a name just reads the state."""
 
@@ -780,6 +794,7 @@ class ScheduleMove(Wire, frozen=True):
     act: Act | None = None
     # Whether a schedule that is ahead of the log's clock first returns to the present.
     rewinds: bool = False
+    cause: SkipCause = SkipCause.UNKNOWN
 
 
 class TakeReply(Wire, frozen=True):
