@@ -333,7 +333,8 @@ def _add_file(role: str, directory: Path, level: LogLevel) -> int:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     _drop_old(role, directory)
     return _add_sink(
-        directory / f"{role}-{os.getpid()}.jsonl",
+        # loguru treats the path as a format string.
+        str(directory / f"{role}-{os.getpid()}.jsonl").replace("{", "{{").replace("}", "}}"),
         level=level.value,
         format=_as_json,
         rotation=FILE_BYTES_MAX,
