@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import sys
 import threading
@@ -157,3 +158,85 @@ def test_a_kill_during_a_reload_leaves_one_whole_release(releases: Releases) -> 
             os.kill(releases.place.running().servers["gcs_server"], signal.SIGKILL)
         assert finish(reload)["reloaded"]
         assert release_of(client) == 3
+
+
+def test_a_reload_waits_for_one_that_goes_on_after_an_interrupt(releases: Releases) -> None:
+    good = releases.place.running().code
+    releases.write(2, STOPS_AT_IMPORT)
+    with releases.stopped_at("import") as first:
+        wrong = wanted_code(releases.place.path)
+        first.terminate()
+        assert f"the deploy of release {wrong} goes on" in first.communicate()[1]
+        assert releases.raytx("status")["code"]["deploying"] == wrong
+        releases.write(1)
+        second = releases.start("reload")
+        assert "waiting for the reload" in second.stderr.readline()
+    assert finish(second)["reloaded"]
+    code = releases.raytx("status")["code"]
+    assert (code["digest"], code["previous"], code["deploying"]) == (good, wrong, None)
+
+
+def test_an_entry_that_is_written_during_a_reload_cannot_break_its_migration(
+    releases: Releases,
+) -> None:
+    migration = "Counter.state_migrations = [lambda key, value: {key[2]: value}]"
+    releases.write(2, STOPS_AT_IMPORT + migration, ('key: str = "k"', "key: str"))
+    one_way, _, *required = releases.raytx("reload", "--check")["warnings"]
+    assert "cannot be taken back" in one_way
+    assert all("new required field 'key'" in text for text in required)
+    assert len(required) == 4
+    with connect(releases.data) as client:
+        with releases.stopped_at("import") as reload:
+            assert client.submit("alone", {"key": "k"}).outcome(WAIT_S_MAX).committed
+        refusal = finish(reload, 2)["error"]["message"]
+        assert refusal.startswith("the old code keeps running: service 'right'")
+        assert release_of(client) == 1
+
+
+def test_releases_in_folders_of_their_own_outlive_the_first(tmp_path: Path) -> None:
+    def publish(number: int) -> Path:
+        (folder := tmp_path / f"08:{number}").mkdir()
+        current.unlink(missing_ok=True)
+        current.symlink_to(folder)
+        releases.write(number)
+        return folder
+
+    def running() -> int:
+        return releases.raytx("query", "left", "count", "{}", "--timeout", "120")["release"]
+
+    current = tmp_path / "current"
+    releases = Releases(current, tmp_path / "a:b ${HOME} 'é%41?#", "counters")
+    releases.environment = os.environ | {"PWD": str(current)}
+    first = publish(1)
+    releases.up("--shards", "1")
+    try:
+        second = publish(2)
+        shutil.rmtree(first)
+        elsewhere = Releases(tmp_path, releases.data, "counters")
+        assert elsewhere.raytx("reload")["folders"] == [str(second)]
+        releases.write(3)
+        assert running() == 2
+        before = releases.place.running()
+        os.kill(before.servers["gcs_server"], signal.SIGKILL)
+        until(lambda: releases.place.running().run != before.run)
+        assert running() == 2
+        assert elsewhere.raytx("reload")["reloaded"]
+        assert running() == 3
+    finally:
+        releases.raytx("down")
+
+
+def test_status_names_a_release_with_a_typo_until_it_is_rolled_back(releases: Releases) -> None:
+    def failing() -> list[dict]:
+        return [one for one in releases.raytx("status")["advice"] if "aborted" in one["what"]]
+
+    releases.write(2, "", ("entry)).release", "entry)).relaese"))
+    broken = releases.raytx("reload")["release"]
+    with connect(releases.data) as client:
+        assert release_of(client) == 2
+        assert client.submit("alone", {}).outcome(WAIT_S_MAX).code == "E_FLOW_FAILED"
+    (advice,) = failing()
+    assert all(word in advice["what"] for word in ("of alone", broken, "relaese"))
+    assert "`raytx reload --previous`" in advice["do"]
+    releases.raytx("reload", "--previous")
+    assert failing() == []

@@ -6,7 +6,9 @@ import msgspec
 import pytest
 
 from raytx import Abort, App, Event, Flow, Tx
+from raytx.orchestrator.admin import health
 from raytx.orchestrator.admin.undone_work import undone_work
+from raytx.orchestrator.wire.records import Act, ActKind
 from simulation.club import Entry
 from simulation.club_cluster import driven
 from simulation.test_schedules import DAY, HOUR, LATER, NOON, app_of, move, schedule_of
@@ -29,20 +31,20 @@ question = Flow(name="question", input=Entry, run=ask, services=[], events=[repl
 survey = Flow(name="survey", input=Entry, run=ask_all, services=[])
 
 
-def log_status(cluster) -> dict:
+def status_of(cluster, role: str = "log") -> dict:
     loop, tasks = cluster.client.loop, []
-    status = cluster.roles["log"].actor.status()
+    status = cluster.roles[role].actor.status()
     cluster.run_as(cluster.client, loop.run, lambda: tasks.append(loop.create_task(status)))
     cluster.run_for(10)
     return msgspec.msgpack.decode(tasks[0].result())
 
 
 def findings(cluster) -> list[str]:
-    return [what for what, _ in undone_work([log_status(cluster)])]
+    return [what for what, _ in undone_work([status_of(cluster)])]
 
 
 def gauge(cluster, name: str) -> int:
-    (series,) = log_status(cluster)["figures"]["metrics"][name]
+    (series,) = status_of(cluster)["figures"]["metrics"][name]
     return series["value"]
 
 
@@ -61,7 +63,7 @@ def test_failures_without_a_caller_are_reported_for_a_week_despite_restarts(on_d
         cluster.jump(HOUR)
         cluster.restart(after=12 * HOUR)
         assert cluster.stored("with a caller").decided.code == "E_WAIT_TIMEOUT"
-        ((what, do),) = undone_work([log_status(cluster)])
+        ((what, do),) = undone_work([status_of(cluster)])
         assert "3 started or scheduled transactions of question aborted with E_WAIT_TIMEOUT" in what
         assert cluster.stored("nightly/2030-01-01T12:30:00Z").begun.transaction in do
         assert gauge(cluster, "aborted_without_caller") == 3
@@ -83,7 +85,8 @@ def test_skipped_ticks_are_counted(cause: str, count: int) -> None:
             cluster.horizon.schedules[0] = schedule_of("0 3 * * *")
         cluster.restart(after=3 * DAY)
         if cause == "operator":
-            move(cluster, through_ms=cluster.wall_ms)
+            act = Act("", ActKind.CANCEL, "ann", "", cluster.wall_ms, schedule="nightly")
+            move(cluster, through_ms=cluster.wall_ms, act=act)
         cluster.restart()
         expected = (
             f"schedule nightly skipped {count} ticks in the last 7 days, including that of "
@@ -91,3 +94,35 @@ def test_skipped_ticks_are_counted(cause: str, count: int) -> None:
         )
         assert findings(cluster) == ([expected] if count else [])
         assert gauge(cluster, "skipped_ticks") == count
+        why = {"operator": "an operator", "new rule": "a deploy"}.get(cause, "they were late")
+        assert all(why in do for _, do in undone_work([status_of(cluster)]))
+
+
+async def wait_long(tx: Tx, _: Entry) -> None:
+    await tx.wait(reply, timeout=90 * DAY)
+
+
+@pytest.mark.parametrize(
+    ("overlap", "missed", "days", "causes"),
+    [
+        ("skip", "all", 3, ["`overlap` policy dropped"]),
+        ("skip", "none", 3, ["`overlap` policy dropped"]),
+        ("queue", "all", 3, ["are queued behind"]),
+        ("queue", "all", 30, ["are queued behind"]),
+        ("queue", "last", 3, ["are queued behind", "were queued behind"]),
+        ("queue", "none", 3, ["were queued behind"]),
+    ],
+)
+def test_ticks_behind_an_open_tick_name_it_as_their_cause(overlap, missed, days, causes) -> None:
+    slow = Flow(name="slow", input=Entry, run=wait_long, services=[], events=[reply])
+    daily = schedule_of("1 12 * * *", saga=slow, overlap=overlap, missed=missed)
+    with driven(App([], [slow], schedules=[daily]), NOON, NOON + 40 * DAY) as cluster:
+        cluster.run_for(70_000)
+        cluster.restart(after=days * DAY + HOUR)
+        (first,) = cluster.begun("slow")
+        actors = [status_of(cluster), status_of(cluster, "shard-0")]
+        observed = health.Observed(actors=actors, now_ms=cluster.wall_ms)
+    found = [*health.schedules(observed), *health.undone(observed)]
+    for advice, cause in zip(found, causes, strict=True):
+        assert cause in advice.what + advice.do
+        assert f"`raytx show {first.transaction}`" in advice.do
