@@ -19,7 +19,6 @@ from raytx.orchestrator.admin.label_names import unknown_label
 from raytx.orchestrator.admin.schedules import stuck_tick
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
-from raytx.orchestrator.core.decisions import RESOLVED_WHOLE
 from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -426,12 +425,17 @@ class Operator:
         handles = [refusal(one) or send(one.transaction) for one in selected]
         until_s = time.monotonic() + self._timeout_s
         return [
-            self._result(kind, one, handle, max(until_s - time.monotonic(), 0.001))
+            self._result(kind, step, one, handle, max(until_s - time.monotonic(), 0.001))
             for one, handle in zip(selected, handles, strict=True)
         ]
 
     def _result(
-        self, kind: ActKind, selected: Selected, handle: Handle | ActionResult, timeout_s: float
+        self,
+        kind: ActKind,
+        step: str,
+        selected: Selected,
+        handle: Handle | ActionResult,
+        timeout_s: float,
     ) -> ActionResult:
         if isinstance(handle, ActionResult):
             return handle
@@ -446,7 +450,7 @@ class Operator:
             return selected.result(ActionStatus.UNKNOWN, error.code, error.message)
         if outcome.status is OutcomeKind.OPEN:
             return selected.result(ActionStatus.DONE, "", outcome.message)
-        is_resolved = kind is ActKind.RESOLVE and outcome.message == RESOLVED_WHOLE
+        is_resolved = kind is ActKind.RESOLVE and not step and selected.state == "preparing"
         if (kind is ActKind.CANCEL or is_resolved) and outcome.status is OutcomeKind.ABORTED:
             return selected.result(ActionStatus.DONE, outcome.code, outcome.message)
         return selected.result(

@@ -17,7 +17,6 @@ from raytx.orchestrator.wire.records import Decided, Decision
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PARKED = RunState.PARKED
 _ABORT = Decision.ABORT
-RESOLVED_WHOLE = "resolved by an operator: a provider had served it before a failover or restore"
 
 
 class Decisions:
@@ -65,7 +64,7 @@ class Decisions:
                 _ABORT,
                 self._call.wall_ms,
                 ErrorCode.CANCELLED.value,
-                RESOLVED_WHOLE,
+                "resolved by an operator: a provider had served it before a failover or restore",
                 flow=txn.driver.end_of_abort(txn),
                 is_resolved=True,
             ),
