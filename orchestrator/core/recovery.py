@@ -37,6 +37,8 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.added_fields import is_same_value
+from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import members_of
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import began_ms_of, input_fingerprint, partition_of
@@ -164,7 +166,13 @@ class Recovery:
         txn, saga = self._open.by_id.get(begun.transaction), self._newest.get(begun.saga)
         if saga is None or (txn is not None and txn.trust is not Trust.TRUSTED):
             return False
-        return subscriber.fits(input_fingerprint(saga.name, saga.encode_again(begun.input)))
+        if subscriber.fits(input_fingerprint(saga.name, saga.encode_again(begun.input))):
+            return True
+        # A new field's default may vary, or the caller's model may be older than the deployed one.
+        is_for_saga = subscriber.fits(input_fingerprint(saga.name, subscriber.input))
+        return is_for_saga and self._call.new_context().run(
+            is_same_value, codec_of(saga.input), subscriber.input, begun.input
+        )
 
     def on_parked(self, record: Parked) -> None:
         """Run the suspect on trial once its Parked record is durable."""

@@ -53,6 +53,8 @@ class LoggedStep(Wire, frozen=True):
     finish_retry: RetryPolicy | None = None
     # The request as msgpack, stored only for an after_commit step.
     request: bytes = b""
+    # The `marks_of` the request's model, from which a replay learns which fields are newer.
+    marks: bytes = b""
 
 
 class Begun(Wire, frozen=True, tag="begun"):
