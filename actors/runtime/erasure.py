@@ -6,7 +6,7 @@ from typing import cast
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.storage.erasure import ErasableTables, erase_ledger_rows
-from raytx.orchestrator.storage.tables import StoreFullError
+from raytx.orchestrator.storage.tables import StoreFullError, StoreRejectedError
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.wire.erasure import EraseRequest
 
@@ -39,4 +39,6 @@ def _advance(store: Store, runner: BatchRunner, request: EraseRequest) -> str | 
     except StoreFullError:
         store.rollback()
         return "its disk is full"
+    except StoreRejectedError as error:
+        return str(error)
     return None if store.tables.is_purging else tables.compact(request.compaction)

@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, invalid_input
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, invalid_input
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX
 from raytx.orchestrator.transaction_log.queries import (
     LIMIT_MAX,
@@ -130,6 +130,9 @@ class Erasure:
                 request, transactions=ids[len(statuses) : len(statuses) + TRANSACTIONS_MAX]
             )
             reply = self._ask("forget", encode(part), ForgetReply)
+            if reply.rejection:
+                message = f"{reply.rejection}, and run the command again"
+                raise DefiniteError(ErrorCode.DATA_DIR, message)
             statuses += reply.statuses
             self._number = reply.number
         return statuses

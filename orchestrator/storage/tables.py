@@ -92,6 +92,10 @@ class StoreFullError(StoreError):
     """A store is full; nothing was stored, and the same write may be retried."""
 
 
+class StoreRejectedError(StoreError):
+    """The server has rejected maintenance work; nothing was stored, and the owner can continue."""
+
+
 class StoreUnavailableError(StoreError):
     """A store cannot be opened because its server does not answer. Opening can be retried."""
 

@@ -11,9 +11,9 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.runtime.actor import Process
-from raytx.orchestrator.storage.tables import StoreFullError
+from raytx.orchestrator.storage.tables import StoreFullError, StoreRejectedError
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter
@@ -117,7 +117,7 @@ class LogWriter:
         return answers
 
     def _work(self, work: Callable[[], Any]) -> Any:
-        """Run some work; if the disk is full, return an IndefiniteError instead of raising it.
+        """Run some work; if the disk is full or the server rejects it, return the error.
 
         Unlike a failed fsync, a write to a full disk leaves no page wrongly marked clean, and the
         store has reloaded its in-memory state. The log can therefore continue once there is room.
@@ -128,6 +128,8 @@ class LogWriter:
         except StoreFullError as error:
             log_event("disk_full", level="ERROR", code=ErrorCode.UNREACHABLE, message=str(error))
             return unreachable_error("the transaction log's disk is full: free some space")
+        except StoreRejectedError as error:
+            return DefiniteError(ErrorCode.DATA_DIR, str(error))
 
     def _answer(self, answers: list[tuple[asyncio.Future[Any], Any]]) -> None:
         self._busy = False
@@ -136,7 +138,7 @@ class LogWriter:
             # The future has been cancelled if its caller stopped waiting.
             if future.done():
                 continue
-            if isinstance(answer, IndefiniteError):
+            if isinstance(answer, DefiniteError | IndefiniteError):
                 future.set_exception(answer)
             else:
                 future.set_result(answer)

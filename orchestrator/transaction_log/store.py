@@ -40,6 +40,7 @@ from raytx.orchestrator.storage.tables import (
     Owner,
     ShardProgress,
     StoreFullError,
+    StoreRejectedError,
     SupersededError,
 )
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
@@ -338,12 +339,11 @@ class LogStore:
         """Durably erase the first few of these transactions in the log; see `Erasures`."""
         ids = request.transactions[:TRANSACTIONS_MAX]
         count = count_that_fits(ids, self.tables.sizes(ids).__getitem__, REPLY_BYTES_MAX)
-        statuses, last_act = self.erasures.store(
-            replace(request, transactions=ids[:count]),
-            self._unsettled,
-            self._memory.last_act,
-            now_ms,
-        )
+        part, last_act = replace(request, transactions=ids[:count]), self._memory.last_act
+        try:
+            statuses, last_act = self.erasures.store(part, self._unsettled, last_act, now_ms)
+        except StoreRejectedError as error:
+            return ForgetReply([], self.erasures.stored, str(error))
         self._memory = self._memory._replace(last_act=last_act)
         self.tables.drop_cached_records()
         return ForgetReply(statuses, self.erasures.stored)

@@ -54,6 +54,8 @@ class ForgetReply(Wire, frozen=True):
     statuses: list[ForgetStatus]
     # The number of the erasure. The log numbers the requests that it stores.
     number: int
+    # Why the database has rejected the erasure, in which case nothing was stored.
+    rejection: str = ""
 
 
 class ErasureProgress(Wire, frozen=True):

@@ -166,6 +166,7 @@ def test_the_test_with_two_owners_detects_a_missing_claim(stores, kind):
 
 def test_the_test_with_cut_connections_detects_a_missing_claim(stores, proxy, kind, monkeypatch):
     monkeypatch.setattr(PostgresTables, "_finds_last_turn", lambda *_: True)
+    monkeypatch.setattr(f"{PostgresTables.__module__}.is_rejection", lambda _: False)
     stores.rows(NO_CLAIM)
     with pytest.raises((StoreError, StaleMemoryError), match="duplicate key"):
         cut_turns(stores, proxy, kind, CUTS)

@@ -54,6 +54,9 @@ WHERE current_setting('synchronous_commit') <> 'remote_apply'
 # SQLSTATE prefixes of transient errors: connection failure, read-only server, idle session,
 # deadlock, out of disk or memory, lock, shutdown or cancel, and I/O.
 _PASSING: Final = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
+# Errors that only a successor can get past: a bad value, which is dropped with its batch, and a
+# missing schema, table or function, which an opening recreates or reports as damage.
+_FOR_SUCCESSOR: Final = ("22", "3F000", "42P01", "42883")
 _OIDS: Final = {"bigint": 20, "bytea": 17, "text": 25}
 _ESCAPED = re.compile("\1([\1\2])")
 _pack_header = struct.Struct(">5i").pack
@@ -140,6 +143,11 @@ def may_pass(error: psycopg.Error) -> bool:
     if error.sqlstate is None:
         return isinstance(error, psycopg.OperationalError)
     return error.sqlstate.startswith(_PASSING)
+
+
+def is_rejection(error: psycopg.Error) -> bool:
+    """Whether the server will reject the statement until an administrator changes something."""
+    return error.sqlstate is not None and not error.sqlstate.startswith(_PASSING + _FOR_SUCCESSOR)
 
 
 def describe(error: psycopg.Error) -> str:

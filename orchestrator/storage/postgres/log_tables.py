@@ -55,7 +55,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
                         dropped.add(day)
                         break
 
-        self._maintain(forget)
+        self._expire(forget)
         return limit if dropped else 0
 
     def _take_over(self, connection: PostgresConnection, run: str) -> None:

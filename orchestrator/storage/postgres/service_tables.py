@@ -5,6 +5,7 @@
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice
 
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.contents import CHUNK_ROWS
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, array
 from raytx.orchestrator.storage.postgres.days import Kept, days_of, drop_day, suffix_of, unless_read
@@ -17,6 +18,7 @@ from raytx.orchestrator.storage.tables import (
     PURGED,
     Columns,
     ServiceChanges,
+    StoreRejectedError,
 )
 
 # Expired days are examined again when the watermark has risen by this much.
@@ -63,7 +65,11 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
                 connection.rows(update, list(map(array, _LOCK_TYPES, columns)))
             write_meta(connection, self._store, *meta)
 
-        self._maintain(run)
+        try:
+            self._maintain(run)
+        except StoreRejectedError as error:
+            message = f"{self.name}: its state cannot be migrated, and is unchanged, as {error}"
+            raise DefiniteError(ErrorCode.DATA_DIR, message) from error
 
     def purge(self, watermark_ms: int, exempt: Collection[str]) -> bool:
         self._watermark_ms, self._exempt = watermark_ms, exempt
@@ -76,7 +82,7 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         if self._watermark_ms >= self._purged_ms + PURGE_EVERY_MS:
             self._purged_ms = self._watermark_ms
             if self._rewrites.candidates(self._days, self._watermark_ms):
-                self._maintain(self._drop_expired)
+                self._expire(self._drop_expired)
 
     def rollback(self) -> None:
         # Forget this write transaction's watermark, which never became durable.

@@ -9,6 +9,8 @@ owner of the previous number. Failures are handled as follows:
 - After a broken connection, the same write is sent again. If the first attempt was committed, this
   owner has already claimed the number, so nothing is written twice.
 - The owner waits for a server that is unavailable or full, as if the call were slow.
+- It also waits while the server rejects a statement, for example for lack of a privilege, because
+  a successor would fare no better. A rejected purge, erasure or state migration fails on its own.
 - If the database has lost synced commits, the owner reports how many and exits (`histories.py`).
 - If it has lost only unsynced commits, the owner exits without a report. A crash of one backend
   causes such a loss without changing the server's `ORIGIN`, so every new connection must find the
@@ -38,6 +40,7 @@ from raytx.orchestrator.storage.postgres.connection import (
     array,
     damaged,
     describe,
+    is_rejection,
     may_pass,
 )
 from raytx.orchestrator.storage.postgres.days import Rewrites, create_day
@@ -64,6 +67,7 @@ from raytx.orchestrator.storage.tables import (
     ServiceChanges,
     Sql,
     StoreError,
+    StoreRejectedError,
     StoreUnavailableError,
     SupersededError,
     Tables,
@@ -247,7 +251,7 @@ class PostgresTables(Tables, PostgresSql):
     def _send_turn(self, days: Sequence[int], decisions: int, arguments: Sequence[Any]) -> None:
         """Create the partitions for the given days, and commit the next write transaction."""
         for day in days:
-            self._maintain(partial(create_day, store=self._store, day=day))
+            self._run_turn(partial(create_day, store=self._store, day=day))
         self.rows(self._function.call, [*self._claim(decisions), *arguments])
 
     def _take_over(self, connection: PostgresConnection, run: str) -> None:
@@ -314,6 +318,26 @@ class PostgresTables(Tables, PostgresSql):
         return [self._store.number, self._turn + 1, self._owner, decisions, self._history]
 
     def _maintain(self, work: Callable[[PostgresConnection], object]) -> None:
+        """Like `_run_turn`, for work that can be put off; may raise `StoreRejectedError`."""
+
+        def attempt(connection: PostgresConnection) -> None:
+            try:
+                work(connection)
+            except psycopg.Error as error:
+                if is_rejection(error):
+                    raise StoreRejectedError(_describe_rejection(error)) from error
+                raise
+
+        self._run_turn(attempt)
+
+    def _expire(self, work: Callable[[PostgresConnection], object]) -> None:
+        """Delete expired rows, or keep them for now if the server rejects that."""
+        try:
+            self._maintain(work)
+        except StoreRejectedError as error:
+            log_event("purge_failed", level="WARNING", message=f"{self.name}: {error}")
+
+    def _run_turn(self, work: Callable[[PostgresConnection], object]) -> None:
         """Run statements that `TurnFunction` does not have, in a separate write transaction."""
 
         def turn(connection: PostgresConnection) -> None:
@@ -369,11 +393,12 @@ class PostgresTables(Tables, PostgresSql):
         return bool(connection.value(_HAS_TURN, [self._store.number, self._turn, self._owner]))
 
     def _note(self, error: psycopg.Error) -> None:
-        if not may_pass(error):
-            self._ended = StoreError(f"{self.name}: {describe(error)}")
+        problem = _describe_rejection(error) if is_rejection(error) else describe(error)
+        if not (may_pass(error) or is_rejection(error)):
+            self._ended = StoreError(f"{self.name}: {problem}")
         elif not self._problem:
-            log_event("store_unavailable", level="ERROR", message=f"{self.name}: {describe(error)}")
-        self._problem = describe(error)
+            log_event("store_unavailable", level="ERROR", message=f"{self.name}: {problem}")
+        self._problem = problem
 
     def _give_up(self, connection: PostgresConnection) -> NoReturn:
         """Stop this owner, because the store's latest claim is no longer this owner's."""
@@ -413,6 +438,13 @@ class PostgresTables(Tables, PostgresSql):
             connection.close()
 
 
+def _describe_rejection(error: psycopg.Error) -> str:
+    return (
+        f"PostgreSQL rejects a statement ({describe(error)}): correct the privileges, triggers, "
+        "constraints or publications of raytx's tables"
+    )
+
+
 class Statement(NamedTuple):
     """Writes one list of changes; `{p}` stands for the store's prefix, `{rows}` for the list."""
 
@@ -444,6 +476,7 @@ class TurnFunction:
     """The SQL function that performs one write transaction: a claim, then each list of changes.
 
     Each column of a list is passed as one array, so any number of rows takes one round trip. The
+    arrays are the fields of one record, because a function can have only 100 arguments. The
     function belongs to the program, not to the schema, so every owner recreates it by running
     `definition`. The statement `call` takes the arguments of `claim`, followed by `arguments` or
     `no_changes`. `unsynced_call` takes the same, and does not wait for the disk or a standby.
@@ -454,22 +487,23 @@ class TurnFunction:
             name: [type_of(column) for column in statement.columns]
             for name, statement in statements.items()
         }
-        types = _CLAIM_TYPES + [f"{one}[]" for some in self._types.values() for one in some]
-        numbers, body = count(len(_CLAIM_TYPES) + 1), []
+        fields = [f"?::{one}[]" for some in self._types.values() for one in some]
+        numbers, body = count(1), []
         for columns, text in statements.values():
-            arrays = [f"${next(numbers)}" for _ in columns]
+            arrays = [f"changes.f{next(numbers)}" for _ in columns]
             rows = f"unnest({', '.join(arrays)}) c({', '.join(columns)})"
             body.append(
                 f"IF {arrays[0]} IS NOT NULL THEN {text.format(p=prefix, rows=rows)}; END IF;\n"
             )
         self.definition = (
-            f"CREATE OR REPLACE FUNCTION {prefix}turn({', '.join(types)}) RETURNS void "
-            "LANGUAGE plpgsql AS $$ BEGIN\n"
+            f"CREATE OR REPLACE FUNCTION {prefix}turn({', '.join(_CLAIM_TYPES)}, changes record) "
+            "RETURNS void LANGUAGE plpgsql AS $$ BEGIN\n"
             f"IF NOT claim($1, $2, $3, $4, $5) THEN RETURN; END IF;\n{''.join(body)}END $$"
         )
-        self.call = f"SELECT {prefix}turn({', '.join(f'?::{one}' for one in types)})"
+        claim = ", ".join(f"?::{one}" for one in _CLAIM_TYPES)
+        self.call = f"SELECT {prefix}turn({claim}, ROW({', '.join(fields)}))"
         self.unsynced_call = f"{self.call}, set_config('synchronous_commit', 'off', true)"
-        self.no_changes = [None] * (len(types) - len(_CLAIM_TYPES))
+        self.no_changes = [None] * len(fields)
 
     def arguments(self, changes: object) -> list[Array | None]:
         found: list[Array | None] = []
