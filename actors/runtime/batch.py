@@ -20,7 +20,7 @@ from raytx.actors.runtime.ledger import Action, Fence, Key, Row, RowState, decid
 from raytx.actors.runtime.locking.locks import LockRow, LockTable
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.quantities import TooLittle
+from raytx.actors.runtime.quantities import AmountError, TooLittle
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store, decode_lock
@@ -809,14 +809,16 @@ def run_handler(
         `Refused` and `NotYet`.
 
     Raises:
-        RefusedRequest: the result cannot be stored.
+        RefusedRequest: the result cannot be stored, or the handler has used an invalid amount.
     """
     try:
         result = operation.start(command, state, request, answer)
-    except TooLittle as error:
+    except (TooLittle, AmountError) as error:
         # An external call's effect is undone only after a result, or a refusal by the handler.
         if operation.calls_outside:
             raise
+        if isinstance(error, AmountError):
+            raise RefusedRequest(ErrorCode.INVALID_INPUT, describe_failure(error)) from error
         result = Refused(ErrorCode.TOO_LITTLE, str(error))
     if isinstance(result, Refused if operation.locks else _NO_RESULTS):
         return result, None, None

@@ -33,18 +33,34 @@ class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reas
         return f"key {shown(self.key)!r} has {self.value}{held}; {needed}"
 
 
+class AmountError(Exception):
+    """An amount can never be taken or added, so a retry of its step would not help."""
+
+
+class AmountTypeError(AmountError, TypeError):
+    """An amount is not an `int`."""
+
+
+class AmountValueError(AmountError, ValueError):
+    """An amount is negative or too large."""
+
+
 def check_amount(method: str, key: str, amount: Any) -> None:
     call = f"state.{method}({shown(key)!r}, ...)"
     if not isinstance(amount, int) or isinstance(amount, bool):
-        raise TypeError(
+        raise AmountTypeError(
             f"{call}: the amount must be an int, not {type(amount).__name__}: count in whole "
             "units, such as cents"
         )
     if amount < 0:
         other = "add" if method == "take" else "take"
-        raise ValueError(f"{call}: the amount is negative: pass a positive one to state.{other}")
+        raise AmountValueError(
+            f"{call}: the amount is negative: pass a positive one to state.{other}"
+        )
     if amount > AMOUNT_MAX:
-        raise ValueError(f"{call}: a step can {method} at most {AMOUNT_MAX}: use a larger unit")
+        raise AmountValueError(
+            f"{call}: a step can {method} at most {AMOUNT_MAX}: use a larger unit"
+        )
 
 
 def checked_quantity(method: str, key: str, value: Any) -> int:

@@ -14,6 +14,7 @@ from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.locking.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.locking.runner import lock_row
+from raytx.actors.runtime.quantities import AmountError
 from raytx.actors.runtime.query import find_query
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
 from raytx.actors.runtime.state_migrations import migrated_copy
@@ -197,7 +198,10 @@ class ServiceBench:
         try:
             return fresh_context().run(run, operation, command, state)
         except RefusedRequest as error:
-            raise DefiniteError(*error.args) from None
+            cause = error.__cause__
+            raise (
+                cause if isinstance(cause, AmountError) else DefiniteError(*error.args)
+            ) from None
 
     def _start(self, operation: Operation, command: Command, state: str) -> Any:
         request, answer = _read_request(operation, command.request), None

@@ -407,7 +407,7 @@ def check_size(lock: LockRow) -> None:
     parts = {
         "its request": len(row.request),
         "its result": len(row.result),
-        f"its {len(keys)} keys": len(_encode([keys, lock.ranges])),
+        f"its {len(set(keys))} keys": len(_encode([keys, lock.ranges])),
     }
     if written:
         key = max(written, key=written.__getitem__)

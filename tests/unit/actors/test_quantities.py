@@ -185,3 +185,17 @@ def test_too_little_describes_the_shortage():
         PlainState().take("tea", 1)
     assert (caught.value.key, caught.value.needed, caught.value.value) == ("tea", 1, 0)
     assert str(TooLittle("tea", 2, 4, 3)) == "key 'tea' has 4, of which 3 are held; 2 are needed"
+
+
+@pytest.mark.parametrize("line", ["take q -1", "give q -1", f"give q {2**63}"])
+def test_an_impossible_amount_fails_its_step_at_once(rig, line):
+    (reply,) = rig.replies(prepare(1, "put a 1", line))
+    assert (reply.status.name, reply.code, rig.state) == ("NO", "E_INVALID_INPUT", {})
+    assert "('q', ...)" in reply.message
+
+
+def test_an_oversized_step_counts_each_quantity_once(rig, monkeypatch):
+    monkeypatch.setattr("raytx.actors.runtime.locking.keys_used.LOCK_ROW_BYTES_MAX", 100)
+    monkeypatch.setattr("raytx.actors.runtime.locking.keys_used.CARRIED_BYTES_MAX", 100)
+    (reply,) = rig.replies(prepare(1, *(f"give {n:0200} 1" for n in range(20))))
+    assert "its 20 keys" in reply.message
