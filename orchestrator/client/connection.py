@@ -64,6 +64,9 @@ from raytx.orchestrator.wire.records import encode
 RETRY_S = 0.05
 WAITING_MAX = 100_000
 FULL_RETRY_MS = 100
+# A backlog is sent in parts, this often. A shard judges a whole batch at once, so a single batch
+# could take the room of all other sagas. This many parts would fill the shard.
+BACKLOG_PAUSE_S, BACKLOG_PARTS = 0.025, 16
 # How long to wait for cancelled tasks. A task started by a user's callback may never finish.
 CANCEL_S_MAX = 2.0
 # How long requests may be collected into one batch. A call to a shard stays open until some
@@ -241,9 +244,13 @@ class Connection:
             return OverloadedError(
                 f"this client already has {sent} unanswered requests", FULL_RETRY_MS
             )
-        if not self._full_until_s and not self._down_until_s:
+        if not (self._full_until_s or self._down_until_s or self._admission.backlogs):
             return None
         shard, now_s = partition_of_key(key) % self._shards, self._now_s()
+        # Submits that wait for their turn count towards the limit, but not for other sagas.
+        if (shard, saga) in self._admission.backlogs and self.waiting >= self._waiting_max:
+            why = f"this client already has {self.waiting} unanswered requests"
+            return OverloadedError(why, FULL_RETRY_MS)
         if (left_s := self._full_until_s.get((shard, saga), 0.0) - now_s) > 0:
             why = f"shard {shard} has reported that it is full for {saga}"
             return OverloadedError(why, int(left_s * 1000) + 1)
@@ -295,6 +302,9 @@ class Connection:
         if wake:
             self._loop.call_soon(self._flush)
         return request.number
+
+    def awaits_admission(self, key: str) -> bool:
+        return key in self._admission.keys
 
     def is_in_doubt(self, number: int) -> bool:
         return number in self._in_doubt
@@ -440,10 +450,11 @@ class Connection:
     def _admit(self) -> None:
         now_s = self._now_s()
         room = self._waiting_max - (len(self._handles) - len(self._admission))
-        if admitted := self._admission.take(room, now_s):
+        part = max(1, self._waiting_max // self._shards // BACKLOG_PARTS)
+        if admitted := self._admission.take(room, now_s, part):
             self._send([*admitted])
         for number in self._admission.take_ended(now_s):
-            text = "the deployment was still full after wait_ms"
+            text = "the deployment was still full after wait_ms or, without it, the deadline"
             self._refuse(number, OverloadedError(text, FULL_RETRY_MS))
         if self._admission_timer is not None:
             self._admission_timer.cancel()
@@ -489,8 +500,12 @@ class Connection:
         return False
 
     def _rejected(self, shard: int, message: OutcomeMessage) -> None:
-        if message.retry_after_ms:
-            slot = shard, getattr(self._requests.get(message.number), "saga", "")
+        request = self._requests.get(message.number)
+        if message.wait_ms and isinstance(request, SubmitRequest):
+            if self._admission.join_backlog(request, message, self._now_s()):
+                return
+        elif message.retry_after_ms:
+            slot = shard, getattr(request, "saga", "")
             until_s = self._now_s() + message.retry_after_ms / 1000
             if message.code == ErrorCode.OVERLOADED:
                 self._full_until_s[slot] = until_s
@@ -557,7 +572,11 @@ class Connection:
 
 
 class AdmissionQueue:
-    """Submits that wait until their shard has room for their saga, oldest first."""
+    """Submits that wait until their shard has room for their saga, oldest first.
+
+    A submit waits because its caller has asked for that, or because it belongs to a burst that the
+    shard is working through. For a burst, `backlogs` has the time at which to send the next part.
+    """
 
     def __init__(
         self, full_until_s: Mapping[Slot, float], shard_of: Callable[[SubmitRequest], int]
@@ -570,6 +589,8 @@ class AdmissionQueue:
         # A heap of (deadline, request number).
         self._deadlines: list[tuple[float, int]] = []
         self._queued: set[int] = set()
+        self.backlogs: dict[Slot, float] = {}
+        self.keys: set[str] = set()
 
     def __len__(self) -> int:
         return len(self._queued)
@@ -581,6 +602,7 @@ class AdmissionQueue:
         if len(self._deadlines) > 2 * len(self._requests) + _STALE_ENDS_MAX:
             self._deadlines = sorted((end, number) for number, (_, end) in self._requests.items())
         self._requests[request.number] = (request, end_s)
+        self.keys.add(request.key)
         heapq.heappush(self._deadlines, (end_s, request.number))
         self._queue_of(request).append(request)
         self._queued.add(request.number)
@@ -594,27 +616,48 @@ class AdmissionQueue:
         self._queued.add(number)
         return True
 
+    def join_backlog(self, request: SubmitRequest, refusal: OutcomeMessage, now_s: float) -> bool:
+        """Queue a request that may wait for its turn, or return False if its time is over."""
+        if is_new := request.number not in self:
+            self.add(request, now_s + refusal.wait_ms / 1000)
+        elif not self.put_back(request.number, now_s):
+            return False
+        next_s = now_s + refusal.retry_after_ms / 1000
+        slot = self._shard_of(request), request.saga
+        # Newcomers must not keep putting off those that wait already.
+        self.backlogs[slot] = self.backlogs.get(slot, next_s) if is_new else next_s
+        return True
+
     def regroup(self) -> None:
         """Sort the submits into new queues after the number of shards has changed."""
         self._queues.clear()
+        self.backlogs.clear()
         for number, (request, _) in self._requests.items():
             if number in self._queued:
                 self._queue_of(request).append(request)
 
     def forget(self, number: int) -> None:
-        self._requests.pop(number, None)
-        self._queued.discard(number)
+        if found := self._requests.pop(number, None):
+            self.keys.discard(found[0].key)
+            self._queued.discard(number)
 
-    def take(self, count: int, now_s: float) -> list[SubmitRequest]:
+    def take(self, count: int, now_s: float, backlog_part: int) -> list[SubmitRequest]:
         taken: list[SubmitRequest] = []
         for slot, queue in list(self._queues.items()):
-            while queue and len(taken) < count and self._full_until_s.get(slot, 0.0) <= now_s:
+            if self._opens_s(slot) > now_s:
+                continue
+            limit = count
+            if slot in self.backlogs:
+                limit = min(count, len(taken) + backlog_part)
+                self.backlogs[slot] = now_s + BACKLOG_PAUSE_S
+            while queue and len(taken) < limit:
                 request = queue.popleft()
                 if request.number in self._queued:
                     self._queued.discard(request.number)
                     taken.append(request)
             if not queue:
                 del self._queues[slot]
+                self.backlogs.pop(slot, None)
         return taken
 
     def take_ended(self, now_s: float) -> list[int]:
@@ -628,8 +671,11 @@ class AdmissionQueue:
 
     def next_s(self, now_s: float) -> float:
         """Return when to check the queue again, if no answer frees capacity before then."""
-        untils = (self._full_until_s.get(slot, 0.0) for slot in self._queues)
+        untils = map(self._opens_s, self._queues)
         return min([self._deadlines[0][0], *(until_s for until_s in untils if until_s > now_s)])
+
+    def _opens_s(self, slot: Slot) -> float:
+        return max(self._full_until_s.get(slot, 0.0), self.backlogs.get(slot, 0.0))
 
     def _queue_of(self, request: SubmitRequest) -> deque[SubmitRequest]:
         return self._queues.setdefault((self._shard_of(request), request.saga), deque())

@@ -64,6 +64,9 @@ class Shards(Protocol):
     def forget(self, number: int) -> None:
         """Stop sending a request."""
 
+    def awaits_admission(self, key: str) -> bool:
+        """Return whether an unanswered submit with this key has had to wait for room."""
+
     def is_in_doubt(self, number: int) -> bool:
         """Return whether a request was sent twice, in which case another copy may still execute."""
 
@@ -276,16 +279,20 @@ class Follower:
 
     async def _signal(self, make: Callable[[int], SignalRequest], wait_ms: int) -> str:
         until_s, delays = self._loop.time() + wait_ms / 1000, backoff(RETRY_S_MIN, RETRY_S_MAX)
-        is_in_doubt = False
+        is_in_doubt, key = False, make(0).key
         while True:
+            # The event overtakes a submit that waits for its turn.
+            is_early = self._shards.awaits_admission(key)
             message, was_repeated = await self._ask(make)
+            is_early |= self._shards.awaits_admission(key)
             assert message is not None
             is_in_doubt |= was_repeated
             if message.status is OutcomeStatus.ACCEPTED:
                 self.hurry(message.transaction)
                 return message.transaction
             left_s = until_s - self._loop.time()
-            if message.status is OutcomeStatus.RETRY:
+            is_overtaking = is_early and message.code == ErrorCode.UNKNOWN
+            if message.status is OutcomeStatus.RETRY or is_overtaking:
                 await asyncio.sleep(next(delays))
             elif message.code == ErrorCode.UNKNOWN and left_s > 0:
                 await asyncio.sleep(min(next(delays), left_s))

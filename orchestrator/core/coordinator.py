@@ -15,6 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core import admission, inquiries
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.deferrals import Deferrals
@@ -498,9 +500,13 @@ class Coordinator:
         """The sagas that are refused as overloaded, each with its retry delay in ms.
 
         A saga that needs an unavailable service is not included, because it is refused with a
-        different code.
+        different code. Nor is a saga whose submits may wait for their turn.
         """
-        return {saga: admission.retry_after_ms(len(self._open)) for saga in self.overloaded}
+        return {
+            saga: admission.retry_after_ms(len(self._open))
+            for saga in self.overloaded
+            if not (self._overload_of(saga) or self._full_shard()).is_moving
+        }
 
     @property
     def overloaded(self) -> dict[str, str]:
@@ -570,15 +576,10 @@ class Coordinator:
             if request.saga not in self._overloads:
                 self._overloads[request.saga] = self._overload_of(request.saga)
             overload = self._overloads[request.saga]
-        if overload is not None or slots >= self._open_max:
-            service, why = overload or ("", _SHARD_IS_FULL)
-            return rejection(
-                caller,
-                ErrorCode.OVERLOADED,
-                why,
-                admission.retry_after_ms(len(self._open)),
-                service,
-            )
+        if overload is None and slots >= self._open_max:
+            overload = self._overloads[request.saga] = self._full_shard()
+        if overload is not None:
+            return self._reject_overloaded(caller, request, overload)
         try:
             saga, data, business_key, labels = admission.check(self._chosen, request)
         except DefiniteError as error:
@@ -618,6 +619,20 @@ class Coordinator:
             caller, rejection(caller, ErrorCode.PAUSED, _PAUSED, admission.PAUSED_RETRY_MS)
         )
 
+    def _reject_overloaded(
+        self, caller: ReplyTo, request: SubmitRequest, overload: Overload
+    ) -> OutcomeMessage:
+        retry_ms = admission.retry_after_ms(len(self._open))
+        refusal = rejection(caller, ErrorCode.OVERLOADED, overload.why, retry_ms, overload.service)
+        if overload.is_moving and (saga := self._chosen.get(request.saga)):
+            return replace(refusal, wait_ms=request.duration_ms or saga.deadline_ms)
+        return refusal
+
+    def _full_shard(self) -> Overload:
+        """A full shard soon has room if some of its transactions only await acknowledgements."""
+        is_moving = any(txn.decided and txn.is_applied for txn in self._open.by_id.values())
+        return Overload("", _SHARD_IS_FULL, is_moving)
+
     def _overload_of(self, saga: str) -> Overload | None:
         """Return the overload that blocks this saga, or None if there is none."""
         if (count := len(self._open.parents.get(saga, ()))) >= self._waiting_max * PARKED_PER_SLOT:
@@ -631,6 +646,7 @@ class Coordinator:
             self._needs.get(saga, admission.NO_NEEDS).operations,
             self._waiting_max,
             self._outside_max,
+            self._call.now_ms,
         )
 
     def _new_transaction(

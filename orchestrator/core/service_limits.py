@@ -19,15 +19,21 @@ from raytx.orchestrator.wire.messages import Kind
 # A reply counts as late after this multiple of the average response time.
 SLOW_FACTOR = 3
 SLOW_MS_MAX = 5_000
+# A full bulkhead has stalled if none of its steps is answered for this long.
+STALLED_MS = 5_000
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _SENT = Phase.SENT
 
 
 class Overload(NamedTuple):
-    """A service that blocks new transactions because too many steps are waiting for it."""
+    """A service that blocks new transactions because too many steps are waiting for it.
+
+    While that backlog `is_moving`, new transactions wait in their clients instead of failing.
+    """
 
     service: str
     why: str
+    is_moving: bool = False
 
 
 class BreakerReport(NamedTuple):
@@ -61,6 +67,9 @@ class ServiceLimits:
         self.open_breakers = 0
         self._policy, self._log = policy, log
         self._services: dict[str, ServiceLoad] = {}
+        # When each bulkhead was first found full since its last answer, by service and operation.
+        # The operation is "" for the steps that wait for the service itself.
+        self._full_since_ms: dict[tuple[str, str], int] = {}
 
     @property
     def services(self) -> Mapping[str, ServiceLoad]:
@@ -102,6 +111,9 @@ class ServiceLimits:
             load.answer_ms += (took_ms - load.answer_ms) / 8
         elif attempt == progress.attempt:
             (load.poll_budget if progress.waits else load.budget).answered()
+        if self._full_since_ms:
+            self._full_since_ms.pop((progress.step.service, ""), None)
+            self._full_since_ms.pop((progress.step.service, progress.step.operation), None)
         if load.breaker.has_failures:
             self._report_to_breaker(load, progress, now_ms)
         progress.stop_awaiting()
@@ -185,7 +197,7 @@ class ServiceLimits:
         return {name: self._report(load.breaker) for name, load in sorted(self._services.items())}
 
     def find_overload(
-        self, operations: Iterable[tuple[str, str]], waiting_max: int, outside_max: int
+        self, operations: Iterable[tuple[str, str]], waiting_max: int, outside_max: int, now_ms: int
     ) -> Overload | None:
         """The first of these (service, operation) pairs for which too many steps wait."""
         for name, operation in operations:
@@ -193,7 +205,8 @@ class ServiceLimits:
             if found is None:
                 continue
             if found.waiting >= waiting_max:
-                return Overload(name, f"too many transactions are waiting for {name}")
+                why = f"too many transactions are waiting for {name}"
+                return Overload(name, why, self._is_moving(name, "", now_ms))
             if (
                 found.awaiting_outside
                 and (count := found.awaiting_outside[operation]) >= outside_max
@@ -203,7 +216,8 @@ class ServiceLimits:
                     if found.has_locks
                     else f"external calls that {operation!r} of {name} has made"
                 )
-                return Overload(name, f"{count} transactions are waiting for {what}")
+                why = f"{count} transactions are waiting for {what}"
+                return Overload(name, why, self._is_moving(name, operation, now_ms))
         return None
 
     def may_find_overload(self, waiting_max: int, outside_max: int) -> bool:
@@ -225,6 +239,9 @@ class ServiceLimits:
                 f"the bulkheads count {dict(counted)} and {self.awaiting_outside} external calls, "
                 f"but the steps give {dict(waiting)} and {outside}"
             )
+
+    def _is_moving(self, service: str, operation: str, now_ms: int) -> bool:
+        return now_ms - self._full_since_ms.setdefault((service, operation), now_ms) < STALLED_MS
 
     def _load_of(self, progress: StepProgress) -> ServiceLoad:
         name = progress.step.service

@@ -492,6 +492,8 @@ class OutcomeMessage(Wire, frozen=True):
     is_forgotten: bool = False
     # With REJECTED, the field that is at fault.
     field: str = ""
+    # With E_OVERLOADED, how long the client should let the submit wait for its turn.
+    wait_ms: int = 0
 
 
 class OutcomeBatch(Wire, frozen=True):

@@ -272,9 +272,9 @@ def test_an_overload_names_its_service_and_other_sagas_continue() -> None:
     )
     (outcome,) = outcomes(bench.core.loaded(lookup, None, NOW_MS))
     assert (outcome.code, outcome.service, outcome.retry_after_ms) == ("E_OVERLOADED", "A", 10)
-    assert bench.core.full_ms == {"sample": 10}
+    assert set(bench.core.overloaded) == {"sample"}
     bench.reply(commands(first[0])[0], Status.YES)
-    assert bench.core.full_ms == {}
+    assert bench.core.overloaded == {}
     assert bench.submit(number=3, key="k3").records
 
 
@@ -352,22 +352,22 @@ def test_service_limits_count_each_step_once_and_measure_first_attempts() -> Non
     service_limits.on_send(progress, policy, 2_000)
     a = [("A", "a")]
     assert (
-        service_limits.find_overload([("Z", "z"), *a], 1, 1).service,
-        service_limits.find_overload(a, 2, 1),
+        service_limits.find_overload([("Z", "z"), *a], 1, 1, 0).service,
+        service_limits.find_overload(a, 2, 1, 0),
         progress.first_sent_ms,
     ) == ("A", None, 1_000)
     service_limits.on_answer(progress, 1, 5_000)
-    assert service_limits.find_overload(a, 1, 1) is None
+    assert service_limits.find_overload(a, 1, 1, 0) is None
     progress.stop_awaiting()
     assert timeout_ms(progress, 3_000) == 3 * (5_000 - 1_000) // 8
-    assert service_limits.find_overload(a, 1, 1).service == "A"
+    assert service_limits.find_overload(a, 1, 1, 0).service == "A"
     for _ in range(50):
         service_limits.on_answer(progress, 1, 100_000)
     assert timeout_ms(progress, 3_000) == SLOW_MS_MAX
     parked = StepProgress(step("b"))
     parked.parked = True
     assert timeout_ms(parked, 1) == policy.backoff_ms_max
-    assert service_limits.find_overload([("B", "b")], 1, 1) is None
+    assert service_limits.find_overload([("B", "b")], 1, 1, 0) is None
 
 
 def test_only_an_answer_to_the_latest_retry_allows_more_retries() -> None:

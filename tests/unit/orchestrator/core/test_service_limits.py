@@ -8,7 +8,7 @@ import pytest
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.core.service_limits import ServiceLimits
+from raytx.orchestrator.core.service_limits import STALLED_MS, ServiceLimits
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
@@ -143,6 +143,9 @@ def test_a_refusal_caused_by_a_service_names_that_service() -> None:
         "pay",
     )
     assert outcome.retry_after_ms > 0
+    assert (outcome.wait_ms > 0, world.core.full_ms) == (True, {})
+    # Once the backlog has stalled, submits no longer wait for their turn.
+    world.core.submit([], world.now_ms + STALLED_MS)
     assert world.core.full_ms == {"order": outcome.retry_after_ms}
 
 

@@ -168,7 +168,7 @@ def test_slow_external_calls_block_only_the_sagas_that_use_them() -> None:
         refused.message
         == f"{OUTSIDE_MAX} transactions are waiting for external calls that 'call' of bank has made"
     )
-    assert set(shard.core.full_ms) == {"call", "twice"}
+    assert set(shard.core.overloaded) == {"call", "twice"}
     # These transactions use the same service, but make no slow call.
     for _ in range(100):
         number = shard.submit("look")
@@ -176,7 +176,7 @@ def test_slow_external_calls_block_only_the_sagas_that_use_them() -> None:
         assert shard.told[number].status is OutcomeStatus.COMMITTED
         shard.say(shard.sent[-1][1], Status.ACK)
     shard.say(shard.sent[0][1], Status.YES)
-    assert shard.core.full_ms == {}
+    assert shard.core.overloaded == {}
     assert shard.submit("call") not in shard.told
 
 
@@ -221,7 +221,7 @@ def test_slow_calls_after_the_commit_keep_nothing_out() -> None:
     for _, command in list(shard.sent):
         assert command.kind is Kind.PERFORM
         shard.say(command, Status.WORKING, 1)
-    assert shard.core.full_ms == {}
+    assert shard.core.overloaded == {}
 
 
 @pytest.mark.parametrize(
@@ -242,11 +242,11 @@ def test_every_slow_call_counts_for_its_operation_at_its_service(
     assert {command.kind for command in slow} == {kind}
     for command in slow:
         shard.say(command, Status.WORKING, 1)
-    assert set(shard.core.full_ms) == kept_out
+    assert set(shard.core.overloaded) == kept_out
     for name in kept_out:
         assert "waiting for external calls" in shard.told[shard.submit(name)].message
     shard.say(slow[0], Status.YES if kind is Kind.PREPARE else Status.ACK)
-    assert shard.core.full_ms == {}
+    assert shard.core.overloaded == {}
 
 
 def test_failing_external_calls_block_only_the_sagas_that_use_them() -> None:
@@ -258,7 +258,7 @@ def test_failing_external_calls_block_only_the_sagas_that_use_them() -> None:
         for _, command in shard.sent[:]:
             if command.kind is kind:
                 shard.say(command, Status.ERROR, 1, "E_SERVICE_ERROR")
-        assert set(shard.core.full_ms) == {"call", "twice"}
+        assert set(shard.core.overloaded) == {"call", "twice"}
         assert shard.told[shard.submit("call")].code == "E_OVERLOADED"
         assert shard.submit("look") not in shard.told
         shard.say(shard.sent[-1][1], Status.YES)
@@ -269,7 +269,7 @@ def test_failing_external_calls_block_only_the_sagas_that_use_them() -> None:
     assert (
         shard.core.open_count,
         shard.core.service_limits.awaiting_outside,
-        shard.core.full_ms,
+        shard.core.overloaded,
     ) == (0, 0, {})
 
 
