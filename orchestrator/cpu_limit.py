@@ -12,13 +12,14 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from math import inf
 from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from raytx.orchestrator.interruption import Force, Interruption, Stack
+from raytx.orchestrator.interruption import Force, Interruption, Stack, trace_empty_loop
 from raytx.orchestrator.threads import DEBUGGERS, caller_in_this_thread, module_of, stack_of
 from raytx.orchestrator.time_limit import TimeLimit, TookTooLongError
 
@@ -28,7 +29,13 @@ CHECK_S: Final = 0.1
 # An interruption may leave a cache half filled. A function that has never been interrupted
 # therefore gets at least this much time, so that it can load something on first use.
 FIRST_S_MIN = 3.0
+# A loop that sleeps or polls uses little CPU time, so the elapsed time has a limit too.
 WAIT_S_MAX = 10.0
+# Code that keeps catching RecursionError leaves no room on the stack for a trace function, which
+# even crashes Python 3.11. Deep calls therefore get these frames, and are stopped before they use
+# them up.
+_SPARE_FRAMES: Final = 200
+_ARMED_CHECKS: Final = 100
 _EXCUSED: Final = (*DEBUGGERS, "importlib._bootstrap")
 # `Tx.log` is a logger of loguru.
 _OWN: Final = ("raytx.", "loguru.")
@@ -46,7 +53,7 @@ class CpuLimit(TimeLimit):
     """
 
     def __init__(self) -> None:
-        self.seconds, self._wait_s_max, self.is_overdue = inf, inf, False
+        self.seconds, self._only_reads, self.is_overdue = inf, False, False
         self._thread, self._cpu_s = threading.get_ident(), _cpu_clock()
         self._call_soon = caller_in_this_thread()
         self._is_running = self._is_checking = False
@@ -68,9 +75,9 @@ class CpuLimit(TimeLimit):
     def run(self, seconds: float, work: Callable[[], T]) -> T | None:
         """Call a function that only reads; return its result, or None if it was interrupted.
 
-        Nothing depends on such a call, so it is also interrupted after `WAIT_S_MAX` of any kind.
+        Nothing depends on such a call, so even its waits in raytx count towards `WAIT_S_MAX`.
         """
-        self._wait_s_max = WAIT_S_MAX
+        self._only_reads = True
         try:
             # An exception raised at the start of an `except` block leaves the original exception
             # marked as "being handled". Running the work in a generator keeps that state from
@@ -80,7 +87,11 @@ class CpuLimit(TimeLimit):
         except TookTooLongError:
             return None
         finally:
-            self._wait_s_max = inf
+            self._only_reads = False
+
+    def renew(self) -> None:
+        if self._usage is not None and self._interruption is None:
+            self._usage.app_s = self._usage.app_checks = 0
 
     def interrupt(self) -> None:
         if self._is_running:
@@ -105,13 +116,30 @@ class CpuLimit(TimeLimit):
             return
         is_known = stack.app[0].f_code in self._runaways
         seconds = self.seconds if is_known else max(self.seconds, FIRST_S_MIN)
-        if usage.app_s >= seconds or usage.checks * CHECK_S >= self._wait_s_max:
+        checks = usage.checks if self._only_reads else usage.app_checks
+        if usage.app_s >= seconds or checks * CHECK_S >= WAIT_S_MAX:
+            self._press(usage, stack)
+
+    def _press(self, usage: _Usage, stack: Stack) -> None:
+        """Have the call's thread run `_tighten`."""
+        trace_empty_loop(stack.frames[0])
+        is_armed = self._interruption is not None and self._interruption.is_armed
+        usage.armed_checks = usage.armed_checks + 1 if is_armed else 0
+        # On Python 3.11, this uses up the thread's next trace event, and a slow loop has few of
+        # them. An armed interruption is therefore renewed only now and then.
+        if usage.armed_checks % _ARMED_CHECKS == 0:
+            if not usage.is_deep and len(stack.frames) > sys.getrecursionlimit() // 3:
+                usage.is_deep = True
+                sys.setrecursionlimit(sys.getrecursionlimit() + _SPARE_FRAMES)
             self._call_soon(self._tighten)
 
     def _tighten(self) -> None:
         """Begin the interruption, or use more force. This runs in the call's thread."""
         if not self._is_running:
             sys.settrace(self._tracer)
+        elif self._usage is not None and self._usage.is_deep:
+            with suppress(TookTooLongError):
+                self.interrupt()
         elif self._interruption is None:
             self._interruption = Interruption(_CALL)
             self._interruption.apply(Force.AT_RAYTX)
@@ -121,6 +149,8 @@ class CpuLimit(TimeLimit):
     def _end_observed_call(self) -> None:
         while self._is_checking:
             time.sleep(0)
+        if self._usage is not None and self._usage.is_deep:
+            sys.setrecursionlimit(sys.getrecursionlimit() - _SPARE_FRAMES)
         interruption = self._interruption
         self._usage, self._interruption, self.is_overdue = None, None, False
         if interruption is None:
@@ -140,7 +170,8 @@ class _Usage:
 
     def __init__(self, cpu_s: float) -> None:
         self.total_s = self.app_s = 0.0
-        self.checks, self._cpu_s = 0, cpu_s
+        self.is_deep, self.armed_checks = False, 0
+        self.checks, self.app_checks, self._cpu_s = 0, 0, cpu_s
         self._own_call: FrameType | None = None
 
     def add(self, cpu_s: float, stack: Stack) -> None:
@@ -154,6 +185,7 @@ class _Usage:
         is_own = before is not None and before is self._own_call
         if stack.app and not _is_excused(stack.frames):
             self.checks += 1
+            self.app_checks += self._own_call is None
             self.app_s += 0 if is_own else used_s
 
 

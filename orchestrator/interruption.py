@@ -7,6 +7,7 @@ can therefore end a process that is stuck in a library or in a function written 
 
 from __future__ import annotations
 
+import dis
 import sys
 import time
 import traceback
@@ -25,6 +26,7 @@ _CALLS_MAX: Final = 1_000
 # Code that continues for longer after the exception, in CPU time or in all, must have caught it.
 _CLEANUP_CPU_S_MAX: Final = 0.1
 _CLEANUP_S_MAX: Final = 3.0
+_JUMP_TO_ITSELF: Final = bytes([dis.opmap["JUMP_BACKWARD"], 1])
 
 
 class Force(IntEnum):
@@ -49,7 +51,13 @@ class Stack:
         self.frames = list(takewhile(lambda frame: frame.f_code is not base, frames))
         files = [frame.f_code.co_filename for frame in reversed(self.frames)]
         self.is_app_file = app_test(files)
-        self.app = [frame for frame in self.frames if self.is_app_file(frame.f_code.co_filename)]
+        self.app = [frame for frame in self.frames if self._is_app(frame)]
+
+    def _is_app(self, frame: FrameType) -> bool:
+        # Code from `exec` belongs to its caller.
+        while frame.f_code.co_filename == "<string>" and frame.f_back is not None:
+            frame = frame.f_back
+        return self.is_app_file(frame.f_code.co_filename)
 
 
 class Interruption:
@@ -70,6 +78,11 @@ class Interruption:
         # The frames that have one of this object's trace functions.
         self._traced: set[FrameType] = set()
 
+    @property
+    def is_armed(self) -> bool:
+        """Whether more force would not help, because the next round of any loop will raise."""
+        return self._force >= (Force.AT_LOOPS if self.stopped is None else Force.ANYWHERE)
+
     def apply(self, force: Force) -> None:
         """Raise `TookTooLongError` at the next place that the force allows."""
         self._force, self._stack = force, Stack(frames_from(sys._getframe(1)), self._base)  # noqa: SLF001 - `inspect` is no more portable
@@ -79,7 +92,7 @@ class Interruption:
                 frame.f_trace = _LoopWatch(self)
             elif force is Force.ANYWHERE and not isinstance(frame.f_trace, _Trap):
                 frame.f_trace = _Trap(self._traced, frame)
-        sys.settrace(_ignore if force is Force.ANYWHERE else self._on_call)
+        sys.settrace(self._trap_call if force is Force.ANYWHERE else self._on_call)
 
     def tighten(self) -> None:
         """Use more force, unless the app may still be running its `finally` and `with` blocks."""
@@ -109,6 +122,12 @@ class Interruption:
         for frame in frames:
             frame.f_trace = None
 
+    def _trap_call(self, frame: FrameType, _event: str, _argument: Any) -> Any:
+        if not self._stack.is_app_file(frame.f_code.co_filename):
+            return None
+        self._traced.add(frame)
+        return _Trap(self._traced, frame)
+
     def _on_call(self, frame: FrameType, _event: str, _argument: Any) -> Any:
         is_app_file = self._stack.is_app_file
         if is_app_file(frame.f_code.co_filename):
@@ -126,6 +145,23 @@ class Interruption:
         return None
 
 
+def trace_empty_loop(frame: FrameType) -> None:
+    """Make a frame call its trace function even in `while True: pass`; any thread may call this.
+
+    On one line, that loop is a jump to itself, for which Python 3.11 reports no line.
+    """
+    if _is_in_empty_loop(frame):
+        frame.f_trace_opcodes = True
+
+
+def _is_in_empty_loop(frame: FrameType) -> bool:
+    return frame.f_code.co_code.startswith(_JUMP_TO_ITSELF, frame.f_lasti)
+
+
+def _begins_line(frame: FrameType, event: str) -> bool:
+    return event == "line" or (event == "opcode" and _is_in_empty_loop(frame))
+
+
 class _LoopWatch:
     """A frame's trace function that raises when the frame jumps back to a line that it has run."""
 
@@ -134,7 +170,7 @@ class _LoopWatch:
         self._seen: set[int] = set()
 
     def __call__(self, frame: FrameType, event: str, _argument: Any) -> _LoopWatch:
-        if event == "line":
+        if _begins_line(frame, event):
             offset, last, self._last = frame.f_lasti, self._last, frame.f_lasti
             if offset <= last and offset in self._seen:
                 self._interruption.stop(frame)
@@ -154,8 +190,8 @@ class _Trap:
 
     # This method is static, because the traceback would otherwise keep `self` alive.
     @staticmethod
-    def __call__(_frame: FrameType, event: str, _argument: Any) -> None:
-        if event == "line":
+    def __call__(frame: FrameType, event: str, _argument: Any) -> None:
+        if _begins_line(frame, event):
             raise TookTooLongError
 
     def __del__(self) -> None:

@@ -32,6 +32,9 @@ class TimeLimit:
         """Call a function; raise `TookTooLongError` after an interruption, even a caught one."""
         return work(*arguments)
 
+    def renew(self) -> None:
+        """Give the current call its whole time again, because it turns to other code."""
+
     def interrupt(self) -> None:
         """Irrevocably interrupt the current call, if any, from the call's own thread."""
         raise TookTooLongError

@@ -90,6 +90,30 @@ def test_a_call_that_never_returns_is_interrupted_without_affecting_the_next_cal
         assert limit.call(10, lambda number=number: number) == number
 
 
+@pytest.mark.parametrize(
+    "body",
+    [
+        "while True: pass",
+        "while True: continue",
+        "exec('while True: pass')",
+        "while True: time.sleep(0.02)",
+        "try:\n  while True: pass\n finally:\n  while True: pass",
+        "try: work()\n except Exception: work()\n work()",
+    ],
+)
+def test_every_form_of_endless_loop_is_interrupted(limit, monkeypatch, body) -> None:
+    monkeypatch.setattr(cpu_limit, "WAIT_S_MAX", 0.5)
+    module, depth = {"time": time}, sys.getrecursionlimit()
+    exec(compile(f"def work():\n {body}", __file__, "exec"), module)
+    with pytest.raises(TookTooLongError):
+        limit.call(1_000, module["work"])
+    assert sys.getrecursionlimit() == depth
+
+
+def test_a_renewed_call_has_its_whole_time_again(limit) -> None:
+    assert limit.call(0.1, lambda: [limit.renew() or compute(0.02) for _ in range(10)]) == [7] * 10
+
+
 def test_a_call_that_returns_just_at_the_limit_does_not_affect_later_code(limit) -> None:
     # The exception can reach this point only if `run` lets it escape.
     found = {limit.run(0.001, partial(compute, number / 1_000)) for number in range(40)}
@@ -101,7 +125,10 @@ def test_other_exceptions_reach_the_caller(limit) -> None:
         limit.run(SECONDS, lambda: 1 // 0)
 
 
-def test_waiting_and_other_threads_do_not_count(limit) -> None:
+def test_waiting_and_other_threads_do_not_count(limit, monkeypatch) -> None:
+    # The fixture checks far more often than every `CHECK_S`.
+    monkeypatch.setattr(cpu_limit, "WAIT_S_MAX", 1e9)
+
     def waits() -> str:
         other = threading.Thread(target=compute, args=[20 * SECONDS])
         other.start()
