@@ -1,12 +1,10 @@
 """Drives an app's coroutine directly, with a time limit and without access to an event loop."""
 
 import asyncio
-import dis
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import Context
-from itertools import pairwise
-from types import CodeType, FrameType, ModuleType
+from types import CodeType, FrameType
 from typing import Any, NoReturn, TypeVar
 
 import msgspec
@@ -42,41 +40,8 @@ def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
     return [one for one in coroutines if one.cr_frame is not None]
 
 
-def mentions(coroutines: Iterable[Any], kind: type) -> bool:
-    """Whether suspended coroutines, or those that they await, run app code that names a class.
-
-    Code names the class if it spells out the name, or if its module has imported the class. A
-    wildcard import does not count, and neither does another class of the same name.
-    """
-    name, public = kind.__name__, set(sys.modules["raytx"].__all__)
-    for frame in frames_of(coroutines):
-        code, names = frame.f_code, frame.f_globals
-        if str(names.get("__name__")).startswith("raytx.orchestrator."):
-            continue
-        if name in code.co_freevars or (name in code.co_names and _may_mean(frame, kind)):
-            return True
-        wildcard = name if names.keys() >= public else None
-        for value in [value for key, value in list(names.items()) if key != wildcard]:
-            if value is kind or (type(value) is tuple and any(one is kind for one in value)):
-                return True
-    return False
-
-
-def _may_mean(frame: FrameType, kind: type) -> bool:
-    """Whether a frame's code may mean this class, and not a namesake, when it uses the name."""
-    name, names = kind.__name__, frame.f_globals
-    if names.get(name) is kind:
-        return True
-    for before, use in pairwise(dis.get_instructions(frame.f_code)):
-        if use.opcode not in dis.hasname or use.argval != name:
-            continue
-        scope = names if use.opname == "LOAD_GLOBAL" else {}
-        if use.opname == "LOAD_ATTR" and before.opname == "LOAD_GLOBAL":
-            owner = names.get(before.argval)
-            scope = vars(owner) if type(owner) is ModuleType else {}
-        if scope.get(name, kind) is kind:
-            return True
-    return False
+def is_being_handled(error: BaseException) -> bool:
+    return sys.exception() is error
 
 
 def frames_of(awaitables: Iterable[Any]) -> Iterator[FrameType]:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.orchestrator.coroutines import CallSite, unfinished
+from raytx.orchestrator.coroutines import CallSite, is_being_handled, unfinished
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.saga import NAME, Saga, check_key
 from raytx.orchestrator.errors import DefiniteError
@@ -82,6 +82,8 @@ class FlowStep(msgspec.Struct, eq=False, gc=False):
     abandoned: bool = False
     # The request before encoding, kept only during replay.
     given: Any = None
+    # Whether the step has failed, and no clause around it can catch its error.
+    is_uncaught: bool = False
 
 
 class WaitFor(msgspec.Struct, eq=False):
@@ -113,7 +115,6 @@ class Asked:
 
     __slots__ = (
         "_counts",
-        "_limit",
         "_misuses",
         "_starts",
         "abandoned",
@@ -128,12 +129,15 @@ class Asked:
         "is_replaying",
         "is_running",
         "key",
+        "limit",
         "now_ms",
         "parks_on_fault",
         "performs",
         "sagas",
         "steps",
         "targets",
+        "times_branches",
+        "uncaught",
         "undone",
     )
 
@@ -159,7 +163,12 @@ class Asked:
         # The names of the compensating steps that were sent but cannot commit, in order.
         self.abandoned: list[str] = []
         # The first rule that the function has broken, which ends the flow.
-        self.fatal: FlowError | None = None
+        self.fatal: BaseException | None = None
+        # The error of the last step that `is_uncaught`.
+        self.uncaught: BaseException | None = None
+        # Whether each branch gets its own time limit. This ends, until the next await, with a
+        # `gather` that awaits nothing, since a loop around it could otherwise run forever.
+        self.times_branches = True
         # The locking steps that have succeeded in a `gather` that raised.
         self.undone: list[FlowStep] = []
         self.branches: list[Coroutine[Any, Any, Any]] = []
@@ -173,7 +182,7 @@ class Asked:
         self.has_branch_contexts = True
         self._counts: dict[str, int] = {}
         self._starts: dict[str, int] = {}
-        self._limit, self._misuses = limit, 0
+        self.limit, self._misuses = limit, 0
 
     def checked(self) -> Asked:
         """Return self, after checking that the caller is this flow's running function.
@@ -190,6 +199,9 @@ class Asked:
 
     def awaiting(self) -> Asked:
         """Like `checked`, for a caller that is about to be suspended."""
+        # An await in a `finally` block does not change how an uncaught failure ends the flow.
+        if self.uncaught and (self.is_closing_branches or is_being_handled(self.uncaught)):
+            self.fatal = self.fatal or self.uncaught
         # An earlier release allowed this await, so it must be tolerated on replay.
         if self.checked().is_closing_branches and not self.is_replaying:
             self.refuse(
@@ -385,7 +397,7 @@ class Asked:
     def _count_misuse(self) -> None:
         self._misuses += 1
         if self._misuses > _MISUSES_MAX:
-            self._limit.interrupt()
+            self.limit.interrupt()
 
     def _encoded(self, target: Target, request: Any) -> bytes:
         try:

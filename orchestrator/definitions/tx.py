@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import datetime, timedelta
 from operator import call
-from types import CoroutineType
+from types import CoroutineType, FrameType
 from typing import Any, Concatenate, TypeVar, overload
 
 from pydantic import BaseModel
@@ -34,6 +34,7 @@ from raytx.orchestrator.limits import (
     has_control_characters,
 )
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
+from raytx.orchestrator.time_limit import NO_LIMIT
 from raytx.orchestrator.user_code import branch_context
 from raytx.orchestrator.wire.records import UNANSWERED
 from raytx.orchestrator.wire.sends import SignalStep, StartStep
@@ -81,8 +82,8 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
 class StepError(BaseException):
     """A step was refused or timed out. If uncaught, this error aborts the flow with its code.
 
-    Catch it by name: like `asyncio.CancelledError`, it is not an `Exception`. A flow whose code
-    never mentions `StepError` aborts at a failed `transact_` step, even inside a bare `except:`.
+    Catch it by name: like `asyncio.CancelledError`, it is not an `Exception`. Flows must not
+    catch `BaseException`, so a failed `transact_` step inside a bare `except:` aborts the flow.
 
     Attributes:
         code: the code of the service's refusal, or an `ErrorCode`.
@@ -117,6 +118,8 @@ class WaitTimeout(Abort):
 
 # The errors that abort a flow with their code. Any other error is a bug.
 ENDINGS = (Abort, StepError)
+# `except*` wraps a `StepError` in a group that is not an `Exception` either.
+_CATCHABLE = (Exception, StepError, BaseExceptionGroup)
 
 
 class Tx:
@@ -455,9 +458,14 @@ class Tx:
         while (answer := step.answer) is None or answer.code == UNANSWERED:
             await Ask([step])
         if answer.code:
-            error = StepError if step.locking else StepFailed
-            raise error(answer.code, answer.message, step.service, step.name)
+            raise self._error_of(step, answer.code, answer.message)
         return target.read_result(answer.result)
+
+    def _error_of(self, step: FlowStep, code: str, message: str) -> StepError:
+        error = (StepError if step.locking else StepFailed)(code, message, step.service, step.name)
+        if step.is_uncaught:
+            self._asked.uncaught = error
+        return error
 
     async def _sleep(self, wait: WaitFor) -> None:
         if self._asked.awaiting().gathers:
@@ -490,13 +498,16 @@ class Tx:
         }
         results: list[Any] = [None] * len(branches)
         self._asked.branches += branches
+        has_awaited = False
         try:
             while steps := self._resume_all(running, results, begun, limit):
                 await Ask(steps)
-        except (Exception, StepError):
+                has_awaited = True
+        except _CATCHABLE:
             self._asked.abandon(begun)
             raise
         finally:
+            self._asked.times_branches &= has_awaited
             if running:
                 self._asked.close_branches(running.values(), site)
         return tuple(results)
@@ -517,10 +528,12 @@ class Tx:
         failure: BaseException | None = None
         gathers = self._asked.checked().gathers
         gathers.append(begun)
+        renew = (self._asked.limit if self._asked.times_branches else NO_LIMIT).renew
         try:
             for index, (branch, run) in list(running.items()):
                 if limit and (suspended == limit or (failure is not None and is_new(branch))):
                     break
+                renew()
                 try:
                     ask = run(branch.send, None)
                     if not isinstance(ask, Ask):
@@ -530,7 +543,7 @@ class Tx:
                 except StopIteration as stop:
                     results[index] = stop.value
                     del running[index]
-                except (Exception, StepError) as error:  # noqa: BLE001 - raised below
+                except _CATCHABLE as error:
                     # An abort in one branch must not hide a bug in another.
                     if failure is None or (
                         isinstance(cause_of(failure), ENDINGS)
@@ -539,9 +552,15 @@ class Tx:
                         failure = error
         finally:
             gathers.pop()
+        renew()
         if failure is not None:
             raise failure
         return steps
+
+
+def branches_in(frame: FrameType) -> tuple[Any, ...]:
+    """Return the branches of the `gather` that a frame runs; none for any other frame."""
+    return frame.f_locals["branches"] if frame.f_code is Tx._run_branches.__code__ else ()  # noqa: SLF001
 
 
 def cause_of(error: BaseException) -> BaseException:

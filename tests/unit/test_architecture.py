@@ -60,6 +60,7 @@ PURE_OWN = frozenset(
     f"orchestrator.{name}"
     for name in (
         *PURE,
+        "clauses",
         "coroutines",
         "errors",
         "flow_log",
@@ -79,10 +80,12 @@ LAYERS = (
     "orchestrator.import_path",
     "orchestrator.user_code",
     "orchestrator.time_limit",
+    "orchestrator.extras",
     "orchestrator.threads",
     "orchestrator.interruption",
     "orchestrator.cpu_limit",
     "orchestrator.coroutines",
+    "orchestrator.clauses",
     "orchestrator.flow_log",
     "orchestrator.retry",
     "orchestrator.wire",

@@ -191,7 +191,7 @@ class FlowDriver(Driver[Transaction]):
 
     def takes_refusal(self, txn: Transaction, progress: StepProgress) -> bool:
         is_built_in = progress.step.operation in BUILT_IN
-        return progress.vote.has_locks and (is_built_in or _may_catch(txn))
+        return progress.vote.has_locks and (is_built_in or _flow_of(txn).run is not None)
 
     def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         step = progress.step
@@ -199,7 +199,7 @@ class FlowDriver(Driver[Transaction]):
         if step.service not in self._executions.serializable:
             self._delivery.withdraw(txn, progress)
             self._on_answer(txn, progress, answer)
-        elif step.operation in BUILT_IN or code in _FATAL or not _may_catch(txn):
+        elif step.operation in BUILT_IN or code in _FATAL or _flow_of(txn).run is None:
             self._decisions.decide_abort(txn, code, message, progress)
         else:
             self._leave_out(txn, {step.name: answer})
@@ -568,11 +568,6 @@ def _answer_of(progress: StepProgress) -> StepAnswer | None:
 
 def _is_locking(following: Send | Sleep) -> bool:
     return isinstance(following, Send) and bool(following.steps) and following.steps[0].locking
-
-
-def _may_catch(txn: Transaction) -> bool:
-    run = _flow_of(txn).run
-    return run is not None and run.may_catch
 
 
 def _flow_of(txn: Transaction) -> FlowProgress:

@@ -18,6 +18,7 @@ from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.clauses import Clause, clauses_around
 from raytx.orchestrator.core.flows.inbox import Inbox
 from raytx.orchestrator.core.flows.parts import (
     Parts,
@@ -31,13 +32,12 @@ from raytx.orchestrator.coroutines import (
     CallSite,
     NoEventLoop,
     describe_interruption,
-    mentions,
     unfinished,
 )
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
-from raytx.orchestrator.definitions.tx import ENDINGS, Abort, StepError, Tx, cause_of
+from raytx.orchestrator.definitions.tx import ENDINGS, Abort, StepError, Tx, branches_in, cause_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX, clipped
 from raytx.orchestrator.retry import FINISH_RETRY
@@ -54,6 +54,7 @@ from raytx.orchestrator.values.plain import as_text, encode_unchecked
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import (
+    UNANSWERED,
     Begun,
     FlowEnd,
     FlowRecords,
@@ -167,15 +168,6 @@ class FlowRun:
     def is_asleep(self) -> bool:
         """Whether the function is still open and suspended in a wait."""
         return self._function is not None and self._is_asleep
-
-    @property
-    def may_catch(self) -> bool:
-        """Whether the suspended function may see the failure of a locking step.
-
-        Code that predates `StepError` relies on such a failure aborting the flow, whatever its bare
-        `except:` and `finally:` clauses say.
-        """
-        return mentions(self.suspended, StepError)
 
     @property
     def suspended(self) -> list[Any]:
@@ -357,6 +349,7 @@ class FlowRun:
         function, asked, stages = self._function, self._asked, self.stages
         assert function is not None
         asked.is_running, asked.is_replaying = True, self.is_replaying
+        asked.times_branches = True
         asked.parks_on_fault = self.has_slept or self._begun.origin is not None
         asked.has_branch_contexts = (
             self._position == len(stages) or stages[self._position].has_branch_contexts
@@ -630,7 +623,7 @@ class FlowRun:
                 steps[0].service,
                 steps[0].name,
             )
-        failure = None
+        failure, raises = None, False
         for step, answer in zip(steps, answers, strict=True):
             step.answer = answer
             if not answer.code or failure:
@@ -639,9 +632,22 @@ class FlowRun:
                 self._asked.abandoned.append(step.name)
             elif step.operation in BUILT_IN:
                 failure = Fail(answer.code, answer.message, is_fault=True)
-            elif not (is_logged or self.may_catch):
-                failure = Fail(answer.code, answer.message, step.service, step.name)
-        return failure
+            else:
+                # A flow has already survived each of its logged failures.
+                raises = not is_logged
+        return failure or (self._guard_clauses(steps) if raises else None)
+
+    def _guard_clauses(self, steps: list[FlowStep]) -> Fail | None:
+        """Keep a forbidden clause from continuing the flow after a locking step has failed."""
+        for coroutine, clause in clauses_around(self._function, StepError, branches_in):
+            step = self._asked.awaitables.get(coroutine)
+            if not (isinstance(step, FlowStep) and step.locking and step in steps):
+                continue
+            if (answer := step.answer) and answer.code not in ("", UNANSWERED):
+                if clause is Clause.CATCH_ALL:
+                    return Fail(answer.code, answer.message, step.service, step.name)
+                step.is_uncaught = True
+        return None
 
     def _returned(self, wall_ms: int) -> Next:
         asked, parts = self._asked, self._parts

@@ -211,7 +211,7 @@ class FlowCheck:
             return answer
         if step.locking and (note := passed_clause(run.suspended, step)):
             self._passed[note] = None
-        codes = ["", *refusal_codes(step)] if not step.locking or run.may_catch else [""]
+        codes = ["", *refusal_codes(step)]
         code = choices.choose((step.site, step.service, step.operation), codes)
         refusal = StepAnswer(step.name, b"", code, REFUSED_BY_TEST)
         is_plain = not any(one.code for one in path.answers.values()) and not any(
