@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.errors import ErrorCode, invalid_input
-from raytx.orchestrator.runtime.cron import tick_text
+from raytx.orchestrator.runtime.cron import needs_both_days, tick_text
 from raytx.orchestrator.telemetry.event_log import iso
 
 
@@ -38,7 +38,8 @@ class ScheduleReport(NamedTuple):
         last = (
             f"{iso(self.last_ms)} {self.outcome} ({self.transaction})" if self.outcome else "none"
         )
-        return f"schedule {self.name} ({self.rule}): {following}, last tick {last}"
+        note = "; a day must match both day fields" if needs_both_days(self.rule) else ""
+        return f"schedule {self.name} ({self.rule}{note}): {following}, last tick {last}"
 
 
 def schedule_reports(statuses: Sequence[Mapping[str, Any]]) -> list[ScheduleReport]:

@@ -163,6 +163,15 @@ class Cron(NamedTuple):
         return (_EPOCH + at_ms * _MS).astimezone(ZoneInfo(self.zone))
 
 
+def needs_both_days(rule: str) -> bool:
+    """Whether a day must match both day fields of an expression, although both are restricted.
+
+    Unix cron does this if one of them begins with `*`, and deployed schedules may rely on it.
+    """
+    days = rule.split()[2:5:2]
+    return "*" not in days and any(field.startswith("*") for field in days)
+
+
 def tick_text(tick_ms: int) -> str:
     """Return a tick's time as its key has it."""
     fraction = f".{tick_ms % 1_000:03}" if tick_ms % 1_000 else ""

@@ -8,7 +8,7 @@ import pytest
 from cronsim import CronSim
 
 from raytx import DefiniteError, Schedule
-from raytx.orchestrator.runtime.cron import Cron
+from raytx.orchestrator.runtime.cron import Cron, needs_both_days, tick_text
 
 # A Tuesday.
 NEW_YEAR = datetime(2030, 1, 1, tzinfo=UTC)
@@ -116,3 +116,18 @@ def test_ticks_that_meet_when_the_clocks_go_forward_stay_distinct(cron: str, tim
 
 def test_a_stored_rule_that_is_now_refused_still_gives_its_ticks() -> None:
     assert next(Cron.of_rule("*/90 * * * * UTC").ticks_after(0)) == 3_600_000
+
+
+@pytest.mark.parametrize(
+    ("days", "dates", "needs_both"),
+    [
+        ("*/2 * MON", ["01-05", "01-19"], True),
+        ("1-7 * */7", ["01-04", "02-01"], True),
+        ("1-31/2 * MON", ["01-01", "01-03"], False),
+        ("*/2 * *", ["01-01", "01-03"], False),
+    ],
+)
+def test_the_day_fields_combine_as_in_unix_cron(days, dates, needs_both):
+    ticks = Cron.parse(f"0 9 {days}", "UTC").ticks_after(0)
+    assert [tick_text(next(ticks))[5:10] for _ in dates] == dates
+    assert needs_both_days(f"0 9 {days} UTC") is needs_both
