@@ -155,6 +155,11 @@ def describe_failure(error: BaseException) -> str:
     _collect(error, cause)
     secrets = _secrets(error)
     text = clipped(_without(secrets, _text_of(cause)), SHOWN_CHARS_MAX)
+    if isinstance(cause, RuntimeError) and "attached to a different loop" in _text_of(cause):
+        text = (
+            "RuntimeError: an asyncio client is attached to a different loop: create all of a "
+            "service's clients in its __init__, or give connect the app's import path"
+        )
     # A syntax error's message already names the line.
     if isinstance(cause, SyntaxError):
         return text
@@ -213,8 +218,8 @@ def app_test(files: Sequence[str]) -> Callable[[str], bool]:
     the app's own files is therefore attributed to the first package that raytx has called, unless
     that is pydantic, which calls the app's validators.
     """
-    if any(map(_is_own, files)):
-        return _is_own
+    if any(map(is_own_file, files)):
+        return is_own_file
     packages = (_package(file) for file in files if is_app_file(file))
     package = next((one for one in packages if one != "pydantic"), None)
     return lambda file: _package(file) == package
@@ -294,10 +299,10 @@ def _own_step(files: Sequence[str]) -> int:
 
 def _has_own_line(error: BaseException) -> bool:
     frames = traceback.walk_tb(error.__traceback__)
-    return any(_is_own(frame.f_code.co_filename) for frame, _ in frames)
+    return any(is_own_file(frame.f_code.co_filename) for frame, _ in frames)
 
 
-def _is_own(file: str) -> bool:
+def is_own_file(file: str) -> bool:
     """Whether a file belongs to the app, and not to raytx or a library."""
     return not _is_raytx(file) and not _is_library(file)
 

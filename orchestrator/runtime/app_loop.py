@@ -55,8 +55,12 @@ def with_app_loop(constructor: Callable[..., None]) -> Callable[..., None]:
     return construct
 
 
-def run_on_app_loop(work: Coroutine[Any, Any, T]) -> T:
+def run_on_app_loop(
+    work: Coroutine[Any, Any, T], instead: asyncio.AbstractEventLoop | None = None
+) -> T:
     """Run a coroutine to completion. Like `asyncio.run`, this cannot be used in a running loop."""
+    if instead is not None and not instead.is_running():
+        return instead.run_until_complete(work)
     with _lock:
         if not _lent:
             return _app_loop().run_until_complete(work)
@@ -83,6 +87,16 @@ def lend_app_loop() -> asyncio.AbstractEventLoop:
 def return_app_loop() -> None:
     with _lock:
         _lent.clear()
+
+
+def is_app_loop(loop: asyncio.AbstractEventLoop) -> bool:
+    return loop in _loops or loop in _lent
+
+
+def leave_loop(loop: asyncio.AbstractEventLoop) -> None:
+    """Stop using a loop as this thread's current one, because another thread will run it."""
+    if _current_loop() is loop:
+        _unset_current_loop()
 
 
 def _unset_current_loop() -> None:

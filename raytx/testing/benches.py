@@ -1,8 +1,9 @@
 """Test benches, which drive one service in memory without Ray, a database or the orchestrator."""
 
+from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
+from functools import cached_property, partial
 from math import inf
 from typing import Any, Self
 
@@ -23,7 +24,9 @@ from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.saga import decode_plain, describe
 from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
+from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app_loop import run_on_app_loop
+from raytx.orchestrator.runtime.client_loops import loop_of_clients
 from raytx.orchestrator.runtime.participant import (
     NOT_IN_MEMORY,
     LedgerRow,
@@ -203,10 +206,14 @@ class ServiceBench:
                 cause if isinstance(cause, AmountError) else DefiniteError(*error.args)
             ) from None
 
+    @cached_property
+    def _client_loop(self) -> AbstractEventLoop | None:
+        return loop_of_clients(self.service)
+
     def _start(self, operation: Operation, command: Command, state: str) -> Any:
         request, answer = _read_request(operation, command.request), None
         if operation.asks:
-            answer = run_on_app_loop(call_outside(operation, command, None))
+            answer = run_on_app_loop(call_outside(operation, command, None), self._client_loop)
         result, encoded, _ = run_handler(operation, command, self._new_state(), request, answer)
         if not isinstance(result, NotYet):
             self._add_row(command, state, result, encoded or b"")
@@ -313,7 +320,7 @@ class ServiceBench:
         sent, returned = self._payloads[transaction, name]
         if operation.is_async:
             call = call_outside(operation, replace(command, request=sent), returned)
-            refused: Refused | None = fresh_context().run(run_on_app_loop, call)
+            refused: Refused | None = fresh_context().run(run_on_app_loop, call, self._client_loop)
             if refused is not None:
                 return refused
         else:
@@ -391,8 +398,9 @@ class SqlServiceBench(ServiceBench):
     """
 
     def __init__(self, service: SqlService, url: str) -> None:
-        from raytx.actors.runtime.sql_runner import Savepoint, with_connection  # noqa: PLC0415 - psycopg is an extra
-        from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, begin_test  # noqa: PLC0415 - psycopg is an extra
+        with from_extra("postgres", "SqlServiceBench"):
+            from raytx.actors.runtime.sql_runner import Savepoint, with_connection  # noqa: PLC0415 - psycopg is an extra
+            from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, begin_test  # noqa: PLC0415 - psycopg is an extra
 
         super().__init__(service)
         found = find_url(url)

@@ -14,9 +14,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
-from raytx.actors.runtime.async_calls import CallThread
 from raytx.orchestrator.deploy.in_process.clock import DebuggerClock
-from raytx.orchestrator.deploy.in_process.external_calls import CALLS
+from raytx.orchestrator.deploy.in_process.external_calls import calls_of
 from raytx.orchestrator.deploy.in_process.incarnation import Incarnation
 from raytx.orchestrator.deploy.in_process.loop import LIFETIME, ActorEnded, SharedLoop
 from raytx.orchestrator.deploy.launch import Launch, refusal_of
@@ -61,8 +60,9 @@ class ActorGroup:
         self._halted: Future[None] | None = None
         self._context = Context()
         self._context.run(send_events_to, events, "keeper")
-        self.calls: CallThread = CALLS
-        CALLS.join(self)
+        self.calls = {service.name: calls_of(service) for service in app.services}
+        for thread in self.calls.values():
+            thread.join(self)
         self.clock = DebuggerClock(self._threads)
         self.loop = SharedLoop(self.clock, self._context)
         self._start_until_s = 0.0
@@ -149,13 +149,14 @@ class ActorGroup:
             self._halted.add_done_callback(lambda _: self.clock.close())
         if not self._wait_for_threads(RELEASE_S_MAX):
             # An exception ends a loop in Python code, but not a call that is blocked in C code.
-            for ident in self._threads() - {self.calls.ident}:
+            for ident in self._threads() - {one.ident for one in self.calls.values()}:
                 interrupt_thread(ident, ActorEnded)
             if not self._wait_for_threads(RELEASE_S_MAX / 5):
                 return False
         for incarnation in self._current.values():
             self._context.copy().run(incarnation.release, 0)
-        CALLS.leave(self)
+        for thread in self.calls.values():
+            thread.leave(self)
         return True
 
     def join(self) -> None:
@@ -176,7 +177,8 @@ class ActorGroup:
     def _threads(self) -> set[int]:
         """Return the idents of the threads that may run the app's code."""
         alive = (one.ident for one in self._own_threads() if one.is_alive())
-        return {ident for ident in (*alive, self.calls.ident) if ident}
+        calling = (one.ident for one in self.calls.values())
+        return {ident for ident in (*alive, *calling) if ident}
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
         try:

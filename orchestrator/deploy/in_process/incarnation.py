@@ -18,6 +18,7 @@ from raytx.actors.runtime.store import Store
 from raytx.orchestrator.definitions.settings import LogLevel, Transport
 from raytx.orchestrator.deploy.in_process.actor_writer import ActorWriter
 from raytx.orchestrator.deploy.in_process.clock import DebuggerClock
+from raytx.orchestrator.deploy.in_process.external_calls import AppLoopThread
 from raytx.orchestrator.deploy.in_process.lock_keeper import LOCK_KEEPER
 from raytx.orchestrator.deploy.in_process.loop import LIFETIME, ActorEnded, Lifetime, SharedLoop
 from raytx.orchestrator.rpc.transport import MakePort
@@ -42,7 +43,7 @@ class Surroundings(Protocol):
     decimals: decimal.Context
     clock: DebuggerClock
     loop: SharedLoop
-    calls: CallThread
+    calls: dict[str, AppLoopThread]
     events: EventSink
     ports: MakePort
 
@@ -89,8 +90,8 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
         self._watchdogs.append(_PatientWatchdog(stuck_after_ms, self._around))
         return self._watchdogs[-1]
 
-    def make_call_thread(self, _service: str) -> CallThread:
-        return _SharedCalls(self._around.calls, self._blame)
+    def make_call_thread(self, service: str) -> CallThread:
+        return _SharedCalls(self._around.calls[service], self._blame)
 
     def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
         store = super().open_log(spec, retention_ms)
