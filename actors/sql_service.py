@@ -11,6 +11,7 @@ from typing import Any, Final
 from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Service
+from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.values.annotations import resolved, without_aliases
@@ -108,7 +109,8 @@ def _adapt_to_sqlalchemy(service: SqlService) -> None:
         method = inspect.getattr_static(cls, name)
         kind = _class_of_connection(method)
         if issubclass(kind, Session | Connection):
-            from raytx.actors.runtime.sqlalchemy_adapter import with_sqlalchemy
+            with from_extra("sqlalchemy", "a handler with SQLAlchemy"):
+                from raytx.actors.runtime.sqlalchemy_adapter import with_sqlalchemy
 
             vars(service)[name] = MethodType(with_sqlalchemy(method, kind), service)
         elif kind.__module__.startswith("sqlalchemy."):

@@ -23,6 +23,7 @@ from rich.text import Text
 
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
+from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.flow_log import flows_muted
 from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.runtime.app import App, load_app
@@ -224,7 +225,8 @@ def _check_contracts(plan: CheckPlan, app: App, sagas: list[str]) -> list[Contra
     )
     if plan.postgres is None or plan.schema is None:
         return check()
-    from raytx.testing.scratch_database import scratch_database  # noqa: PLC0415 - psycopg is an extra
+    with from_extra("postgres", "a test on PostgreSQL"):
+        from raytx.testing.scratch_database import scratch_database  # noqa: PLC0415 - psycopg is an extra
 
     with scratch_database(plan.postgres, plan.schema) as database:
         return check(database=database)
@@ -296,7 +298,8 @@ def _simulator(plan: CheckPlan, path: str, saga: str) -> Iterator[Simulator]:
     if plan.postgres is None:
         yield _opened(workload, on_disk=plan.on_disk)
         return
-    from raytx.testing.simulation import postgres_storage  # noqa: PLC0415 - psycopg is an extra
+    with from_extra("postgres", "a test on PostgreSQL"):
+        from raytx.testing.simulation import postgres_storage  # noqa: PLC0415 - psycopg is an extra
 
     with postgres_storage.scratch_schema(workload.app, plan.postgres, plan.schema) as empty:
         yield _opened(workload, empty=empty)

@@ -8,6 +8,7 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 
+from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, refuse_own_tables
 from raytx.testing.simulation.cluster import SimulatedCluster
@@ -200,7 +201,8 @@ def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
     if not on_disk:
         return _opened(empty_journals(app))
     # Import this lazily, because it needs APSW, which only the `test` extra installs.
-    from raytx.testing.simulation.disk_storage import empty_disks  # noqa: PLC0415
+    with from_extra("test", "the simulated disk"):
+        from raytx.testing.simulation.disk_storage import empty_disks  # noqa: PLC0415
 
     return _opened(empty_disks(app))
 
