@@ -27,6 +27,7 @@ from raytx.orchestrator.limits import (
 )
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.time_limit import TimeLimit
+from raytx.orchestrator.values.added_fields import marks_of
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.readers import describe
@@ -82,6 +83,8 @@ class FlowStep(msgspec.Struct, eq=False, gc=False):
     abandoned: bool = False
     # The request before encoding, kept only during replay.
     given: Any = None
+    # See `LoggedStep.marks`.
+    marks: bytes = b""
     # Whether the step has failed, and no clause around it can catch its error.
     is_uncaught: bool = False
 
@@ -267,6 +270,8 @@ class Asked:
         self, target: Target, request: Any, name: str | None, retry: RetryPolicy, site: CallSite
     ) -> FlowStep:
         step = self._numbered(target[:3], self._encoded(target, request), name, retry, site)
+        if type(request) is (model := target.request.model):
+            step.marks = marks_of(model)
         if self.is_replaying:
             step.given = request
         return step

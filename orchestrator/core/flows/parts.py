@@ -129,7 +129,7 @@ class Parts:
 def logged_step_of(step: FlowStep) -> LoggedStep:
     policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
     fingerprint = fingerprint_of(step.operation, step.request)
-    return LoggedStep(step.name, step.service, step.operation, fingerprint, policy)
+    return LoggedStep(step.name, step.service, step.operation, fingerprint, policy, b"", step.marks)
 
 
 def final_step_of(step: FlowStep) -> LoggedStep:

@@ -736,7 +736,7 @@ class FlowRun:
     def _extends(self, step: FlowStep, old: LoggedStep) -> bool:
         """Whether a request is the logged one, apart from new fields that hold their defaults."""
         codec = self._flow.targets[f"{step.service}.{step.operation}"].request
-        search = partial(extends_any, codec, step.request, partial(_was_sent, old), b"")
+        search = partial(extends_any, codec, step.request, partial(_was_sent, old), old.marks)
         try:
             return self._loop.run(self._context, search)
         except BaseException:  # noqa: BLE001 - a user's validator may raise anything
