@@ -220,3 +220,9 @@ def test_a_load_finds_its_saga_in_the_deployed_code(
     place.store_code(code.digest, code_copy.pack_code(place.path, code))
     place.write_record(replace(RECORD, app="far_shop:app", code=code.digest))
     assert app_for("far_shop:buy", far_place.path, None) == "far_shop:app"
+
+
+def test_only_a_stop_replaces_the_request_of_a_reload(place: PostgresPlace) -> None:
+    sent = [leases.send_request(place.url, one) for one in ("a1", "b2", leases.STOP, "c3")]
+    assert sent == [True, False, True, False]
+    assert read_lease(place.url).request == leases.STOP

@@ -184,8 +184,8 @@ def test_a_crash_during_or_after_the_write_migrates_nothing_twice(used, monkeypa
         yield from rows(self, scratch)
         raise StoreError("a simulated crash")
 
-    def crash_afterwards(self, pending):
-        replace_state(self, pending)
+    def crash_afterwards(self, pending, held):
+        replace_state(self, pending, held)
         raise StoreError("a simulated crash")
 
     with monkeypatch.context() as patched:
