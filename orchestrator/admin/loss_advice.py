@@ -15,7 +15,7 @@ from raytx.orchestrator.wire.records import WHOLE_TRANSACTION
 KEYS_KEPT_MS: Final = 24 * 3_600_000
 
 
-class Advice(msgspec.Struct, frozen=True):
+class AdvisedCommand(msgspec.Struct, frozen=True):
     """A command, what it sends to providers, and what the operator must do before or after it."""
 
     command: str
@@ -46,9 +46,11 @@ class Exposure(NamedTuple):
     after_abort: list[str]
 
 
-def if_served(work: Exposure) -> Advice:
+def if_served(work: Exposure) -> AdvisedCommand:
     if work.step != WHOLE_TRANSACTION:
-        return Advice(f"raytx resolve {work.transaction} {work.step} --reason served", "nothing")
+        return AdvisedCommand(
+            f"raytx resolve {work.transaction} {work.step} --reason served", "nothing"
+        )
     if work.has_same_keys and work.age_ms < KEYS_KEPT_MS and not work.was_retried:
         advice = _retry(work, "its remaining calls with the same keys, so nothing is charged twice")
         return replace(advice, then="resend its lost events at once") if work.is_asleep else advice
@@ -57,7 +59,7 @@ def if_served(work: Exposure) -> Advice:
             "make sure that the provider will recognise the calls, or else refund their payments"
         )
         return _retry(work, "its remaining calls again", first)
-    return Advice(
+    return AdvisedCommand(
         f"raytx resolve {work.transaction} --reason served",
         _sent_by_abort([], work.after_abort),
         "wait until it wakes and is parked" if work.is_asleep else "",
@@ -65,21 +67,21 @@ def if_served(work: Exposure) -> Advice:
     )
 
 
-def if_not_served(work: Exposure) -> Advice:
+def if_not_served(work: Exposure) -> AdvisedCommand:
     return _retry(work, "its remaining calls" if work.step == WHOLE_TRANSACTION else "the call")
 
 
-def if_cancelled(work: Exposure) -> Advice | None:
+def if_cancelled(work: Exposure) -> AdvisedCommand | None:
     """Return the advice for work that was cancelled or refused; None if it is already decided."""
     if work.step != WHOLE_TRANSACTION:
         return None
-    return Advice(
+    return AdvisedCommand(
         f"raytx cancel {work.transaction}", _sent_by_abort(work.open_calls, work.after_abort)
     )
 
 
-def _retry(work: Exposure, sends: str, first: str = "") -> Advice:
-    return Advice(f"raytx retry {work.transaction}", sends, first)
+def _retry(work: Exposure, sends: str, first: str = "") -> AdvisedCommand:
+    return AdvisedCommand(f"raytx retry {work.transaction}", sends, first)
 
 
 def _sent_by_abort(calls: list[OpenCall], after_abort: list[str]) -> str:

@@ -9,7 +9,7 @@ from raytx.actors.service import Service
 from raytx.orchestrator.admin import loss_advice
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.forget import all_matches
-from raytx.orchestrator.admin.loss_advice import Advice, Exposure, OpenCall
+from raytx.orchestrator.admin.loss_advice import AdvisedCommand, Exposure, OpenCall
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Loss, Place
@@ -38,9 +38,9 @@ class DoubtfulWork(msgspec.Struct, frozen=True):
     services: list[str]
     due_ms: int
     provider_key: str | None
-    if_served: Advice
-    if_cancelled: Advice | None
-    otherwise: Advice
+    if_served: AdvisedCommand
+    if_cancelled: AdvisedCommand | None
+    otherwise: AdvisedCommand
 
 
 class Reconciliation(msgspec.Struct, frozen=True):
