@@ -48,6 +48,9 @@ from raytx.orchestrator.wire.records import Decided
 RESTARTS_BEFORE_STRICT = 8
 # A step leaves its chain if the first transaction of the chain is still busy after this time.
 CHAIN_WAIT_MS = 1_000
+# In a burst, the first transaction is only queued like all others, and restarts would add to the
+# queue. The wait therefore grows to this many of the service's response times, up to the maximum.
+CHAIN_WAIT_ANSWERS, CHAIN_WAIT_MS_MAX = 8, 15_000
 # A sleeping flow loses its execution counter, so each wake raises the first execution number by
 # this amount.
 EXECUTIONS_PER_WAKE = 1 << 15
@@ -162,7 +165,9 @@ class Executions:
         """
         execution = execution_of(txn)
         ahead = (other.execution for other in self.chains.ahead_of(progress))
-        is_late = self._call.now_ms - progress.first_sent_ms >= CHAIN_WAIT_MS
+        queued_ms = CHAIN_WAIT_ANSWERS * progress.load.answer_ms if progress.load else 0
+        wait_ms = min(max(CHAIN_WAIT_MS, queued_ms), CHAIN_WAIT_MS_MAX)
+        is_late = self._call.now_ms - progress.first_sent_ms >= wait_ms
         if any(one and (one.is_frozen or (is_late and _is_first(one))) for one in ahead):
             self.restart(txn, Caution.ALONE)
             return

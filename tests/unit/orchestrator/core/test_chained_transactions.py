@@ -257,3 +257,11 @@ def test_a_builder_that_fails_on_the_changed_result_aborts_its_saga() -> None:
     bench = behind_an_undecided(COUNT, "saga", second=second)
     bench.cancel("first")
     assert (bench.said("second"), bench.state("right")) == ("E_BUILDER_FAILED", {})
+
+
+@pytest.mark.parametrize(("answer_ms", "expected"), [(0, 1), (2_000, 0)])
+def test_a_chain_stays_together_while_its_service_has_a_long_queue(answer_ms, expected) -> None:
+    bench = behind_an_undecided(["left: add a 1", "right: add b 1"], second=["left: add a 1"])
+    bench.core._protocol.service_limits.services["left"].answer_ms = answer_ms
+    bench.wait(1_500)
+    assert restarts(bench) == expected
