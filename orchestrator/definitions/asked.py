@@ -271,7 +271,7 @@ class Asked:
     ) -> FlowStep:
         step = self._numbered(target[:3], self._encoded(target, request), name, retry, site)
         if type(request) is (model := target.request.model):
-            step.marks = marks_of(model)
+            step.marks = marks_of(model)  # type: ignore[arg-type]  # a class is hashable
         if self.is_replaying:
             step.given = request
         return step

@@ -73,7 +73,7 @@ def bound(
 
 def test_a_key_bound_to_another_transaction_gets_that_transactions_outcome() -> None:
     bench = CoreBench()
-    ended = stored_transaction(1, Decision.ABORT, ended=True)
+    ended = stored_transaction(1, Decision.ABORT, ended=True, input=encode_plain({"amount": 2}))
     conflict = bound(bench, 1, ended, AppendStatus.CONFLICT)
     assert answers(conflict) == [(1, "REJECTED", "E_KEY_CONFLICT")]
     assert ended.begun.transaction in outcomes(conflict)[0].message
