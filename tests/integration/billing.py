@@ -13,9 +13,9 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner, Result
 
+from built_commands import build_cli
 from integration import billing_app
 from raytx import App, Client, Settings, TransactionQuery, connect
-from raytx.cli.commands import build_cli
 from raytx.orchestrator.deploy.record import poll
 
 

@@ -11,9 +11,9 @@ import httpx2
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from integration.shop import SETTLE_S, running
 from raytx import Client, IndefiniteError, Settings, connect
-from raytx.cli.commands import build_cli
 from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.serve import create_app

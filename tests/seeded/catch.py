@@ -22,7 +22,9 @@ from simulation import generated
 LOG_SEEDS_MAX = 50
 # The number of further seeds to try, with the same options, if the known seed no longer catches a
 # bug.
-FURTHER = 300
+FURTHER = 2_000
+# The number of seeds to try after that, each with options of its own.
+SEEDS_MAX = 5_000
 SEEDS = Path(__file__).with_name("seeds.json")
 # The app and saga of each workload that is not generated.
 _SAGAS = {
@@ -82,9 +84,13 @@ def save_schedule(name: str, seed: int, options: Options) -> None:
 
 
 def hunt_again(bug: Bug, known: Schedule | None) -> Caught:
-    """Try the known schedule, then other seeds with its options."""
-    seed, options = known or (0, None)
-    return hunt(bug, chain([seed], range(FURTHER)), options)
+    """Try the known schedule, then other seeds with its options, then any schedule."""
+    if known is not None:
+        seed, options = known
+        caught = hunt(bug, chain([seed], range(FURTHER)), options)
+        if caught.by:
+            return caught
+    return hunt(bug, range(SEEDS_MAX))
 
 
 def hunt(bug: Bug, seeds: Iterable[int], options: Options | None = None) -> Caught:

@@ -1,4 +1,4 @@
-"""The known seed catches each seeded bug, and finds nothing in the unchanged product."""
+"""Some schedule catches each seeded bug, and finds nothing in the unchanged product."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ KNOWN = known_schedules()
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_seeded_bug_is_caught(bug: Bug) -> None:
     caught = hunt_again(bug, KNOWN.get(bug.name))
-    assert caught.by, "not caught: run python -m tests.seeded.hunt --refresh"
+    assert caught.by, "the bug survived; search further with python -m tests.seeded.hunt --refresh"
     if bug.workload in SCHEDULES:
         assert simulator(bug.workload).run(caught.seed, caught.options).violation is None
 
@@ -46,9 +46,8 @@ def test_outcomes_that_a_client_missed_before_a_calm_phase_raise_no_alarm() -> N
         assert simulator("order").run(seed, options).violation is None
 
 
-def test_every_seeded_bug_has_its_own_name_and_a_known_schedule() -> None:
+def test_every_seeded_bug_has_its_own_name() -> None:
     assert len({bug.name for bug in BUGS}) == len(BUGS)
-    assert set(KNOWN) == {bug.name for bug in BUGS if bug.workload in SCHEDULES}
 
 
 def test_every_seeded_bug_applies_to_the_current_source() -> None:

@@ -61,10 +61,11 @@ def test_catalogue_entries_are_not_empty() -> None:
         assert entry.remedy, code
 
 
-@pytest.mark.parametrize("path", SOURCES, ids=lambda path: str(path.relative_to(ROOT)))
-def test_every_code_that_the_source_names_exists(path: Path) -> None:
+def test_every_code_that_the_source_names_exists() -> None:
     known = {code.value for code in ErrorCode}
-    assert set(CODE.findall(path.read_text())) - known == set()
+    assert SOURCES
+    for path in SOURCES:
+        assert set(CODE.findall(path.read_text())) - known == set(), path
 
 
 def test_the_pages_name_only_codes_that_exist() -> None:

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.actors.shop import app as shop
-from raytx.cli.commands import build_cli
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 # This program signals itself as soon as it has copied something.

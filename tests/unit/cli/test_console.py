@@ -7,9 +7,9 @@ from contextlib import closing
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.actors.shop import app as shop
 from raytx.cli import web
-from raytx.cli.commands import build_cli
 from raytx.console.security import AccessToken
 from raytx.orchestrator.storage.data_directory import DataDirectory
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from raytx.cli.commands import build_cli
+from built_commands import build_cli
 from raytx.orchestrator import connect
 from unit.orchestrator.deploy.small_deployment import in_a_process
 

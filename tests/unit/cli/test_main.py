@@ -6,8 +6,8 @@ import time
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.actors.shop import app as shop
-from raytx.cli.commands import build_cli
 from raytx.cli.lifecycle import parse_settings
 from raytx.orchestrator.admin.typed_times import parse_time
 from raytx.orchestrator.definitions.settings import LogLevel

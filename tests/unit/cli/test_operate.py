@@ -13,8 +13,8 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.actors.shop import app as shop
-from raytx.cli.commands import build_cli
 from raytx.cli.operate import default_operator, exit_code
 from raytx.orchestrator.admin.operator import ActionStatus, Operator
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind

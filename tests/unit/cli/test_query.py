@@ -9,8 +9,8 @@ from typing import Any, Self
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.cli import options
-from raytx.cli.commands import build_cli
 from raytx.orchestrator.client.handle import QueryHandle
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.cli import web
-from raytx.cli.commands import build_cli
 from raytx.orchestrator.client import client as client_module
 from raytx.serve import app as app_module
 from unit.cli.test_console import data  # noqa: F401 - a fixture

@@ -9,8 +9,8 @@ from unittest.mock import MagicMock
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.cli import options
-from raytx.cli.commands import build_cli
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from unit.console import market
 from unit.console.site import write_log

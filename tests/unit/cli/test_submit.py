@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.cli import submit as submitting
-from raytx.cli.commands import build_cli
 from raytx.cli.submit import (
     IN_FLIGHT_MAX,
     ROWS_MAX,

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from raytx.actors.shop import app as shop
-from raytx.cli.commands import build_cli
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot

@@ -14,9 +14,9 @@ import pytest
 from loguru import logger
 from typer.testing import CliRunner
 
+from built_commands import build_cli
 from chaos import canary_app
 from chaos.canaries import crawl, judge
-from raytx.cli.commands import build_cli
 from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
