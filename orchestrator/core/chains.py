@@ -17,11 +17,10 @@ from collections.abc import Callable, Iterator
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.delivery import Delivery
+from raytx.orchestrator.core.execution import Execution
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import StepProgress
-from raytx.orchestrator.core.transaction import Execution, Transaction
-from raytx.orchestrator.limits import CARRIED_BYTES_MAX
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.wire.messages import Caution, Reply, epoch_of_ticket
 from raytx.orchestrator.wire.records import CarriedVotes, Decided, Decision
 
@@ -32,7 +31,7 @@ _COMMIT = Decision.COMMIT
 
 
 class Chains:
-    """Maintains the tickets and conditions of each `Execution`.
+    """Links each `Execution` to those ahead of it, and sets the timers of their steps.
 
     Attributes:
         chained: how many decisions were proposed while a decision ahead was not durable yet.
@@ -53,23 +52,14 @@ class Chains:
         assert execution is not None
         known = execution.tickets.get(service, 0)
         if ticket > known:
-            execution.tickets[service] = ticket
-            for other in execution.entries[service] if known else ():
-                if other.has_voted:
-                    other.vote.after, execution.unsettled[other] = {}, None
-                    timeout_ms = other.step.prepare_retry.attempt_timeout_ms
-                    self._delivery.retry_at(txn, other, timeout_ms)
+            for other in execution.renew_ticket(service, ticket):
+                self._delivery.retry_at(txn, other, other.step.prepare_retry.attempt_timeout_ms)
         return ticket >= known
 
-    def note_vote(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        """Record a vote's ticket, and watch the transactions that its conditions name."""
-        execution, service = txn.execution, progress.step.service
+    def note_conditions(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Watch the transactions that a vote's conditions name."""
+        execution = txn.execution
         assert execution is not None
-        progress.vote.ticket, progress.vote.is_read_only = reply.ticket, reply.is_read_only
-        if (carried := reply.carried) is not None:
-            size = len(carried) or CARRIED_BYTES_MAX + 1
-            execution.carried_bytes += size - len(progress.vote.carried or b"")
-            progress.vote.carried = carried
         if not (reply.after or execution.unsettled):
             progress.stop_timer()
             return
@@ -77,23 +67,13 @@ class Chains:
         for identity, ticket in reply.after:
             other = self._by_id.get(identity)
             theirs = None if other is None else other.execution
-            if theirs is not None and theirs.passed.get(service) == ticket:
-                if not theirs.is_durable:
-                    execution.relies_on[theirs] = None
-                continue
-            unmet[identity] = ticket
-            if theirs is None or theirs.is_frozen:
-                wait_ms = min(wait_ms, RECHECK_MS)
-            if theirs is not None:
-                theirs.watchers.append((txn, execution, progress))
+            if theirs is None or not theirs.meets_condition(execution, progress, ticket):
+                unmet[identity] = ticket
+                if theirs is None or theirs.is_frozen:
+                    wait_ms = min(wait_ms, RECHECK_MS)
+        execution.set_conditions(progress, unmet)
         if unmet:
-            progress.vote.after, execution.unsettled[progress] = unmet, None
             self._delivery.retry_at(txn, progress, wait_ms)
-            return
-        progress.stop_timer()
-        if progress in execution.unsettled:
-            progress.vote.after = {}
-            del execution.unsettled[progress]
 
     def guarded(self, execution: Execution, decided: Decided) -> Decided:
         """Return a decision that the log stores only if the votes that it rests on still hold."""
@@ -110,44 +90,20 @@ class Chains:
         return replace(decided, relies_on=ahead)
 
     def pass_tickets(self, execution: Execution, decided: Decided) -> None:
-        """Pass the tickets of a decision that was just proposed, and advance those behind it.
-
-        An abort passes only the entries without writes, because their rollback voids nothing.
-        """
-        execution.passed = execution.tickets
-        if decided.decision is not _COMMIT:
-            execution.passed = {
-                service: ticket
-                for service, ticket in execution.tickets.items()
-                if all(one.vote.is_read_only for one in execution.entries[service])
-            }
-        if not execution.watchers:
-            return
-        watchers, execution.watchers = execution.watchers, []
-        for txn, theirs, progress in watchers:
-            ticket = progress.vote.after.get(execution.transaction)
-            if ticket is None or ticket != execution.passed.get(progress.step.service):
-                continue
-            del progress.vote.after[execution.transaction]
-            theirs.relies_on[execution] = None
-            if not progress.vote.after and txn.execution is theirs and txn.is_undecided:
-                progress.stop_timer()
-                del theirs.unsettled[progress]
+        """Pass the tickets of a decision that was just proposed, and advance those behind it."""
+        for theirs, progress in execution.pass_tickets(commits=decided.decision is _COMMIT):
+            if txn := self._running(theirs):
+                theirs.set_conditions(progress, {})
                 self._due.append(txn)
-        self._advance_due()
+        if self._due:
+            self._advance_due()
 
     def freeze(self, execution: Execution) -> None:
         """Freeze an execution. The steps behind it leave the chain unless it concludes soon."""
-        execution.is_frozen = True
-        for txn, theirs, progress in execution.watchers:
-            if txn.execution is theirs and txn.is_undecided and progress.vote.after:
+        execution.freeze()
+        for theirs, progress in execution.watchers:
+            if progress.vote.after and (txn := self._running(theirs)):
                 self._delivery.retry_at(txn, progress, RECHECK_MS)
-
-    def on_decided(self, execution: Execution, decided: Decided) -> None:
-        execution.is_durable = decided.execution == execution.number
-        execution.conclusion = None
-        execution.relies_on.clear()
-        execution.watchers.clear()
 
     def ahead_of(self, progress: StepProgress) -> list[Transaction]:
         """Return the open transactions that a step's vote is still waiting for."""
@@ -176,6 +132,10 @@ class Chains:
         known.update(dict.fromkeys(path, found))
         return found
 
+    def _running(self, execution: Execution) -> Transaction | None:
+        txn = self._by_id.get(execution.transaction)
+        return txn if txn and txn.execution is execution and txn.is_undecided else None
+
     def _advance_due(self) -> None:
         """Advance the transactions in a loop, because a chain may be too long for recursion."""
         if self._is_advancing:
@@ -192,16 +152,10 @@ class Chains:
 
 def conclude(txn: Transaction, conclusion: Callable[[], None]) -> None:
     """End a transaction on its results, as soon as the votes of its locking steps are final."""
-    execution = txn.execution
-    if execution is None:
+    if txn.execution is None:
         conclusion()
-        return
-    # An earlier conclusion has priority, because later steps may rest on a refused one.
-    execution.conclusion = conclusion = execution.conclusion or conclusion
-    if is_conclusive(execution):
-        execution.conclusion, execution.is_concluding = None, True
-        conclusion()
-        execution.is_concluding = False
+    else:
+        txn.execution.conclude(conclusion)
 
 
 def advance(txn: Transaction) -> None:
@@ -211,30 +165,12 @@ def advance(txn: Transaction) -> None:
     if execution.has_changed:
         # Wait until every void vote has been replaced.
         if all(progress.vote.after for progress in execution.unsettled):
-            execution.has_changed, execution.conclusion = False, None
+            execution.begin_replay()
             txn.driver.replay(txn)
     elif execution.conclusion is not None:
         conclude(txn, execution.conclusion)
     elif not execution.unsettled:
         txn.driver.on_settled(txn)
-
-
-def is_conclusive(execution: Execution) -> bool:
-    """Whether the votes so far are valid together, so that the transaction may end on them.
-
-    A service voids an entry if its latest step must wait. The earlier votes of an entry therefore
-    count only once the latest step has been answered. No step runs after one that cannot run.
-    """
-    if execution.unsettled or execution.has_changed:
-        return False
-    for steps in execution.entries.values() if execution.unvoted else ():
-        for progress in steps if steps[0].has_voted else ():
-            if progress.phase is not Phase.SENT or progress.vote.has_locks:
-                continue
-            if progress.vote.refusal is None and not progress.error_code:
-                return False
-            break
-    return True
 
 
 def may_be_misled(execution: Execution) -> bool:

@@ -585,7 +585,7 @@ class Coordinator:
         except DefiniteError as error:
             return rejection(caller, error.code, error.message, field=error.field)
         txn = self._new_transaction(request, saga, business_key, labels, partition)
-        txn.input = data
+        txn.set_input(data)
         return txn
 
     def _refusal(self, caller: ReplyTo, saga: str) -> OutcomeMessage | None:
@@ -674,7 +674,7 @@ class Coordinator:
             request.start_ms,
         )
         txn = driver.open(begun, saga, self._open.epochs[partition])
-        txn.deadline_ms = self._call.now_ms + duration_ms
+        txn.renew_deadline(self._call.now_ms)
         self._open.add(txn)
         return txn
 
@@ -711,7 +711,7 @@ class Coordinator:
 
     def _review(self, txn: Transaction, reply: Reply | None = None) -> None:
         """Defer a transaction if only its performs are left, and wake others once one has ended."""
-        if txn.decided is None or txn.unapplied:
+        if txn.decided is None or txn.counts.unapplied:
             return
         if reply is not None and reply.kind is _PERFORM:
             self._deferrals.note_reply(txn, reply)
@@ -751,7 +751,7 @@ class Coordinator:
         if result.status is _STORED and not txn.subscribers and not record.start_ms:
             self._protocol.start(txn)
             return
-        subscribers, txn.subscribers = txn.subscribers, []
+        subscribers = txn.take_subscribers()
         if result.status is _STORED and result.stored is not None:
             # The transaction may have run before, so it is treated like one found after the loss.
             self._open.forget(txn)
@@ -760,10 +760,8 @@ class Coordinator:
                 self._join(txn, subscriber)
             return
         if result.status is _STORED and not record.start_ms:
-            fitting = [
-                subscriber for subscriber in subscribers if subscriber.fits(record.fingerprint)
-            ]
-            txn.cancelled = any(subscriber.cancel for subscriber in fitting)
+            if any(one.cancel and one.fits(record.fingerprint) for one in subscribers):
+                txn.cancel()
             self._protocol.start(txn)
             for subscriber in subscribers:
                 self._join(txn, subscriber)

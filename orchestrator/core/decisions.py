@@ -8,14 +8,12 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
 from raytx.orchestrator.core.parking import Parking, is_parked_by
-from raytx.orchestrator.core.states import RunEvent, RunState
 from raytx.orchestrator.core.step_progress import StepProgress
-from raytx.orchestrator.core.transaction import Transaction, durable_event
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
 from raytx.orchestrator.wire.records import Decided, Decision
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_PARKED = RunState.PARKED
 _ABORT = Decision.ABORT
 
 
@@ -37,14 +35,11 @@ class Decisions:
 
     def decide(self, txn: Transaction, decided: Decided) -> None:
         """Propose a decision. From now on no prepare is sent, and no execution restarts."""
-        txn.deciding = decided
-        # A COMMIT has no prepares to stop, because every step has voted and has no timer left.
-        if decided.decision is _ABORT:
-            txn.stop_preparing()
-            if txn.decision_may_be_lost:
-                detail = f"; the retry did not commit ({decided.code}: {decided.message})"
-                self._parking.park_lost_decision(txn, detail)
-                return
+        txn.propose(decided)
+        if txn.decision_may_be_lost and decided.decision is _ABORT:
+            detail = f"; the retry did not commit ({decided.code}: {decided.message})"
+            self._parking.park_lost_decision(txn, detail)
+            return
         execution, chains = txn.execution, self._executions.chains
         if execution is None or not execution.is_concluding:
             self._call.append(decided)
@@ -124,21 +119,7 @@ class Decisions:
             counts, saga = self._finishing.counts, txn.begun.saga
             counts.decide(saga, decided.code, awake_ms)
             counts.recent[saga].append((decided.at_ms, decided.code, decided.transaction))
-        txn.deciding = None
-        txn.decided = decided
-        if txn.execution is not None:
-            self._executions.chains.on_decided(txn.execution, decided)
-        if txn.run_state is _PARKED:
-            # The sleeper was cancelled while it was waking.
-            txn.move_run(RunEvent.UNPARK)
-        txn.move(durable_event(decided.decision))
-        if not txn.may_be_parked or not txn.has_parked_finish:
-            txn.apply_until_ms = self._call.now_ms + self._finishing.apply_wait_ms
-        if decided.decision is _ABORT:
-            txn.stop_preparing()
-            txn.plan_finish(decided)
-        else:
-            txn.driver.plan_commit(txn, decided)
+        txn.apply_decision(decided, self._call.now_ms + self._finishing.apply_wait_ms)
         self._parking.clear_fault(txn)
         if decided.decision is _ABORT:
             self._delivery.log(

@@ -18,7 +18,7 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.finishing import Finishing
 from raytx.orchestrator.core.lanes import lane_of
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.states import Phase, StepEvent, Trust
+from raytx.orchestrator.core.states import Phase, Trust
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
@@ -140,15 +140,6 @@ class Deferrals:
         return max(backoff_ms, progress.due_ms - self._call.now_ms if has_delay else 0)
 
 
-def skip_done_steps(txn: Transaction, deferral: Deferral) -> None:
-    """Restore the steps that were done when a transaction was deferred, including all commits."""
-    results = {one.step: one.result for one in deferral.done}
-    for name, progress in txn.steps.items():
-        if progress.phase is Phase.WAITING and (name in results or not progress.step.is_performed):
-            txn.move_step(progress, StepEvent.SKIP)
-            txn.set_result(progress, results.get(name))
-
-
 def with_results(decided: Decided, deferral: Deferral) -> Decided:
     """Add a deferred saga's results to its decision, so that no service needs to be asked."""
     if decided.flow is not None:
@@ -159,7 +150,7 @@ def with_results(decided: Decided, deferral: Deferral) -> Decided:
 
 def _performs_under_way(txn: Transaction) -> list[StepProgress]:
     """Return the unfinished performs that are due, unless the transaction has other work left."""
-    if txn.state is not TransactionState.COMMITTING or txn.unapplied or txn.ended:
+    if txn.state is not TransactionState.COMMITTING or txn.counts.unapplied or txn.ended:
         return []
     left = [one for one in txn.steps.values() if one.phase is not Phase.DONE]
     if any(one.step.service == OWN_SERVICE or not one.step.is_performed for one in left):

@@ -121,7 +121,7 @@ class Delivery:
     def arm(self, txn: Transaction, due_ms: int) -> None:
         """Set a timer for the transaction, unless an earlier timer is already set."""
         if due_ms < txn.armed_ms:
-            txn.armed_ms = due_ms
+            txn.set_timer(due_ms)
             self._timers.arm(txn.id, due_ms)
 
     def arm_tick(self, due_ms: int) -> None:
@@ -139,7 +139,7 @@ class Delivery:
         if kind is _PREPARE and txn.outlasts_trouble:
             # The step gets its full time once the pause is over.
             resumed_ms = self._call.now_ms + PAUSED_CHECK_MS
-            txn.deadline_ms = max(txn.deadline_ms, resumed_ms + txn.duration_ms)
+            txn.renew_deadline(max(txn.deadline_ms - txn.duration_ms, resumed_ms))
         self.retry_at(txn, progress, PAUSED_CHECK_MS)
         return True
 

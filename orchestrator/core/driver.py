@@ -8,8 +8,8 @@ definition, and `FlowDriver` runs a function. No other part of the core tells th
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
-from typing import Generic, NamedTuple, TypeVar
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.definitions.saga import Saga
@@ -20,8 +20,31 @@ from raytx.orchestrator.wire.records import Begun, Decided, FlowEnd, LoggedStep,
 Txn = TypeVar("Txn")
 
 
+class ReverseOrder(Protocol):
+    """The order of a transaction's rollbacks. Parked and locking steps never delay a rollback."""
+
+    def must_wait(self, txn: Any, step: AnyStep, /) -> bool:
+        """Whether a later step must be rolled back first."""
+
+    def freed_by(self, txn: Any, step: AnyStep, /) -> Iterable[str]:
+        """Return the steps whose rollbacks may have been waiting for this step's rollback."""
+
+
+class FinishPlan(NamedTuple):
+    """How to carry out a decision."""
+
+    # The steps that only the decision or Begun names, and the known steps that get no message.
+    added: Sequence[AnyStep] = ()
+    needless: Sequence[str] = ()
+    # None if all rollbacks are sent at once.
+    order: ReverseOrder | None = None
+
+
 class Driver(ABC, Generic[Txn]):
     """Drives all transactions of one kind in a shard. The defaults are those of a plain saga."""
+
+    # Whether the log has the steps and their results, so that finishing needs no definition.
+    logs_steps: ClassVar[bool] = False
 
     @abstractmethod
     def open(
@@ -81,10 +104,6 @@ class Driver(ABC, Generic[Txn]):
     def stop(self, txn: Txn) -> None:
         """Stop choosing steps, because the transaction is decided, parked or forgotten."""
 
-    def logged_request(self, _progress: StepProgress) -> bytes | None:
-        """Return a step's request, or None if a request builder must make it."""
-        return None
-
     @abstractmethod
     def will_freeze(self, txn: Txn) -> bool:
         """Whether a compensating step is expected to follow the locking steps."""
@@ -106,39 +125,8 @@ class Driver(ABC, Generic[Txn]):
         return None
 
     @abstractmethod
-    def knows_steps(self, txn: Txn) -> bool:
-        """Whether the steps to finish are known, which may need the deployed definition."""
-
-    def plan_commit(self, txn: Txn, decided: Decided) -> None:
-        """Make the transaction's steps those that its COMMIT must finish."""
-
-    def unlisted_steps(self, _txn: Txn, _decided: Decided) -> Iterable[AnyStep]:
-        """Return the steps that only the decision, or only Begun, names."""
-        return ()
-
-    @abstractmethod
-    def may_hold(self, progress: StepProgress) -> bool:
-        """Whether a step that this run has not sent may still hold something at its service."""
-
-    @abstractmethod
-    def performs_to_try(self, txn: Txn, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
-        """Return the performs that may have become ready."""
-
-    @abstractmethod
-    def rolls_back_in_reverse(self, txn: Txn) -> bool:
-        """Whether the next two methods apply. Parked and locking steps never delay a rollback."""
-
-    @abstractmethod
-    def must_roll_back_later(self, txn: Txn, step: AnyStep) -> bool:
-        """Whether a later step must be rolled back first."""
-
-    @abstractmethod
-    def steps_before(self, txn: Txn, step: AnyStep) -> Iterable[str]:
-        """Return the steps whose rollbacks may have been waiting for this step's rollback."""
-
-    @abstractmethod
-    def knows_results(self, txn: Txn) -> bool:
-        """Whether the outcome of a commit can be reported."""
+    def plan_finish(self, txn: Txn, decided: Decided) -> FinishPlan:
+        """Say how to finish a transaction; called once, when its decision is known."""
 
     @abstractmethod
     def committed(self, txn: Txn, decided: Decided, number: int) -> OutcomeMessage:

@@ -22,15 +22,14 @@ from collections import Counter
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from raytx.orchestrator.core.chains import Chains
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.execution import Execution
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
-from raytx.orchestrator.core.transaction import AwaitedLock, Execution, Transaction
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
 from raytx.orchestrator.wire.messages import (
@@ -81,7 +80,7 @@ class LockWaitReport(NamedTuple):
 
 
 class Executions:
-    """Maintains `Transaction.execution`.
+    """Begins, restarts and releases executions.
 
     Attributes:
         serializable: the services whose steps are locking steps.
@@ -105,24 +104,16 @@ class Executions:
 
     def add_step(self, txn: Transaction, progress: StepProgress) -> None:
         """Add a locking step to its service's entry, before the step's first prepare is sent."""
-        execution, step = txn.execution or execution_of(txn), progress.step
+        execution = txn.execution or execution_of(txn)
         may_store = not (execution.sent or execution.caution) and txn.run_state is not _NEW
-        if may_store and txn.driver.will_freeze(txn):
-            execution.caution = Caution.ALONE
-        entry = execution.entries.setdefault(step.service, [])
-        progress.join_entry(execution.number, len(entry))
-        entry.append(progress)
-        execution.sent.append(progress)
-        execution.unvoted += 1
-        if execution.failed and (before := execution.failed.pop(step.name, None)):
-            progress.inherit_attempts(before)
+        execution.add_step(progress, runs_alone=may_store and txn.driver.will_freeze(txn))
 
     def on_vote(self, txn: Transaction, execution: Execution, progress: StepProgress) -> None:
         """Record that a locking step has acquired its locks."""
         if execution.waiters:
-            execution.waiters.pop(progress.step.name, None)
+            execution.end_waits(progress.step.name)
         if execution.expires_ms == NEVER_MS:
-            self._limit_hold(txn, execution)
+            self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
         entry = execution.entries[progress.step.service]
         if (
             entry[-1] is not progress
@@ -145,10 +136,8 @@ class Executions:
         self._delivery.service_limits.on_lock_wait(progress, self._call.now_ms)
         self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
         if lock is not None:
-            waiters = execution.waiters
-            self.waits[step.service] += step.name not in waiters
-            since_ms = waiters[step.name].since_ms if step.name in waiters else self._call.wall_ms
-            waiters[step.name] = AwaitedLock(lock, since_ms)
+            self.waits[step.service] += step.name not in execution.waiters
+            execution.await_lock(step.name, lock, self._call.wall_ms)
             progress.note_error("", progress.error_message)
         elif all(
             one.phase is Phase.YES or one.vote.has_locks for one in _before(execution, progress)
@@ -182,16 +171,14 @@ class Executions:
         if not txn.is_undecided or txn.run_state is RunState.QUEUED or txn.is_parked:
             return
         execution = execution_of(txn)
-        if inquiry.key and (inquiry.is_contested or execution.held is None):
-            execution.held = inquiry.step, inquiry.key
+        execution.note_inquiry(inquiry)
         # The lock row may be left over from before a crash.
         if execution.expires_ms == NEVER_MS and not execution.stalled:
-            self._limit_hold(txn, execution)
+            self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
         if inquiry.execution != execution.number:
             return
-        execution.is_contested |= inquiry.is_contested
         if inquiry.wound:
-            execution.is_wounded, self._wounded[txn] = True, None
+            self._wounded[txn] = None
         self.give_way_if_stalled(txn)
 
     def break_deadlocks(self) -> None:
@@ -209,11 +196,9 @@ class Executions:
     def give_way_if_stalled(self, txn: Transaction) -> bool:
         """Release the locks of a stalled transaction if others need them; return True if so."""
         execution = txn.execution
-        if execution is None or not (
-            stalled := next(filter(_is_stalled, txn.steps.values()), None)
-        ):
+        if not (execution and (stalled := next(filter(_is_stalled, txn.steps.values()), None))):
             return False
-        execution.has_stalled = True
+        execution.note_stall()
         is_needed = execution.is_contested or execution.watchers
         if not (is_needed and execution.sent and self._may_give_way(txn)):
             return False
@@ -222,9 +207,8 @@ class Executions:
 
     def resume(self, txn: Transaction) -> None:
         """Begin a suspended execution."""
-        execution = execution_of(txn)
-        stalled, execution.stalled = execution.stalled, None
-        if stalled is not None and stalled.step.service in self.serializable:
+        stalled = execution_of(txn).resume()
+        if stalled.step.service in self.serializable:
             self._reset_step(txn, stalled)
         txn.driver.proceed(txn)
 
@@ -237,15 +221,15 @@ class Executions:
         if is_upgrading or ended.restarts + 1 >= RESTARTS_BEFORE_STRICT:
             caution = Caution.STRICT
         self._end_execution(txn, max(caution, ended.caution), None)
-        execution_of(txn).restarts += 1
         txn.driver.proceed(txn)
 
     def hold(self, txn: Transaction, execution: int) -> None:
         """End the execution of a part that the log has stored, so that its entries become holds."""
-        txn.held_execution, ended = execution, execution_of(txn)
+        ended = execution_of(txn)
+        txn.note_held(execution)
         assert ended.number == execution, "a part keeps its locks until it is logged"
         self._release(txn, ended)
-        txn.execution = Execution(txn.id, execution + 1)
+        txn.begin_execution(execution + 1)
         for progress in ended.sent:
             txn.remove_step(progress.step.name)
 
@@ -253,15 +237,11 @@ class Executions:
         """Release a parked transaction's locks."""
         if txn.execution is not None:
             self._release(txn, txn.execution)
-            txn.execution = Execution(txn.id, txn.execution.number + 1)
+            txn.begin_execution(txn.execution.number + 1)
 
     def _may_give_way(self, txn: Transaction) -> bool:
         is_open = self._open.has(txn) and txn.run_state is not RunState.PARKED
         return is_open and txn.is_undecided and not execution_of(txn).is_frozen
-
-    def _limit_hold(self, txn: Transaction, execution: Execution) -> None:
-        execution.expires_ms = self._call.now_ms + LOCK_MS_MAX
-        self._delivery.arm(txn, execution.expires_ms)
 
     def _end_execution(
         self, txn: Transaction, caution: Caution, stalled: StepProgress | None
@@ -271,10 +251,7 @@ class Executions:
         self.restarts[txn.begun.saga] += 1
         self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters), ""))
         self._release(txn, ended)
-        txn.results = {}
-        txn.execution = Execution(
-            txn.id, ended.number + 1, caution, ended.restarts, stalled, ended.failed
-        )
+        txn.restart_execution(ended.successor(caution, stalled))
         for progress in list(txn.steps.values()):
             if progress.step.service not in self.serializable:
                 continue
@@ -285,9 +262,8 @@ class Executions:
                 txn.move_step(progress, StepEvent.SUSPEND)
 
     def _reset_step(self, txn: Transaction, progress: StepProgress) -> None:
-        step = progress.step
         if progress.error_code and not progress.has_voted:
-            execution_of(txn).failed[step.name] = replace(progress)
+            execution_of(txn).note_failure(progress)
         progress.stop_timers()
         txn.driver.reset_locking_step(txn, progress)
 
@@ -329,12 +305,9 @@ def _is_stalled(progress: StepProgress) -> bool:
 
 
 def execution_of(txn: Transaction) -> Execution:
-    """Return the execution number, which includes the epoch and so increases after recovery."""
-    if txn.execution is None:
-        txn.execution = Execution(
-            txn.id, first_execution(txn.epoch) + txn.wakes * EXECUTIONS_PER_WAKE
-        )
-    return txn.execution
+    """Return the current execution. Its number includes the epoch, and so rises after recovery."""
+    wakes = txn.wakes * EXECUTIONS_PER_WAKE
+    return txn.execution or txn.begin_execution(first_execution(txn.epoch) + wakes)
 
 
 def finishing_execution(decided: Decided, kind: Kind) -> int:
@@ -372,8 +345,8 @@ def describe_hold(txn: Transaction) -> str:
     """Say which locks a transaction has held for too long."""
     services = {p.step.service for p in txn.steps.values() if p.execution and p.phase is Phase.YES}
     what = f"locks at {', '.join(sorted(services))}" if services else "locks"
-    if (held := execution_of(txn).held) is not None:
-        step, key = held
+    if (locked := execution_of(txn).locked) is not None:
+        step, key = locked
         what += f", such as {_key_text(key)} of step {step!r},"
     return f"transaction {txn.id} held {what} for {LOCK_MS_MAX} ms"
 

@@ -10,7 +10,7 @@ at every service.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.counters import Counts
@@ -19,7 +19,7 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import finishing_execution
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import HELD_CODES, Parking
-from raytx.orchestrator.core.requests import build_request
+from raytx.orchestrator.core.requests import build_request, logged_request
 from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.core.transaction import Transaction, unknown_results
@@ -76,17 +76,14 @@ class Finishing:
         # A flow's COMMIT names the steps to commit. Every other step is rolled back, even if it was
         # refused.
         named = None if txn.decided.commits is None else set(txn.decided.commits)
-        txn.may_skip_sync = self._may_skip_sync(txn)
+        if self._serializable:
+            txn.choose_sync(self._serializable)
         for progress in txn.steps.values():
             if progress.phase >= _FINISHING or progress.step.is_performed:
                 continue
             if commit and (named is None or progress.step.name in named):
                 self._send_finish(txn, progress, _COMMIT)
-            elif (
-                progress.phase is not Phase.WAITING
-                or txn.recovered
-                or txn.driver.may_hold(progress)
-            ):
+            elif progress.phase is not _WAITING or _may_have_prepared(txn, progress):
                 self._rollback_in_order(txn, progress)
             else:
                 # The step's prepare was never sent, so there is nothing to undo.
@@ -116,13 +113,13 @@ class Finishing:
         if progress.parked and (progress.resolved or not txn.ended):
             self._parking.unpark_step(txn, progress)
         # After recovery, the outcome may also have been waiting for this step's result.
-        if txn.callers and (not txn.unapplied or txn.run_state is not _RUNNING):
+        if txn.callers and (not txn.counts.unapplied or txn.run_state is not _RUNNING):
             self.report_outcome(txn)
-        if progress.kind is _ROLLBACK and txn.driver.rolls_back_in_reverse(txn):
-            self._rollback_before(txn, progress.step)
-        if txn.performs_waiting:
+        if progress.kind is _ROLLBACK and txn.plan and txn.plan.order:
+            self._rollback_freed(txn, txn.plan.order.freed_by(txn, progress.step))
+        if txn.counts.performs_waiting:
             self.perform_ready(txn, progress.step)
-        if not txn.unfinished or txn.may_be_parked:
+        if not txn.counts.unfinished or txn.may_be_parked:
             self.end_if_done(txn)
 
     def report_outcome(self, txn: Transaction) -> None:
@@ -131,13 +128,9 @@ class Finishing:
         The answer also waits until the services have applied the decision, so that a caller reads
         its own writes. That wait ends after `apply_wait_ms`, or when a step is parked.
         """
-        if (
-            not txn.callers
-            or txn.decided is None
-            or (txn.state is _COMMITTING and not txn.driver.knows_results(txn))
-        ):
+        if not txn.callers or txn.decided is None or _awaits_results(txn):
             return
-        if txn.unapplied and self._call.now_ms < txn.apply_until_ms and not txn.ended:
+        if txn.counts.unapplied and self._call.now_ms < txn.apply_until_ms and not txn.ended:
             self._delivery.arm(txn, txn.apply_until_ms)
             return
         for caller in txn.callers:
@@ -151,11 +144,11 @@ class Finishing:
         step that an operator resolved, because that result stays unknown. If only one step has
         changed since the last call, pass that step as `acknowledged`.
         """
-        if not txn.performs_waiting or txn.state is _PREPARING:
+        if not txn.counts.performs_waiting or txn.state is _PREPARING:
             return
         if txn.state is _ABORTING and not txn.is_rolled_back:
             return
-        for step in txn.driver.performs_to_try(txn, acknowledged):
+        for step in _performs_to_try(txn, acknowledged):
             progress = txn.steps[step.name]
             if progress.phase is not _WAITING or (progress.parked and progress.due_ms != NEVER_MS):
                 # A step that an earlier incarnation parked has no due time, so this condition does
@@ -176,7 +169,7 @@ class Finishing:
                 )
 
     def perform(self, txn: Transaction, progress: StepProgress) -> None:
-        if (request := txn.driver.logged_request(progress)) is None:
+        if (request := logged_request(progress.step)) is None:
             request = self._built(txn, progress)
         if request is not None:
             self._send_finish(txn, progress, _PERFORM, request)
@@ -197,11 +190,11 @@ class Finishing:
             self._open.update_slot(txn)
         if not txn.is_finished or txn.state not in (_COMMITTING, _ABORTING):
             return
-        if txn.saga is None and not txn.driver.knows_steps(txn):
+        if txn.saga is None and not txn.knows_steps:
             # Without the saga's definition it is unknown which steps must be acknowledged.
             return
         if not txn.ended:
-            txn.ended = True
+            txn.end()
             assert txn.decided is not None
             self._call.append(Ended(txn.id, self._call.wall_ms))
             self.counts.end(
@@ -222,24 +215,15 @@ class Finishing:
         txn.driver.stop(txn)
         self._open.forget(txn)
 
-    def _may_skip_sync(self, txn: Transaction) -> bool:
-        """Whether a caller gains from early answers, and no other rollback waits for an ACK."""
-        if not (self._serializable and txn.callers) or txn.ended:
-            return False
-        return txn.state is _COMMITTING or all(
-            one.step.is_performed or one.step.service in self._serializable
-            for one in txn.steps.values()
-        )
-
     def _tell_log(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Record the acknowledgement of a start, a signal, or a COMMIT's last locking step."""
         if not progress.execution and reply.result:
             # The log lacks this record if the step has joined an existing transaction or event.
             self._call.append(Sent(txn.id, reply.step, reply.result.decode(), self._call.wall_ms))
         elif progress.execution and txn.state is _COMMITTING:
-            txn.votes_in_log -= 1
+            txn.count_logged_votes(-1)
             # An Ended record deletes the carried votes too.
-            if not (txn.votes_in_log or txn.is_finished or txn.ended):
+            if not (txn.counts.votes_in_log or txn.is_finished or txn.ended):
                 self._call.append(Acknowledged(txn.id))
 
     def _on_applied(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
@@ -249,7 +233,7 @@ class Finishing:
         self._delivery.retry_at(txn, progress, SYNC_EVERY_MS - now_ms % SYNC_EVERY_MS)
         if progress.result is None:
             txn.set_result(progress, reply.result)
-        if not txn.unapplied or txn.run_state is not _RUNNING:
+        if not txn.counts.unapplied or txn.run_state is not _RUNNING:
             self.report_outcome(txn)
         self.perform_ready(txn, progress.step)
 
@@ -309,17 +293,15 @@ class Finishing:
         if progress.parked or txn.ended or txn.decided is None:
             return
         self._parking.park_step(txn, progress, code, message)
-        if not progress.step.is_performed:
-            txn.apply_until_ms = 0
         self.report_outcome(txn)
         if progress.kind is _ROLLBACK:
             # Continue, because neither the rollbacks of earlier steps nor the `after_abort` steps
             # wait for a parked rollback.
             self.finish(txn)
 
-    def _rollback_before(self, txn: Transaction, step: AnyStep) -> None:
+    def _rollback_freed(self, txn: Transaction, names: Iterable[str]) -> None:
         """After a step is rolled back, roll back the steps that were prepared before it."""
-        for name in txn.driver.steps_before(txn, step):
+        for name in names:
             progress = txn.steps[name]
             if progress.phase < _FINISHING and not progress.step.is_performed:
                 self._rollback_in_order(txn, progress)
@@ -329,11 +311,8 @@ class Finishing:
 
         A locking step is rolled back at once, because releasing locks runs no app code.
         """
-        if (
-            not txn.driver.rolls_back_in_reverse(txn)
-            or progress.step.service in self._serializable
-            or not txn.driver.must_roll_back_later(txn, progress.step)
-        ):
+        order, step = txn.plan.order if txn.plan else None, progress.step
+        if order is None or step.service in self._serializable or not order.must_wait(txn, step):
             self._send_finish(txn, progress, Kind.ROLLBACK)
 
     def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
@@ -363,11 +342,34 @@ class Finishing:
         execution = progress.execution
         if step.service in self._serializable and txn.decided is not None:
             execution = finishing_execution(txn.decided, kind)
-            txn.votes_in_log += execution > 0 and txn.state is _COMMITTING
+            txn.count_logged_votes(execution > 0 and txn.state is _COMMITTING)
         progress.begin_finish(kind, request, execution)
         if txn.callers and self.apply_wait_ms and not step.is_performed:
             self._call.effects.urgent.add(step.service)
         self._delivery.send_first(txn, progress)
+
+
+def _may_have_prepared(txn: Transaction, progress: StepProgress) -> bool:
+    """Whether an earlier process, wake or execution may have sent a step that now is unsent."""
+    return txn.recovered or txn.driver.logs_steps or progress.execution > 0
+
+
+def _awaits_results(txn: Transaction) -> bool:
+    if not txn.counts.votes_missing or txn.driver.logs_steps or txn.state is not _COMMITTING:
+        return False
+    unknown = (one for one in txn.steps.values() if one.result is None)
+    return not all(
+        one.phase is Phase.DONE or one.parked or one.step.after_commit for one in unknown
+    )
+
+
+def _performs_to_try(txn: Transaction, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
+    if txn.driver.logs_steps or txn.saga is None or txn.state is not _COMMITTING:
+        return [one.step for one in txn.steps.values() if one.step.is_performed]
+    if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
+        # The results of all prepares are known, so only the direct successors can be ready.
+        return txn.saga.followers[acknowledged.name]
+    return txn.saga.performs
 
 
 def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:

@@ -106,7 +106,7 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
         return True
     if txn.run_state is RunState.QUEUED:
         # A suspect may have a stored decision that has not been applied yet.
-        return txn.trust is Trust.SUSPECT and not txn.is_finish_planned
+        return txn.trust is Trust.SUSPECT and txn.plan is None
     is_idle = txn.is_parked or txn.is_waiting or execution_of(txn).stalled is not None
     return epoch_of_execution(inquiry.execution) == txn.epoch or txn.waits_for_lock or is_idle
 

@@ -11,11 +11,12 @@ from raytx.orchestrator.core.chains import advance
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.executions import Executions, execution_of
+from raytx.orchestrator.core.execution import Execution
+from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.prepares import Prepares
 from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
-from raytx.orchestrator.core.transaction import Execution, Transaction
+from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.votes import REFUSALS, Votes
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
@@ -70,9 +71,8 @@ class LockingVotes:
         """Run a transaction again, because the log has found that its votes no longer hold."""
         if txn.deciding is None or txn.execution_number != refused.execution:
             return
-        txn.deciding = None
+        txn.withdraw_proposal()
         if txn.cancelled:
-            execution_of(txn).is_concluding = False
             self._decisions.decide_cancelled(txn)
             return
         for progress in txn.steps.values():
@@ -97,13 +97,9 @@ class LockingVotes:
         is_first = not progress.has_voted
         if is_first:
             self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
-            execution.unvoted -= 1
         else:
             progress.stop_awaiting()
-            execution.has_changed |= refusal != progress.vote.refusal or result != (
-                progress.result or b""
-            )
-        progress.note_locking_vote(refusal, has_locks=reply.has_locks)
+        execution.note_vote(progress, reply, refusal)
         if refusal is None and progress.phase is not _VOTED:
             txn.move_step(progress, _VOTE_YES)
             progress.set_timeout(NEVER_MS)
@@ -113,7 +109,7 @@ class LockingVotes:
         if (refusal or execution.has_changed) and self._must_restart(txn, execution, progress):
             self._executions.restart(txn)
             return
-        self._chains.note_vote(txn, progress, reply)
+        self._chains.note_conditions(txn, progress, reply)
         if execution.carried_bytes > CARRIED_BYTES_MAX:
             self._executions.restart(txn, Caution.ALONE)
             return
@@ -131,7 +127,7 @@ class LockingVotes:
         """Whether a vote leaves steps behind that a replay could not correct.
 
         A service runs no step after one that it cannot run, so it never replaces the void votes of
-        those steps. A step that a circuit breaker holds back was chosen on the previous results.
+        those steps. A step that a circuit breaker delays was chosen on the previous results.
         """
         later = execution.entries[progress.step.service][progress.vote.position + 1 :]
         if (

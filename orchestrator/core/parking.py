@@ -23,8 +23,8 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StepEvent
-from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.states import Phase, RunState
+from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Fault, Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -94,20 +94,12 @@ class Parking:
         """Stop an undecided transaction; `progress` is the step that is to blame, if one is."""
         ends = ENDS.get(code, _BUG)
         assert End.RETRY in ends, code
-        txn.move_run(RunEvent.PARK)
-        txn.stop_preparing()
-        txn.deadline_ms = NEVER_MS
-        for one in txn.steps.values():
-            one.set_waiting(waits=False)
-            one.stop_awaiting()
-            if one.phase is Phase.SENT:
-                # The transaction can no longer receive this step's vote.
-                txn.move_step(one, StepEvent.FAIL)
+        txn.park()
         self._executions.release_idle(txn)
         self._attempts.review_waits(txn)
         self.record(txn, code, clipped(message), progress.step.service if progress else "")
         if End.CANCEL in ends:
-            txn.fault = txn.fault or Fault()
+            txn.note_fault()
         if End.TIMER in ends and txn.fault is not None and progress is not None:
             self._retry_later(txn, txn.fault, progress)
 
@@ -128,9 +120,9 @@ class Parking:
 
     def park_undefined(self, txn: Transaction) -> None:
         """Record that the transaction cannot continue until its saga's version is deployed."""
-        if txn.driver.knows_steps(txn):
+        if txn.knows_steps:
             # A cancel can still finish it, and then clears the record.
-            txn.fault = txn.fault or Fault()
+            txn.note_fault()
         saga = f"saga {txn.begun.saga!r} version {txn.begun.version}"
         self.record(txn, ErrorCode.UNKNOWN_SAGA, f"{saga} is not in the deployed app")
 
@@ -178,7 +170,7 @@ class Parking:
     def clear_fault(self, txn: Transaction) -> None:
         """Clear the record of a fault, once the transaction is decided or about to sleep."""
         if txn.fault is not None:
-            txn.fault = None
+            txn.clear_fault()
             self.clear_record(txn)
 
     def record(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
@@ -196,8 +188,8 @@ class Parking:
 
     def park_step(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         """Park a commit, rollback or perform."""
-        step, txn.may_be_parked = progress.step, True
-        progress.set_parked(parked=True)
+        step = progress.step
+        txn.park_step(progress)
         self._open.update_slot(txn)
         # A step may stay parked for a long time, and must not block new transactions meanwhile.
         progress.stop_awaiting()
@@ -231,11 +223,10 @@ def restore_parking(txn: Transaction, stored: StoredTransaction) -> None:
     # If the definition was missing, only the deadline of a wake needs the record to stay.
     needs_record = code != ErrorCode.UNKNOWN_SAGA or (txn.woken_ms and txn.saga is not None)
     if End.RELOAD in ENDS.get(code, End(0)) and needs_record:
-        txn.fault = Fault()
+        txn.note_fault()
     for parked in stored.parked:
         if (progress := txn.steps.get(parked.step)) is not None:
-            txn.may_be_parked = True
-            progress.set_parked(parked=True)
+            txn.park_step(progress)
             if parked.code in HELD_CODES:
                 progress.note_error(parked.code)
 

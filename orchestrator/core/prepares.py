@@ -15,7 +15,7 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.parking import OUTAGES, Parking
-from raytx.orchestrator.core.requests import MisledError, build_request
+from raytx.orchestrator.core.requests import MisledError, build_request, logged_request
 from raytx.orchestrator.core.states import RunState, StepEvent
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
@@ -55,8 +55,8 @@ class Prepares:
             self._executions.resume(txn)
             return
         if txn.run_state is _NEW and txn.execution is not None and txn.execution.caution:
-            # The service would store this vote. `TwoPhaseCommit.start` continues after Begun.
-            # Until then the step cannot time out, because the delay is not its service's.
+            # A service may store a vote only after Begun is durable, so `TwoPhaseCommit.start`
+            # sends this step later. Its timers stop, because a slow log must not make it time out.
             for one in (progress, txn.execution.failed.get(step.name, progress)):
                 one.stop_timers()
             self._call.effects.needs_append = True
@@ -66,7 +66,7 @@ class Prepares:
             return
         if txn.fault and (before := txn.fault.attempts.get(step.name, 0)) > progress.attempt:
             progress.skip_attempts(before, self._call.now_ms)
-        request = txn.driver.logged_request(progress)
+        request = logged_request(step)
         try:
             progress.begin_prepare(
                 build_request(txn, step, self._call) if request is None else request

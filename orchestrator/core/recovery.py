@@ -25,14 +25,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from raytx.orchestrator.core import admission
-from raytx.orchestrator.core.deferrals import skip_done_steps, with_results
+from raytx.orchestrator.core.deferrals import with_results
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.driver import Drivers
 from raytx.orchestrator.core.effects import CoreCall, Subscriber
 from raytx.orchestrator.core.not_yet import restore_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import parked_code, restore_parking
-from raytx.orchestrator.core.states import Phase, RunEvent, RunState, StepEvent, Trust
+from raytx.orchestrator.core.states import Phase, RunEvent, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.saga import Saga
@@ -124,7 +124,7 @@ class Recovery:
             if txn.decision_may_be_lost:
                 continue
             if subscriber.cancel:
-                txn.cancelled = True
+                txn.cancel()
                 self._parking.unpark(txn)
                 if txn.run_state in (RunState.RUNNING, RunState.RESUMED):
                     self._protocol.decisions.decide_cancelled(txn)
@@ -134,18 +134,18 @@ class Recovery:
         """Resume an undecided transaction that is parked."""
         if not self._parking.unpark(txn):
             return
-        txn.deadline_ms = self._call.now_ms + txn.duration_ms
+        txn.renew_deadline(self._call.now_ms)
         stored = StoredTransaction(txn.begun, TransactionState.PREPARING)
         txn.move_run(RunEvent.QUEUE)
         if txn.trust is Trust.QUARANTINED and (txn.woken_ms or txn.has_no_caller):
-            txn.trust = Trust.SUSPECT
+            txn.set_trust(Trust.SUSPECT)
             self._trials.request(txn, stored)
         else:
             self._resume(txn, stored)
 
     def allow_abort(self, txn: Transaction) -> None:
         """Let an operator cancel a transaction even if its decision may have been lost."""
-        txn.decision_may_be_lost = False
+        txn.allow_abort()
         if self._parking.unpark(txn) and txn.saga is None:
             self._park_undefined(txn, None)
 
@@ -182,11 +182,11 @@ class Recovery:
         if stored is not None and self._open.has(txn):
             self._resume(txn, stored)
             return
-        if self._open.has(txn) and txn.performs_waiting:
+        if self._open.has(txn) and txn.counts.performs_waiting:
             self._protocol.finishing.perform_ready(txn)
             # A request builder that is still waiting for a result gets a separate trial later.
             if any(p.phase is Phase.WAITING and not p.parked for p in txn.steps.values()):
-                txn.trust = Trust.SUSPECT
+                txn.set_trust(Trust.SUSPECT)
         self._trials.acquit(txn)
 
     def resume_next(self) -> None:
@@ -204,7 +204,12 @@ class Recovery:
 
     def restore(self, stored: StoredTransaction) -> PendingRecovery:
         """Open a stored transaction, and park it or call it to trial if necessary."""
-        txn = self._transaction_of(stored)
+        begun, epoch = stored.begun, self._open.epochs[partition_of(stored.begun.transaction)]
+        txn = self._drivers.of(begun).open(begun, self._definition_of(stored), epoch, stored)
+        must_park, may_be_lost = self._doubt_about(stored, txn.saga)
+        deadline_ms = self._call.now_ms + _time_left_ms(txn, stored, self._call.wall_ms)
+        txn.restore(stored, deadline_ms, may_be_lost=may_be_lost)
+        restore_parking(txn, stored)
         pending = PendingRecovery(txn, stored)
         self._open.add(txn)
         restore_waits(txn, stored, self._call.wall_ms)
@@ -212,16 +217,9 @@ class Recovery:
             self._open.update_slot(txn)
         if stored.may_be_performed:
             self._parking.park_performs_of_backup(txn)
-        may_be_lost = stored.predates_loss and self._is_external(txn.saga)
-        if stored.decided is None and (may_be_lost or parked_code(stored) == ErrorCode.FAILOVER):
-            txn.decision_may_be_lost = True
+        if must_park:
             self._parking.park_lost_decision(txn)
             return pending
-        # After an operator's retry, the transaction may commit but must not abort, even if it has
-        # slept again since.
-        txn.decision_may_be_lost = (
-            stored.retried_after_loss and stored.decided is None and self._is_external(txn.saga)
-        )
         self._trials.judge(txn, stored)
         if not pending.may_resume:
             self._trials.request(txn, stored)
@@ -275,26 +273,16 @@ class Recovery:
         is_same_kind = saga is not None and self._drivers.of(saga) is driver
         return driver.definition_of(stored, saga if is_same_kind else None)
 
-    def _transaction_of(self, stored: StoredTransaction) -> Transaction:
-        begun, epoch = stored.begun, self._open.epochs[partition_of(stored.begun.transaction)]
-        txn = self._drivers.of(begun).open(begun, self._definition_of(stored), epoch, stored)
-        txn.move_run(RunEvent.QUEUE)
-        txn.deadline_ms = self._call.now_ms + _time_left_ms(txn, stored, self._call.wall_ms)
+    def _doubt_about(self, stored: StoredTransaction, saga: Saga | None) -> tuple[bool, bool]:
+        """Whether to park a transaction because of a loss, and whether it must not abort.
+
+        After an operator's retry it may commit but must not abort, even if it has slept since.
+        """
         if stored.decided is not None:
-            txn.plan_finish(stored.decided)
-            for step in stored.sent_steps:
-                txn.move_step(txn.steps[step], StepEvent.SKIP)
-            if (deferral := stored.deferral) is not None:
-                skip_done_steps(txn, deferral)
-        if not txn.driver.knows_steps(txn):
-            txn.resolved_steps = {one.step: one.awaited for one in stored.resolved}
-        for resolved in stored.resolved:
-            if resolved.step in txn.steps and txn.steps[resolved.step].phase is not Phase.DONE:
-                txn.resolve(txn.steps[resolved.step])
-        if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):
-            txn.reopen_for_results()
-        restore_parking(txn, stored)
-        return txn
+            return False, False
+        is_parked = parked_code(stored) == ErrorCode.FAILOVER
+        must_park = is_parked or (stored.predates_loss and self._is_external(saga))
+        return must_park, must_park or (stored.retried_after_loss and self._is_external(saga))
 
     def _resume(self, txn: Transaction, stored: StoredTransaction) -> None:
         """Resume a restored transaction: finish it if decided, otherwise abort or prepare it."""
@@ -303,7 +291,7 @@ class Recovery:
             # The sleeper's cancellation was stored while the flow was queued for resumption.
             return
         # A transaction whose records name its steps can be finished without its definition.
-        may_finish = txn.driver.knows_steps(txn) and (stored.decided or txn.cancelled)
+        may_finish = txn.knows_steps and (stored.decided or txn.cancelled)
         if txn.saga is None and not may_finish:
             self._park_undefined(txn, stored.decided)
             return
@@ -312,7 +300,7 @@ class Recovery:
             self._parking.clear_record(txn)
         if txn.has_no_caller and self._call.now_ms >= txn.deadline_ms:
             # The deadline has passed while no shard was running the transaction.
-            txn.deadline_ms = self._call.now_ms + txn.duration_ms
+            txn.renew_deadline(self._call.now_ms)
         if stored.decided is not None:
             self._protocol.decisions.on_decided(txn, stored.decided)
         elif txn.trust is Trust.QUARANTINED and not (txn.cancelled and txn.parks_on_fault):
@@ -336,13 +324,13 @@ class Recovery:
         """Decode the stored input, and return an error if the input no longer fits its model."""
         assert txn.saga is not None
         try:
-            txn.input = txn.saga.decode_input(txn.begun.input)
+            txn.set_input(txn.saga.decode_input(txn.begun.input))
         except DefiniteError as error:
             return error
         return None
 
     def _park_undefined(self, txn: Transaction, decided: Decided | None) -> None:
-        txn.decided = decided
+        txn.note_decision(decided)
         self._parking.park_undefined(txn)
         self._protocol.finishing.report_outcome(txn)
 
@@ -363,8 +351,7 @@ class Recovery:
         self, stored: StoredTransaction, decided: Decided, subscribers: Iterable[Subscriber]
     ) -> None:
         txn = self._drivers.of(stored.begun).open(stored.begun, None, 0, stored)
-        txn.decided, txn.run_state, txn.ended = decided, RunState.RESUMED, True
-        txn.resolved_steps = {one.step: one.awaited for one in stored.resolved}
+        txn.restore_outcome(stored, decided)
         for subscriber in subscribers:
             outcome = txn.outcome(subscriber.caller.number)
             if stored.begun.input == ERASED and decided.decision is Decision.COMMIT:

@@ -26,6 +26,12 @@ class MisledError(Exception):
     """A builder was interrupted on results that may show only a part of another transaction."""
 
 
+def logged_request(step: AnyStep) -> bytes | None:
+    """Return the request that a flow has made, or None if a request builder must make it."""
+    # Of a flow's steps, only those after an abort have a builder.
+    return None if isinstance(step, Step) or step.is_performed > step.after_commit else step.request
+
+
 def build_request(txn: Transaction, step: AnyStep, call: CoreCall) -> bytes:
     """Build a step's request from the input and the results of the steps before it.
 
@@ -41,7 +47,8 @@ def build_request(txn: Transaction, step: AnyStep, call: CoreCall) -> bytes:
         return call.limit.call(seconds, _build, txn, step, call.new_context)
     except TookTooLongError:
         # The builder may have been changing its arguments.
-        txn.input, txn.results = None, {}
+        txn.set_input(None)
+        txn.forget_results()
     if is_misled:
         raise MisledError
     try:
@@ -56,7 +63,7 @@ def _build(txn: Transaction, step: Step, new_context: ContextMaker) -> bytes:
     if txn.input is None:
         # A recovered transaction may have been decided without its input being decoded.
         try:
-            txn.input = txn.saga.decode_input(txn.begun.input)
+            txn.set_input(txn.saga.decode_input(txn.begun.input))
         except DefiniteError as error:
             raise BuilderError(f"cannot read the stored input: {error.message}") from None
     results: dict[str, Any] = {}

@@ -13,11 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
+from typing import NamedTuple
 
 from pydantic import BaseModel
 
 from raytx.orchestrator.core.chains import conclude
-from raytx.orchestrator.core.driver import Driver
+from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.executions import LockPlan, execution_of, lock_plan
 from raytx.orchestrator.core.requests import MisledError, build_request
 from raytx.orchestrator.core.states import Phase
@@ -39,11 +40,8 @@ from raytx.orchestrator.wire.records import (
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _WAITING, _YES, _DONE = Phase.WAITING, Phase.YES, Phase.DONE
-_COMMIT, _COMMITTING, _COMMITTED = (
-    Decision.COMMIT,
-    TransactionState.COMMITTING,
-    OutcomeStatus.COMMITTED,
-)
+_COMMIT, _COMMITTED = Decision.COMMIT, OutcomeStatus.COMMITTED
+_ALL_AT_ONCE = FinishPlan()
 
 
 class SagaDriver(Driver[Transaction]):
@@ -85,7 +83,7 @@ class SagaDriver(Driver[Transaction]):
         self._delivery.arm(txn, txn.deadline_ms)
 
     def proceed(self, txn: Transaction) -> None:
-        if txn.votes_missing:
+        if txn.counts.votes_missing:
             self._prepare_ready(txn, self._unblocked(txn))
         else:
             conclude(txn, partial(self._commit, txn))
@@ -93,7 +91,7 @@ class SagaDriver(Driver[Transaction]):
     on_settled = proceed
 
     def replay(self, txn: Transaction) -> None:
-        txn.results = {}
+        txn.forget_results()
         for progress in execution_of(txn).sent:
             step = progress.step
             assert isinstance(step, Step)
@@ -116,13 +114,13 @@ class SagaDriver(Driver[Transaction]):
     def on_vote(self, txn: Transaction, progress: StepProgress) -> None:
         saga, execution = txn.saga, txn.execution
         assert saga is not None
-        if execution is None and not txn.votes_missing:
+        if execution is None and not txn.counts.votes_missing:
             self._commit(txn)
         elif execution is None:
             self._prepare_ready(txn, saga.dependents[progress.step.name])
-        elif txn.votes_missing and execution.stalled is progress:
+        elif txn.counts.votes_missing and execution.stalled is progress:
             self._executions.resume(txn)
-        elif txn.votes_missing and not (execution.stalled or self._plan_of(saga).gated):
+        elif txn.counts.votes_missing and not (execution.stalled or self._plan_of(saga).gated):
             self._prepare_ready(txn, saga.dependents[progress.step.name])
         else:
             self.proceed(txn)
@@ -141,50 +139,14 @@ class SagaDriver(Driver[Transaction]):
         # The old number records that a final rollback is needed.
         txn.add_step(progress.step).join_entry(progress.execution)
 
-    def knows_steps(self, txn: Transaction) -> bool:
-        return txn.saga is not None
-
-    def may_hold(self, progress: StepProgress) -> bool:
-        return progress.execution > 0
-
-    def performs_to_try(self, txn: Transaction, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
-        if txn.saga is None or txn.state is not _COMMITTING:
-            return [one.step for one in txn.steps.values() if one.step.is_performed]
-        if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
-            # The results of all prepares are known, so only the direct successors can be ready.
-            return txn.saga.followers[acknowledged.name]
-        return txn.saga.performs
-
-    def rolls_back_in_reverse(self, txn: Transaction) -> bool:
-        return txn.saga is not None and txn.saga.rollback_order is RollbackOrder.REVERSED
-
-    def must_roll_back_later(self, txn: Transaction, step: AnyStep) -> bool:
-        saga = _saga_of(txn)
-        # A direct successor waits for its own successors, unless it is parked or a locking step.
-        may_be_skipped = txn.may_be_parked or self._executions.serializable
-        for later in saga.prepares if may_be_skipped else saga.dependents[step.name]:
-            other = txn.steps[later.name]
-            if (
-                step.name in saga.ancestors[later.name]
-                and other.phase is not _DONE
-                and not other.parked
-                and (other.phase is not _WAITING or txn.recovered)
-            ):
-                return True
-        return False
-
-    def steps_before(self, txn: Transaction, step: AnyStep) -> Iterable[str]:
-        return txn.steps if txn.may_be_parked or self._executions.serializable else step.after
+    def plan_finish(self, txn: Transaction, decided: Decided) -> FinishPlan:
+        saga = None if decided.decision is _COMMIT else txn.saga
+        if saga is None or saga.rollback_order is not RollbackOrder.REVERSED:
+            return _ALL_AT_ONCE
+        return FinishPlan(order=_DependentsFirst(bool(self._executions.serializable)))
 
     def invariants(self, txn: Transaction) -> Iterator[tuple[bool, str]]:
         yield not txn.finishing_steps(), "no step of a saga finishes before the decision"
-
-    def knows_results(self, txn: Transaction) -> bool:
-        return not txn.votes_missing or all(
-            one.result is not None or one.phase is _DONE or one.parked
-            for one in txn.steps.values()
-            if not one.step.after_commit
-        )
 
     def committed(self, txn: Transaction, decided: Decided, number: int) -> OutcomeMessage:
         if decided.flow is not None:
@@ -235,7 +197,7 @@ class SagaDriver(Driver[Transaction]):
             if progress.phase is not _WAITING or progress.is_held_back:
                 continue
             if step.name in gated and has_all_locks:
-                execution.is_frozen = True
+                execution.freeze()
                 yield step
             elif step.name not in gated and not (step.name in locking and execution.stalled):
                 yield step
@@ -257,6 +219,28 @@ class SagaDriver(Driver[Transaction]):
             flow=_results_to_log(txn) if txn.begun.start_ms else None,
         )
         self._decisions.decide(txn, decided)
+
+
+class _DependentsFirst(NamedTuple):
+    has_locking_steps: bool
+
+    def must_wait(self, txn: Transaction, step: AnyStep) -> bool:
+        saga = _saga_of(txn)
+        # A direct successor waits for its own successors, unless it is parked or a locking step.
+        may_be_skipped = txn.may_be_parked or self.has_locking_steps
+        for later in saga.prepares if may_be_skipped else saga.dependents[step.name]:
+            other = txn.steps[later.name]
+            if (
+                step.name in saga.ancestors[later.name]
+                and other.phase is not _DONE
+                and not other.parked
+                and (other.phase is not _WAITING or txn.recovered)
+            ):
+                return True
+        return False
+
+    def freed_by(self, txn: Transaction, step: AnyStep) -> Iterable[str]:
+        return txn.steps if txn.may_be_parked or self.has_locking_steps else step.after
 
 
 class _NoInput(BaseModel):

@@ -81,6 +81,26 @@ class Trust(IntEnum):
     QUARANTINED = 2
 
 
+class ExecutionState(IntEnum):
+    RUNNING = 0
+    # The previous execution has given way during a stall, and this one has sent nothing yet.
+    SUSPENDED = 1
+    # A compensating step or a logged part rests on the locks, so the execution never gives way.
+    FROZEN = 2
+
+
+class ExecutionEvent(StrEnum):
+    RESUME = "resume"
+    FREEZE = "freeze"
+
+
+EXECUTION_TRANSITIONS: dict[tuple[ExecutionState, ExecutionEvent], ExecutionState] = {
+    (ExecutionState.SUSPENDED, ExecutionEvent.RESUME): ExecutionState.RUNNING,
+    (ExecutionState.RUNNING, ExecutionEvent.FREEZE): ExecutionState.FROZEN,
+    (ExecutionState.FROZEN, ExecutionEvent.FREEZE): ExecutionState.FROZEN,
+}
+
+
 class Phase(IntEnum):
     """A step's progress through the protocol in this process."""
 
@@ -110,7 +130,7 @@ class StepEvent(StrEnum):
 
 STEP_TRANSITIONS: dict[tuple[Phase, StepEvent], Phase] = {
     (Phase.WAITING, StepEvent.SEND_PREPARE): Phase.SENT,
-    # The step timed out before it could be sent, because a pause or a circuit breaker held it back.
+    # The step timed out before it could be sent, because a pause or a circuit breaker delayed it.
     (Phase.WAITING, StepEvent.FAIL): Phase.REFUSED,
     # The step is a perform, or an earlier process may have prepared it.
     (Phase.WAITING, StepEvent.SEND_FINISH): Phase.FINISHING,

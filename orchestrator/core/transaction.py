@@ -1,19 +1,20 @@
 """An open transaction in a shard's memory, and the values derived from its state.
 
-Only the methods of `Transaction` change a state, a phase or a counter. They follow the tables in
-`states`, and `Transaction.check` verifies the result. The functions below the classes say which
+Only the methods of `Transaction` assign its fields or change a step's phase. They follow the tables
+in `states`, and `Transaction.check` verifies the result. The functions below the classes say which
 message a step gets next, and whether it can be sent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
-from typing import Any, NamedTuple
+from collections.abc import Collection, Iterator
+from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.core.driver import Driver
+from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
+from raytx.orchestrator.core.execution import Execution
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.states import (
     RUN_TRANSITIONS,
@@ -30,15 +31,43 @@ from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgres
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import Caution, Kind, LockWait, OutcomeMessage, OutcomeStatus
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, TransactionState
+from raytx.orchestrator.wire.messages import Kind, LockWait, OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decided,
+    Decision,
+    StoredTransaction,
+    TransactionState,
+)
 
 # Every message needs these enum members, so they are bound for speed; see `two_phase_commit`.
 _PREPARING, _WAITING, _DONE = TransactionState.PREPARING, Phase.WAITING, Phase.DONE
-_ABORT, _ABORTED = Decision.ABORT, OutcomeStatus.ABORTED
+_ABORT, _ABORTED, _COMMITTING = Decision.ABORT, OutcomeStatus.ABORTED, TransactionState.COMMITTING
 _QUEUED, _PARKED, _FINISHING = RunState.QUEUED, RunState.PARKED, Phase.FINISHING
 # Indexed by decision.
 _EVENTS = (StateEvent.COMMIT_DURABLE, StateEvent.ABORT_DURABLE)
+
+
+class StepCounts(msgspec.Struct, gc=False):
+    """How many of a transaction's steps are in each condition; every message needs some of them."""
+
+    # Prepares without a result, unsent performs, and unacknowledged steps.
+    votes_missing: int = 0
+    performs_waiting: int = 0
+    unfinished: int = 0
+    # Commits and rollbacks that are neither applied nor acknowledged.
+    unapplied: int = 0
+    # The locking steps of a committed transaction that have been sent but not acknowledged.
+    votes_in_log: int = 0
+
+    def add(self, progress: StepProgress, sign: int = 1) -> None:
+        is_open = progress.phase is not _DONE
+        self.unfinished += sign * is_open
+        if progress.step.is_performed:
+            self.performs_waiting += sign * (progress.phase is _WAITING)
+        else:
+            self.votes_missing += sign * (progress.result is None)
+            self.unapplied += sign * (is_open and not progress.is_applied)
 
 
 class Transaction(msgspec.Struct, eq=False):
@@ -96,19 +125,9 @@ class Transaction(msgspec.Struct, eq=False):
     steps: dict[str, StepProgress] = {}
     # The results that request builders have needed so far, decoded, by step.
     results: dict[str, Any] = {}
-    # Whether `plan_finish` has run; recovery runs it at once for a stored decision.
-    is_finish_planned: bool = False
-    # The next four counters are derived from `steps` (see `_counted`), and cached because every
-    # message needs them. `votes_missing` counts the preparing steps that have no result yet.
-    votes_missing: int = 0
-    # The number of performs that have not been sent yet.
-    performs_waiting: int = 0
-    # The number of steps that have not been acknowledged.
-    unfinished: int = 0
-    # The number of steps whose commit or rollback has been neither applied nor acknowledged.
-    unapplied: int = 0
-    # The number of locking steps of a committed transaction that are not acknowledged.
-    votes_in_log: int = 0
+    counts: StepCounts = msgspec.field(default_factory=StepCounts)
+    # Set by the decision; recovery sets it before it resumes a decided transaction.
+    plan: FinishPlan | None = None
     # Whether the transaction has begun to run before its Begun record was durable.
     is_early: bool = False
     # Whether serializable services may apply the decision before they make it durable.
@@ -156,53 +175,171 @@ class Transaction(msgspec.Struct, eq=False):
             )
         progress.enter(following)
         if before is _WAITING and progress.step.is_performed:
-            self.performs_waiting -= 1
+            self.counts.performs_waiting -= 1
         if following is _DONE:
-            self.unfinished -= 1
-            self.unapplied -= not (progress.step.is_performed or progress.is_applied)
+            self.counts.unfinished -= 1
+            self.counts.unapplied -= not (progress.step.is_performed or progress.is_applied)
 
     def note_applied(self, progress: StepProgress) -> None:
-        self.unapplied -= not progress.is_applied
+        self.counts.unapplied -= not progress.is_applied
         progress.note_applied()
 
     def set_result(self, progress: StepProgress, result: bytes | None) -> None:
         """Store a step's result, or clear it if the result is None."""
         if not progress.step.is_performed:
-            self.votes_missing += (result is None) - (progress.result is None)
+            self.counts.votes_missing += (result is None) - (progress.result is None)
         progress.set_result(result)
 
     def add_step(self, step: AnyStep) -> StepProgress:
         """Add an unsent step, replacing any earlier step with the same name."""
         if step.name in self.steps:
-            self._uncount(self.steps[step.name])
+            self.counts.add(self.steps[step.name], -1)
         progress = self.steps[step.name] = StepProgress(step)
-        self.unfinished += 1
-        if step.is_performed:
-            self.performs_waiting += 1
-        else:
-            self.votes_missing += 1
-            self.unapplied += 1
+        self.counts.add(progress)
         return progress
 
     def add_definition(self, saga: Saga) -> None:
         """Add all steps that a saga has if it commits, to a transaction that has none yet."""
         self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
-        self.votes_missing = self.unapplied = len(saga.prepares)
-        self.performs_waiting, self.unfinished = len(saga.performs), len(saga.commit_steps)
+        prepares = len(saga.prepares)
+        self.counts = StepCounts(prepares, len(saga.performs), len(saga.commit_steps), prepares)
 
     def finishing_steps(self) -> set[str]:
         return {name for name, one in self.steps.items() if one.phase >= _FINISHING}
 
     def remove_step(self, name: str) -> None:
-        self._uncount(self.steps.pop(name))
+        self.counts.add(self.steps.pop(name), -1)
+
+    def count_logged_votes(self, change: int) -> None:
+        self.counts.votes_in_log += change
+
+    def restore(self, stored: StoredTransaction, deadline_ms: int, *, may_be_lost: bool) -> None:
+        """Queue a transaction from the log, with the steps that are finished or resolved."""
+        self.move_run(RunEvent.QUEUE)
+        self.deadline_ms, self.decision_may_be_lost = deadline_ms, may_be_lost
+        if stored.decided is not None:
+            self._plan_finish(stored.decided)
+            self._skip_done_steps(stored)
+        if not self.knows_steps:
+            self.resolved_steps = {one.step: one.awaited for one in stored.resolved}
+        for resolved in stored.resolved:
+            if (progress := self.steps.get(resolved.step)) and progress.phase is not _DONE:
+                self.resolve(progress)
+        if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):
+            self._reopen_for_results()
+
+    def restore_outcome(self, stored: StoredTransaction, decided: Decided) -> None:
+        """Restore just enough of an ended transaction to call `outcome`."""
+        self.decided, self.run_state, self.ended = decided, RunState.RESUMED, True
+        self.resolved_steps = {one.step: one.awaited for one in stored.resolved}
+
+    def set_input(self, data: Any) -> None:
+        self.input = data
+
+    def forget_results(self) -> None:
+        self.results = {}
+
+    def set_early(self, *, is_early: bool) -> None:
+        self.is_early = is_early
+
+    def set_trust(self, trust: Trust) -> None:
+        self.trust = trust
+
+    def set_timer(self, due_ms: int) -> None:
+        self.armed_ms = due_ms
+
+    def renew_deadline(self, from_ms: int) -> None:
+        self.deadline_ms = from_ms + self.duration_ms
+
+    def take_subscribers(self) -> list[Subscriber]:
+        subscribers, self.subscribers = self.subscribers, []
+        return subscribers
+
+    def cancel(self) -> None:
+        self.cancelled = True
+
+    def allow_abort(self) -> None:
+        self.decision_may_be_lost = False
+
+    def begin_execution(self, number: int) -> Execution:
+        self.execution = Execution(self.id, number)
+        return self.execution
+
+    def restart_execution(self, successor: Execution) -> None:
+        self.execution, self.results = successor, {}
+
+    def note_held(self, execution: int) -> None:
+        self.held_execution = execution
+
+    def propose(self, decided: Decided) -> None:
+        self.deciding = decided
+        # A COMMIT has no prepares to stop, because every step has voted and has no timer left.
+        if decided.decision is _ABORT:
+            self._stop_preparing()
+
+    def withdraw_proposal(self) -> None:
+        self.deciding = None
+
+    def note_decision(self, decided: Decided | None) -> None:
+        """Record a stored decision that cannot be applied, because the saga is not deployed."""
+        self.decided = decided
+
+    def apply_decision(self, decided: Decided, apply_until_ms: int) -> None:
+        """Enter the second phase, with the steps that the stored decision must finish."""
+        self.deciding, self.decided = None, decided
+        if self.execution is not None:
+            self.execution.on_decided(decided.execution)
+        if self.run_state is _PARKED:
+            # The sleeper was cancelled while it was waking.
+            self.move_run(RunEvent.UNPARK)
+        self.move(_EVENTS[decided.decision])
+        parked = (one for one in self.steps.values() if one.parked) if self.may_be_parked else ()
+        if not parked or all(one.step.is_performed for one in parked):
+            self.apply_until_ms = apply_until_ms
+        if decided.decision is _ABORT or self.driver.logs_steps:
+            self._stop_preparing()
+        for name in (self.plan or self._plan_finish(decided)).needless:
+            self.remove_step(name)
+
+    def choose_sync(self, serializable: Collection[str]) -> None:
+        """Allow APPLIED if a caller gains from it, and no other rollback waits for an ACK."""
+        self.may_skip_sync = bool(self.callers) and not self.ended
+        if self.state is not _COMMITTING:
+            steps = (one.step for one in self.steps.values() if not one.step.is_performed)
+            self.may_skip_sync &= all(step.service in serializable for step in steps)
+
+    def end(self) -> None:
+        self.ended = True
+
+    def park(self) -> None:
+        """Stop an undecided transaction, which then awaits no vote and has no deadline."""
+        self.move_run(RunEvent.PARK)
+        self._stop_preparing()
+        self.deadline_ms = NEVER_MS
+        for progress in self.steps.values():
+            progress.set_waiting(waits=False)
+            progress.stop_awaiting()
+            if progress.phase is Phase.SENT:
+                self.move_step(progress, StepEvent.FAIL)
+
+    def park_step(self, progress: StepProgress) -> None:
+        progress.set_parked(parked=True)
+        self.may_be_parked = True
+        if not progress.step.is_performed:
+            self.apply_until_ms = 0
+
+    def note_fault(self) -> None:
+        self.fault = self.fault or Fault()
+
+    def clear_fault(self) -> None:
+        self.fault = None
 
     def start_over(self) -> None:
         """Unpark the transaction, and forget all its votes and attempts, as a restart does."""
         self.move_run(RunEvent.UNPARK)
         for progress in self.steps.values():
             progress.stop_awaiting()
-        self.deciding, self.results, self.steps = None, {}, {}
-        self.votes_missing = self.performs_waiting = self.unfinished = self.unapplied = 0
+        self.deciding, self.results, self.steps, self.counts = None, {}, {}, StepCounts()
         self.driver.reset_steps(self)
         if self.fault is not None:
             self.fault.retry_ms = NEVER_MS
@@ -212,14 +349,13 @@ class Transaction(msgspec.Struct, eq=False):
 
         The simulator calls this after every event. It is too slow for a running shard.
         """
-        counters = self.votes_missing, self.performs_waiting, self.unfinished, self.unapplied
-        if counters != (counted := _counted(self.steps.values())):
-            raise self._violation(
-                f"votes_missing, performs_waiting, unfinished and unapplied are {counters}, but "
-                f"the steps give {counted}"
-            )
-        for holds, invariant in self._invariants():
-            if not holds:
+        counted = StepCounts(votes_in_log=self.counts.votes_in_log)
+        for progress in self.steps.values():
+            counted.add(progress)
+        if counted != self.counts:
+            raise self._violation(f"it has {self.counts}, but the steps give {counted}")
+        for is_true, invariant in self._invariants():
+            if not is_true:
                 raise self._violation(f"this invariant is broken: {invariant}")
 
     def _invariants(self) -> Iterator[tuple[bool, str]]:
@@ -248,7 +384,7 @@ class Transaction(msgspec.Struct, eq=False):
         for progress in self.steps.values():
             may_rest = progress.due_ms < NEVER_MS or self._may_rest(progress)
             yield may_rest, "a step without a timer has a reason to wait"
-        if decided is not None or self.is_finish_planned:
+        if decided is not None or self.plan is not None:
             return
         if (execution := self.execution) is not None and self.deciding is None:
             unvoted = sum(not progress.has_voted for progress in execution.sent)
@@ -266,38 +402,40 @@ class Transaction(msgspec.Struct, eq=False):
     def _violation(self, problem: str) -> InvariantViolation:
         return InvariantViolation(f"{self!r}: {problem}")
 
-    def _uncount(self, progress: StepProgress) -> None:
-        votes_missing, performs_waiting, unfinished, unapplied = _counted([progress])
-        self.votes_missing -= votes_missing
-        self.performs_waiting -= performs_waiting
-        self.unfinished -= unfinished
-        self.unapplied -= unapplied
-
-    def stop_preparing(self) -> None:
+    def _stop_preparing(self) -> None:
         """Stop the timers and lock waits of all prepares, and the driver."""
         for progress in self.steps.values():
             # The rollback of an abandoned step must continue.
             if progress.phase is not _FINISHING:
                 progress.stop_timers()
-        if self.execution is not None:
-            self.execution.waiters.clear()
+        if self.execution is not None and self.execution.waiters:
+            self.execution.end_waits(*self.execution.waiters)
         self.driver.stop(self)
 
-    def plan_finish(self, decided: Decided) -> None:
-        """Set `steps` to the steps that the decision must finish."""
-        if self.is_finish_planned:
-            return
-        self.is_finish_planned = True
-        added: list[AnyStep] = []
+    def _plan_finish(self, decided: Decided) -> FinishPlan:
+        self.plan = plan = self.driver.plan_finish(self, decided)
+        added = plan.added
         if decided.decision is _ABORT:
             for name in [name for name, one in self.steps.items() if one.step.after_commit]:
                 self.remove_step(name)
-            added += self.saga.abort_performs if self.saga else ()
-        for step in (*added, *self.driver.unlisted_steps(self, decided)):
+            added = (*(self.saga.abort_performs if self.saga else ()), *added)
+        for step in added:
             if step.name not in self.steps:
                 self.add_step(step)
+        return plan
 
-    def reopen_for_results(self) -> None:
+    def _skip_done_steps(self, stored: StoredTransaction) -> None:
+        for step in stored.sent_steps:
+            self.move_step(self.steps[step], StepEvent.SKIP)
+        # A deferred transaction has finished all its commits, and the performs that it lists.
+        if (deferral := stored.deferral) is not None:
+            done = {one.step: one.result for one in deferral.done}
+            for name, progress in self.steps.items():
+                if progress.phase is _WAITING and (name in done or not progress.step.is_performed):
+                    self.move_step(progress, StepEvent.SKIP)
+                    self.set_result(progress, done.get(name))
+
+    def _reopen_for_results(self) -> None:
         """Reopen an ended transaction, so that its commits are resent to collect the results.
 
         Nothing is performed or recorded again.
@@ -370,7 +508,7 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def is_finished(self) -> bool:
         """Whether every step is acknowledged or resolved."""
-        return not self.unfinished or (
+        return not self.counts.unfinished or (
             self.may_be_parked and all(p.phase is _DONE or p.resolved for p in self.steps.values())
         )
 
@@ -397,9 +535,14 @@ class Transaction(msgspec.Struct, eq=False):
         return self.run_state >= _QUEUED
 
     @property
+    def knows_steps(self) -> bool:
+        """Whether the steps to finish are known, which may need the deployed definition."""
+        return self.saga is not None or self.driver.logs_steps
+
+    @property
     def is_undefined(self) -> bool:
         """Whether the transaction is blocked because its saga is not deployed."""
-        return self.saga is None and (self.decided is None or not self.driver.knows_steps(self))
+        return self.saga is None and (self.decided is None or not self.knows_steps)
 
     @property
     def waits_for_lock(self) -> bool:
@@ -429,22 +572,17 @@ class Transaction(msgspec.Struct, eq=False):
         )
 
     @property
-    def has_parked_finish(self) -> bool:
-        """Whether a commit or rollback is parked."""
-        return any(p.parked and not p.step.is_performed for p in self.steps.values())
-
-    @property
     def is_applied(self) -> bool:
         """Whether every ledger has the commit or rollback of a decided transaction."""
         if self.ended:
             return not self.is_unsettled
-        return not self.unapplied and (self.saga is not None or self.driver.knows_steps(self))
+        return not self.counts.unapplied and self.knows_steps
 
     @property
     def is_rolled_back(self) -> bool:
         """Whether every rollback of an abort is applied or parked."""
         if not self.may_be_parked:
-            return not self.unapplied
+            return not self.counts.unapplied
         return all(
             p.phase is _DONE or p.is_applied or p.parked or p.step.is_performed
             for p in self.steps.values()
@@ -470,60 +608,6 @@ class Fault(msgspec.Struct, eq=False):
     attempts: dict[str, int] = {}
 
 
-class AwaitedLock(NamedTuple):
-    """The lock that a step is waiting for, and the start of the wait in Unix ms."""
-
-    lock: LockWait
-    since_ms: int
-
-
-class Execution(msgspec.Struct, eq=False):
-    """The current run of a transaction's locking steps; `Executions` and `Chains` maintain it."""
-
-    transaction: str
-    number: int
-    caution: Caution = Caution.NONE
-    # How often the transaction has restarted, not counting stalls.
-    restarts: int = 0
-    # While this step is set, the execution is suspended and has sent nothing.
-    stalled: StepProgress | None = None
-    # The steps that were failing in an earlier execution, so that their attempts keep counting.
-    failed: dict[str, StepProgress] = {}
-    # The steps in the order in which they were sent, and the same steps by service.
-    sent: list[StepProgress] = []
-    entries: dict[str, list[StepProgress]] = {}
-    unvoted: int = 0
-    # The newest ticket of each entry, and the tickets that the proposed decision has passed.
-    tickets: dict[str, int] = {}
-    passed: dict[str, int] = {}
-    # The steps whose vote is void or has unmet conditions.
-    unsettled: dict[StepProgress, None] = {}
-    # The executions whose proposed decisions have met conditions of this one.
-    relies_on: dict[Execution, None] = {}
-    # The steps of other transactions whose conditions name this transaction.
-    watchers: list[tuple[Transaction, Execution, StepProgress]] = []
-    # Whether the log has stored the decision that this execution proposed.
-    is_durable: bool = False
-    # Whether a new vote has changed a result that the builders or the flow's function have seen.
-    has_changed: bool = False
-    # Ends the transaction once the votes are conclusive. `is_concluding` is true while it runs.
-    conclusion: Callable[[], None] | None = None
-    is_concluding: bool = False
-    is_frozen: bool = False
-    # The size of the latest carried votes; 0 if the services have stored all votes.
-    carried_bytes: int = 0
-    has_stalled: bool = False
-    # Whether any transaction needs one of this execution's locks, and whether an older one does.
-    is_contested: bool = False
-    is_wounded: bool = False
-    # The lock that each waiting step needs, by step name.
-    waiters: dict[str, AwaitedLock] = {}
-    # When the execution exceeds the time limit for holding locks, on the shard's clock.
-    expires_ms: int = NEVER_MS
-    # A (step, key) pair that this execution has locked, if an inquiry has reported one.
-    held: tuple[str, str] | None = None
-
-
 class Wait(msgspec.Struct, eq=False):
     """The start (Unix ms) and reason of a step's wait, and whether the log has recorded it."""
 
@@ -534,23 +618,6 @@ class Wait(msgspec.Struct, eq=False):
     recorded_ms: int | None = None
     # Whether the latest `NotYet` came from a provider's circuit breaker, and not from the app.
     is_outage: bool = False
-
-
-def _counted(steps: Collection[StepProgress]) -> tuple[int, int, int, int]:
-    """Recompute `votes_missing`, `performs_waiting`, `unfinished` and `unapplied`."""
-    votes_missing = performs_waiting = unfinished = unapplied = 0
-    for progress in steps:
-        unfinished += progress.phase is not _DONE
-        if progress.step.is_performed:
-            performs_waiting += progress.phase is _WAITING
-        else:
-            votes_missing += progress.result is None
-            unapplied += progress.phase is not _DONE and not progress.is_applied
-    return votes_missing, performs_waiting, unfinished, unapplied
-
-
-def durable_event(decision: Decision) -> StateEvent:
-    return _EVENTS[decision]
 
 
 def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:

@@ -19,6 +19,7 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.not_yet import is_confirmed
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import Parking, parked_code
+from raytx.orchestrator.core.requests import logged_request
 from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
@@ -65,13 +66,13 @@ class Trials:
         # began.
         is_interrupted = code == ErrorCode.SUSPECT and not stored.recoveries
         if code in (ErrorCode.SUSPECT, ErrorCode.QUARANTINED) and not is_interrupted:
-            txn.trust = Trust.QUARANTINED
+            txn.set_trust(Trust.QUARANTINED)
             if code == ErrorCode.SUSPECT:
                 why = "its shard crashed while it was tried alone, so no more user code runs for it"
                 self._parking.record(txn, ErrorCode.QUARANTINED, why)
         is_doubted = is_interrupted or stored.recoveries >= self._quarantine_after
         if is_doubted and not txn.ended and _needs_user_code(txn, stored):
-            txn.trust = Trust.SUSPECT
+            txn.set_trust(Trust.SUSPECT)
         if is_interrupted:
             # A crash before the next trial must not be blamed on this transaction.
             self._parking.clear_record(txn)
@@ -86,7 +87,7 @@ class Trials:
         trial = self._trial
         if trial is None or (record.code, record.transaction) != (ErrorCode.SUSPECT, trial.txn.id):
             return None
-        trial.txn.trust = Trust.TRUSTED
+        trial.txn.set_trust(Trust.TRUSTED)
         if trial.stored is not None and self._open.has(trial.txn):
             self._ends_ms = self._call.now_ms + TRIAL_MS
             self._delivery.arm_tick(self._call.now_ms + CHECK_MS)
@@ -135,7 +136,7 @@ def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
     if txn.saga is None or txn.trust is Trust.QUARANTINED:
         return False
     return stored.decided is None or any(
-        one.step.is_performed and txn.driver.logged_request(one) is None
+        one.step.is_performed and logged_request(one.step) is None
         for one in txn.steps.values()
         if one.phase is Phase.WAITING
     )

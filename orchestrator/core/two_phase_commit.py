@@ -78,7 +78,8 @@ class TwoPhaseCommit:
 
     def start(self, txn: Transaction) -> None:
         """Send the first prepares once Begun is durable, or abort if a caller has cancelled."""
-        is_early, txn.is_early = txn.is_early, False
+        if is_early := txn.is_early:
+            txn.set_early(is_early=False)
         if txn.run_state is _NEW:
             txn.move_run(RunEvent.BEGIN)
         if txn.cancelled:
@@ -90,7 +91,7 @@ class TwoPhaseCommit:
 
     def start_early(self, txn: Transaction) -> None:
         """Send the first prepares at once, and let Begun wait for the transaction's next record."""
-        txn.is_early = True
+        txn.set_early(is_early=True)
         self.call.effects.early.append(txn.id)
         txn.driver.start(txn)
 
@@ -142,7 +143,7 @@ class TwoPhaseCommit:
     def retry_step(
         self, txn: Transaction, progress: StepProgress, *, by_operator: bool = False
     ) -> None:
-        """Resend a step's message, or send the message for the first time if it was held back.
+        """Resend a step's message, or send the message for the first time if it was delayed.
 
         When an operator requests the retry, the previous attempt does not count as a timeout or as
         the final attempt.
@@ -156,8 +157,7 @@ class TwoPhaseCommit:
         if progress.phase in (Phase.SENT, Phase.YES):
             self.votes.resend(txn, progress, unanswered=unanswered)
         elif progress.phase is Phase.WAITING:
-            # The step is a prepare that was held back, or a perform whose request could not be
-            # built.
+            # The step is a delayed prepare, or a perform whose request could not be built.
             progress.stop_timer()
             send = self.finishing.perform if progress.step.is_performed else self.prepares.send
             send(txn, progress)
@@ -167,7 +167,7 @@ class TwoPhaseCommit:
             delivery.resend(txn, progress, unanswered=unanswered)
 
     def _rearm(self, txn: Transaction) -> None:
-        txn.armed_ms = NEVER_MS
+        txn.set_timer(NEVER_MS)
         due_ms = min((min(p.due_ms, p.timeout_ms) for p in txn.steps.values()), default=NEVER_MS)
         if txn.state is TransactionState.PREPARING and txn.deciding is None:
             due_ms = min(due_ms, txn.expires_ms, txn.driver.due_ms(txn))
@@ -188,7 +188,7 @@ class TwoPhaseCommit:
 
 
 def _has_awaited_begun(txn: Transaction) -> bool:
-    """Whether `Prepares.send` has held back a step of an early transaction.
+    """Whether `Prepares.send` has delayed a step of an early transaction.
 
     A flow without such a step may have proposed a stage, which it must not propose again.
     """

@@ -20,7 +20,7 @@ from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.messages import RESUME, Reply, Status
 from raytx.orchestrator.wire.records import TransactionState
 
@@ -98,9 +98,9 @@ class Votes:
         """
         if self._call.now_ms < txn.deadline_ms and _has_only_resumed(txn):
             # These keys were reserved anyway, and the flow gives way if others wait for them.
-            execution_of(txn).expires_ms = self._call.now_ms + LOCK_MS_MAX
+            execution_of(txn).limit_locks(self._call.now_ms)
             return
-        # Find the steps that were sent or are being held back.
+        # Find the steps that were sent or are delayed.
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
         # Blame the timeout on an abandoned step's rollback only if a prepare was waiting for that
         # rollback.
@@ -115,9 +115,9 @@ class Votes:
             self._parking.park_for_outage(txn, blamed, message)
         else:
             now_ms = self._call.now_ms
-            txn.deadline_ms = now_ms + txn.duration_ms
+            txn.renew_deadline(now_ms)
             if txn.execution is not None and txn.execution.expires_ms <= now_ms:
-                txn.execution.expires_ms = now_ms + LOCK_MS_MAX
+                txn.execution.limit_locks(now_ms)
 
     def _is_stuck(self, txn: Transaction, pending: list[StepProgress]) -> bool:
         """Whether a late transaction should give up its slot and its locks by being parked.
@@ -155,7 +155,7 @@ class Votes:
         progress.note_error(reply.code if failed else "", reply.message)
         self._delivery.log_step(txn, "retry", progress, reply)
         if progress.execution:
-            execution_of(txn).waiters.pop(progress.step.name, None)
+            execution_of(txn).end_waits(progress.step.name)
         if failed and policy.exhausted(progress.failures):
             self._prepares.fail(
                 txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress)

@@ -24,7 +24,7 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
     If the flow rolls back in reverse order, only the steps of the latest stage are returned.
     """
     steps = [txn.steps[name] for name in flow.unreleased]
-    if flow.rolls_back_in_reverse:
+    if flow.records.rolls_back_in_reverse:
         latest = max(map(_stage_of, steps), default=0)
         steps = [progress for progress in steps if _stage_of(progress) == latest]
     return [progress for progress in steps if progress.phase < Phase.FINISHING]

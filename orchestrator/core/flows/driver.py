@@ -16,7 +16,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.chains import conclude, may_be_misled, rests_on_others
-from raytx.orchestrator.core.driver import Driver
+from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.executions import execution_of
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
 from raytx.orchestrator.core.flows.progress import (
@@ -72,6 +72,8 @@ class FlowDriver(Driver[Transaction]):
     `newest` has the sagas that a flow may start.
     """
 
+    logs_steps = True
+
     def __init__(self, protocol: TwoPhaseCommit, newest: Mapping[str, Saga]) -> None:
         self._call, self._delivery = protocol.call, protocol.delivery
         self._prepares, self._decisions = protocol.prepares, protocol.decisions
@@ -84,12 +86,11 @@ class FlowDriver(Driver[Transaction]):
         self, begun: Begun, saga: Saga | None, epoch: int, stored: StoredTransaction | None = None
     ) -> Transaction:
         records = (stored and stored.flow) or _NO_RECORDS
-        txn = Transaction(begun, saga, epoch, self, begun.duration_ms, flow=FlowProgress(records))
-        if records.wakes:
-            txn.woken_ms, txn.wakes = records.wakes[-1].at_ms, len(records.wakes)
-            txn.duration_ms = WAKE_DEADLINE_MS
+        wakes = records.wakes
+        times = (WAKE_DEADLINE_MS, wakes[-1].at_ms) if wakes else (begun.duration_ms, 0)
+        txn = Transaction(begun, saga, epoch, self, *times, len(wakes), FlowProgress(records))
         if records.stages:
-            txn.held_execution = records.held_execution
+            txn.note_held(records.held_execution)
             self.reset_steps(txn)
         return txn
 
@@ -132,7 +133,7 @@ class FlowDriver(Driver[Transaction]):
         flow.run.has_log = True
         flow.run.stays_open = len(flow.records.stages) >= resident_flows.STAGES_MIN
         # The function may modify the input, so steps after an abort must read the stored copy.
-        txn.input = None
+        txn.set_input(None)
         self._follow(txn, flow.run.start(wall_ms))
 
     def replay(self, txn: Transaction) -> None:
@@ -169,7 +170,7 @@ class FlowDriver(Driver[Transaction]):
         flow.records.stages.append(record)
         steps, flow.staging = flow.staging, None
         if steps is None:
-            txn.held_execution = flow.records.held_execution
+            txn.note_held(flow.records.held_execution)
             for step in record.steps:
                 txn.add_step(logged_step(step, record.number))
             return
@@ -245,12 +246,6 @@ class FlowDriver(Driver[Transaction]):
     def stop(self, txn: Transaction) -> None:
         _flow_of(txn).stop()
 
-    def logged_request(self, progress: StepProgress) -> bytes | None:
-        # Only an after_abort step has a request builder.
-        step = progress.step
-        is_logged = isinstance(step, StagedStep) and step.is_performed is step.after_commit
-        return cast("bytes", step.request) if is_logged else None
-
     def will_freeze(self, txn: Transaction) -> bool:
         run = _flow_of(txn).run
         if run is not None and run.is_replaying:
@@ -289,42 +284,13 @@ class FlowDriver(Driver[Transaction]):
         locking = {step.name for step in end.locking}
         return replace(end, answers=[one for one in end.answers if one.step not in locking])
 
-    def knows_steps(self, _txn: Transaction) -> bool:
-        return True
-
-    def knows_results(self, _txn: Transaction) -> bool:
-        return True
-
-    def plan_commit(self, txn: Transaction, decided: Decided) -> None:
-        txn.stop_preparing()
-        txn.plan_finish(decided)
-        for name in needless_steps(decided):
-            txn.remove_step(name)
-
-    def unlisted_steps(self, txn: Transaction, decided: Decided) -> list[StagedStep]:
-        return _flow_of(txn).finish(decided, () if txn.saga else txn.begun.after_abort, txn.steps)
-
-    def may_hold(self, _progress: StepProgress) -> bool:
-        # The step may have been sent before the flow slept.
-        return True
-
-    def performs_to_try(self, txn: Transaction, _acknowledged: AnyStep | None) -> list[AnyStep]:
-        return [one.step for one in txn.steps.values() if one.step.is_performed]
-
-    def rolls_back_in_reverse(self, txn: Transaction) -> bool:
-        return _flow_of(txn).rolls_back_in_reverse
-
-    def must_roll_back_later(self, txn: Transaction, step: AnyStep) -> bool:
-        return cast("StagedStep", step).stage < _stage_to_roll_back(txn)
-
-    def steps_before(self, txn: Transaction, step: AnyStep) -> Iterable[str]:
-        # `_stage_to_roll_back` skips parked steps, which are still unsent after a restart.
-        if txn.may_be_parked:
-            return txn.steps
-        stage = _stage_to_roll_back(txn)
-        if UNLOGGED < stage < cast("StagedStep", step).stage:
-            return [one.name for one in _flow_of(txn).records.stages[stage].steps]
-        return ()
+    def plan_finish(self, txn: Transaction, decided: Decided) -> FinishPlan:
+        flow = _flow_of(txn)
+        added = flow.finish(decided, () if txn.saga else txn.begun.after_abort, txn.steps)
+        needless = needless_steps(decided) if decided.decision is Decision.COMMIT else ()
+        if not flow.records.rolls_back_in_reverse:
+            return FinishPlan(added, needless)
+        return FinishPlan(added, needless, _LatestStageFirst(flow.records.stages, decided))
 
     def committed(self, txn: Transaction, decided: Decided, number: int) -> OutcomeMessage:
         return _flow_of(txn).committed(decided, number, applied=txn.is_applied)
@@ -544,15 +510,31 @@ class FlowDriver(Driver[Transaction]):
         self._decisions.on_fault(txn, fail.code, fail.message)
 
 
-def _stage_to_roll_back(txn: Transaction) -> int:
-    """The latest stage with a rollback that is neither acknowledged nor parked."""
-    rollbacks = _flow_of(txn).rollbacks
-    while rollbacks:
-        stage, name = rollbacks[-1]
-        if txn.steps[name].phase is not Phase.DONE and not txn.steps[name].parked:
-            return stage
-        rollbacks.pop()
-    return UNLOGGED
+class _LatestStageFirst:
+    def __init__(self, stages: list[Staged], decided: Decided) -> None:
+        commits, self._stages = set(decided.commits or ()), stages
+        steps = ((stage.number, step.name) for stage in stages for step in stage.steps)
+        self._left = [(stage, name) for stage, name in steps if name not in commits]
+
+    def must_wait(self, txn: Transaction, step: AnyStep) -> bool:
+        return cast("StagedStep", step).stage < self._current_stage(txn)
+
+    def freed_by(self, txn: Transaction, step: AnyStep) -> Iterable[str]:
+        # `_current_stage` skips parked steps, which are still unsent after a restart.
+        if txn.may_be_parked:
+            return txn.steps
+        if UNLOGGED < (stage := self._current_stage(txn)) < cast("StagedStep", step).stage:
+            return [one.name for one in self._stages[stage].steps]
+        return ()
+
+    def _current_stage(self, txn: Transaction) -> int:
+        """The latest stage with a rollback that is neither acknowledged nor parked."""
+        while self._left:
+            stage, name = self._left[-1]
+            if txn.steps[name].phase is not Phase.DONE and not txn.steps[name].parked:
+                return stage
+            self._left.pop()
+        return UNLOGGED
 
 
 def _request_of(step: FlowStep | StagedStep | Step) -> tuple[object, ...]:

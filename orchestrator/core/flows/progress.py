@@ -60,9 +60,8 @@ class FlowProgress:
         answers: the answers to the awaited steps, in order; an entry is None until it is known.
         has_failure: whether an awaited step has failed.
         has_new_refusal: whether an awaited step was refused and the function has not seen that yet.
-        rollbacks: (stage, step) of the rollbacks that other rollbacks wait for, latest last.
         unreleased: the abandoned steps whose rollback has not been acknowledged, and whether each
-            holds up later steps at its service.
+            delays later steps at its service.
         released: the steps whose acknowledged rollback the next stage will record.
         sleep: the stage of a wait that is postponed until the abandoned steps are rolled back.
         due_ms: when the flow's timer is due, or 0 if it has none. The flow then sleeps without
@@ -77,7 +76,6 @@ class FlowProgress:
         "loaded_events",
         "records",
         "released",
-        "rollbacks",
         "run",
         "sleep",
         "staging",
@@ -93,16 +91,11 @@ class FlowProgress:
         self.answers: dict[str, StepAnswer | None] = {}
         self.unanswered = self.due_ms = 0
         self.has_failure = self.has_new_refusal = False
-        self.rollbacks: list[tuple[int, str]] = []
         self.unreleased: dict[str, bool] = {}
         if records.stages:
             self.unreleased = {name: True for name, done in records.abandoned().items() if not done}
         self.released: list[str] = []
         self.sleep: Staged | None = None
-
-    @property
-    def rolls_back_in_reverse(self) -> bool:
-        return self.records.rolls_back_in_reverse
 
     def ordered_records(self) -> FlowRecords:
         """Return the records, without any events that may be out of the log's order."""
@@ -135,15 +128,7 @@ class FlowProgress:
     ) -> list[StagedStep]:
         """Stop the function, and return the steps to finish that are neither staged nor known."""
         self.stop()
-        stages, end = self.records.stages, decided.flow or FlowEnd()
-        if self.rolls_back_in_reverse:
-            commits = set(decided.commits or ())
-            self.rollbacks = [
-                (stage.number, step.name)
-                for stage in stages
-                for step in stage.steps
-                if step.name not in commits
-            ]
+        end = decided.flow or FlowEnd()
         added = [logged_step(step, UNLOGGED) for step in end.locking if step.name not in known]
         if decided.decision is Decision.COMMIT:
             added += [_performed(step, after_commit=True) for step in end.performs]
