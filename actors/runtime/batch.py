@@ -25,7 +25,9 @@ from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store, decode_lock
 from raytx.actors.runtime.unsynced import (
+    Ending,
     asks_for_few_votes,
+    ending_of,
     is_lost,
     may_skip_sync,
     not_yet_durable,
@@ -55,6 +57,7 @@ PREPARED_STEPS_MAX = 4_096
 UNASKED: Final = object()
 # These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
+_NOTHING, _COMMITS = Ending.NOTHING, (Ending.COMMIT_UNSYNCED, Ending.COMMIT_SYNCED)
 _NO_RESULTS: Final = (Refused, NotYet)
 _key_of = attrgetter("command.transaction", "command.step")
 _kind_of = attrgetter("command.kind")
@@ -192,9 +195,9 @@ class BatchRunner:
         """
         works, tables = list(works), self._store.tables
         commands = [work.command for work in works]
-        skips_sync = self.locks is not None and may_skip_sync(commands, self.locks)
+        may_skip = self.locks is not None and may_skip_sync(commands, self.locks)
         # Carried votes write nothing, so such a batch begins its transaction only if it needs one.
-        begins_late = skips_sync and asks_for_few_votes(commands) and self._store.has(retention)
+        begins_late = may_skip and asks_for_few_votes(commands) and self._store.has(retention)
         if not begins_late:
             self._store.begin()
         try:
@@ -203,27 +206,28 @@ class BatchRunner:
             epochs = self.fence.take_raised()
             if self.undo is not None:
                 self.undo.add(batch.before(self._store), now_ms)
-            has_changes = retained or batch.changed or epochs or batch.stored_locks
-            # The log itself refuses the carried votes of a process that has been replaced.
-            must_own = has_changes or not (skips_sync and all(map(_is_carried, outcomes)))
-            if begins_late and must_own:
+            ending = ending_of(
+                may_skip=may_skip,
+                writes=retained or bool(batch.changed),
+                # A lock row that changes without its ledger row belongs to a vote or a hold.
+                promises=bool(epochs or batch.stored_locks.keys() - batch.changed.keys()),
+                only_carries=all(map(_is_carried, outcomes)),
+            )
+            if begins_late and ending is not _NOTHING:
                 self._store.begin()
-            if has_changes:
+            if ending in _COMMITS:
                 self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)
         except BaseException:
             self._store.rollback()
             raise
-        if has_changes:
-            # A stored lock row that changes without a ledger row belongs to a vote or a hold.
-            is_finishing = batch.stored_locks.keys() <= batch.changed.keys()
-            skips_sync = skips_sync and not epochs and is_finishing
-            self._store.commit(batch.changed, batch.state.writes, sync=not skips_sync)
+        if ending in _COMMITS:
+            self._store.commit(
+                batch.changed, batch.state.writes, sync=ending is Ending.COMMIT_SYNCED
+            )
         else:
             self._store.rollback()
-            # The replies are based on caches, which are valid only while this process owns the
-            # store. A ledger row that is found there may not be durable yet.
-            if must_own:
-                (tables.confirm if skips_sync else tables.sync)()
+            if ending is not _NOTHING:
+                (tables.sync if ending is Ending.SYNC else tables.confirm)()
         if self.quarantine is not None:
             self.quarantine.note_replies(outcome.reply for outcome in outcomes)
         if tables.is_synced:

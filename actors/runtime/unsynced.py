@@ -10,6 +10,7 @@ together with everything before it, so none rests on a lost commit.
 """
 
 from collections.abc import Collection, Iterable, Iterator
+from enum import Enum, auto
 from typing import Final
 
 from msgspec.structs import replace
@@ -33,6 +34,36 @@ UNSYNCED_MESSAGES_MAX: Final = 16
 _PREPARE, _ROLLBACK = Kind.PREPARE, Kind.ROLLBACK
 
 
+class Ending(Enum):
+    """What a batch does in its store before its replies leave."""
+
+    NOTHING = auto()
+    # Check that this process still owns the store, because the replies come from its caches.
+    CONFIRM = auto()
+    # Also sync earlier commits, whose ledger rows this batch acknowledges.
+    SYNC = auto()
+    COMMIT_UNSYNCED = auto()
+    COMMIT_SYNCED = auto()
+
+
+def ending_of(*, may_skip: bool, writes: bool, promises: bool, only_carries: bool) -> Ending:
+    """Decide whether a batch is synced.
+
+    Args:
+        may_skip: the result of `may_skip_sync`; always false for a compensating service.
+        writes: whether the batch changes ledger rows or the retention.
+        promises: whether it stores a vote, a hold or an epoch, none of which a redo restores.
+        only_carries: whether all replies are carried votes, which the log itself fences.
+    """
+    if promises or (writes and not may_skip):
+        return Ending.COMMIT_SYNCED
+    if writes:
+        return Ending.COMMIT_UNSYNCED
+    if not may_skip:
+        return Ending.SYNC
+    return Ending.NOTHING if only_carries else Ending.CONFIRM
+
+
 def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
     """Whether a batch has only a few commits and final rollbacks, which will all be repeated."""
     finishing = 0
@@ -50,13 +81,15 @@ def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
 def asks_for_few_votes(commands: Collection[Command]) -> bool:
     """Whether a batch has only a few prepares, and their votes will be carried."""
     return len(commands) <= UNSYNCED_MESSAGES_MAX and all(
-        one.kind is _PREPARE and not one.caution for one in commands
+        one.kind is _PREPARE and not one.stores_vote for one in commands
     )
 
 
 def expects_sync(commands: Iterable[Command]) -> bool:
     """Forecast from its messages alone whether a serializable service's batch will sync."""
-    return any(one.caution if one.kind is _PREPARE else not one.may_skip_sync for one in commands)
+    return any(
+        one.stores_vote if one.kind is _PREPARE else not one.may_skip_sync for one in commands
+    )
 
 
 def not_yet_durable(reply: Reply | None) -> Reply | None:

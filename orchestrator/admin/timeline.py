@@ -44,6 +44,7 @@ from raytx.orchestrator.wire.records import (
     FlowRecords,
     LoggedStep,
     Parked,
+    ParkedKind,
     Part,
     Resolved,
     Sent,
@@ -435,7 +436,7 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
             what = f"decided {record.decision.name}"
             yield _DECIDED, event(what, record.step, record.message, **cause)
         case Parked():
-            what = record.event if record.code or record.is_wait else "acknowledged"
+            what = "acknowledged" if record.kind is ParkedKind.UNPARKED else record.event
             yield _FINISHED, event(what, record.step, record.message, code=record.code)
         case Resolved():
             what = f"resolved as {record.decision.name} by {redact(record.who)}"

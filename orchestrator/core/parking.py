@@ -180,11 +180,9 @@ class Parking:
 
     def clear_record(self, txn: Transaction) -> None:
         """Clear the record of the whole transaction, but keep a fault recorded while it lasts."""
-        if txn.fault is None:
-            self._call.append(Parked.unpark(txn.id, WHOLE_TRANSACTION, self._call.wall_ms))
-        else:
-            why = "the transaction is running again after a fault"
-            self._append(txn, WHOLE_TRANSACTION, ErrorCode.FLOW_FAILED, why, "")
+        at_ms = self._call.wall_ms
+        cleared = Parked.unpark(txn.id, WHOLE_TRANSACTION, at_ms)
+        self._call.append(cleared if txn.fault is None else Parked.run_again(txn.id, at_ms))
 
     def park_step(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         """Park a commit, rollback or perform."""

@@ -23,7 +23,7 @@ from raytx.orchestrator.core.requests import logged_request
 from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.records import Parked, StoredTransaction
+from raytx.orchestrator.wire.records import Parked, ParkedKind, StoredTransaction
 
 # The longest time for which an undecided suspect is tried alone, and how often it is looked at.
 TRIAL_MS, CHECK_MS = 2_000, 20
@@ -85,7 +85,10 @@ class Trials:
     def begin(self, record: Parked) -> SuspectTransaction | None:
         """Return the suspect to run now, if this durable record is the one of its trial."""
         trial = self._trial
-        if trial is None or (record.code, record.transaction) != (ErrorCode.SUSPECT, trial.txn.id):
+        if trial is None or (record.kind, record.transaction) != (
+            ParkedKind.ON_TRIAL,
+            trial.txn.id,
+        ):
             return None
         trial.txn.set_trust(Trust.TRUSTED)
         if trial.stored is not None and self._open.has(trial.txn):

@@ -43,6 +43,7 @@ from raytx.orchestrator.wire.records import (
     Ended,
     FlowRecords,
     Parked,
+    ParkedKind,
     Record,
     Resolved,
     Staged,
@@ -401,7 +402,7 @@ class ShardSpans:
 def _leaves_memory(record: Record) -> bool:
     if isinstance(record, Staged):
         return record.wait is not None
-    return isinstance(record, Parked) and record.deferral is not None
+    return isinstance(record, Parked) and record.kind is ParkedKind.DEFERRED
 
 
 def open_shard_spans(path: str, actor: str, data_dir: Path) -> ShardSpans | None:

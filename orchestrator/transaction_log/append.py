@@ -73,6 +73,7 @@ from raytx.orchestrator.wire.records import (
     FlowRecord,
     FlowRecords,
     Parked,
+    ParkedKind,
     Record,
     Resolved,
     ScheduleMove,
@@ -375,20 +376,23 @@ class AppendBatch:
         return STORED
 
     def _park(self, record: Parked) -> AppendResult:
-        """Record that a step is parked, is waiting, or (without a code) is no longer parked."""
         transaction = self._open.get(record.transaction)
-        if record.is_wait and transaction is not None:
-            self._store_wait(transaction, record)
-            return STORED
+        match record.kind:
+            case ParkedKind.DEFERRED if transaction:
+                self._defer(transaction, record)
+            case ParkedKind.WAITING | ParkedKind.WAIT_OVER if transaction:
+                self._store_parking(transaction, record)
+            case ParkedKind.DEFERRED | ParkedKind.WAITING | ParkedKind.WAIT_OVER:
+                return UNKNOWN if self._ended_decision(record.transaction) is None else STORED
+            case _:
+                return self._set_parked(transaction, record)
+        return STORED
+
+    def _set_parked(self, transaction: OpenTransaction | None, record: Parked) -> AppendResult:
         # A shard that reports on the steps has the transaction in memory.
         self._undefer(record.transaction)
         unsettled = transaction or self._unsettled.get(record.transaction)
-        if (
-            unsettled is not None
-            and unsettled.resolved is not None
-            and record.step in unsettled.resolved
-            and not record.is_wait
-        ):
+        if unsettled is not None and record.step in (unsettled.resolved or ()):
             return self._resolved_step(unsettled, record)
         if transaction is None:
             return UNKNOWN if self._ended_decision(record.transaction) is None else STORED
@@ -406,10 +410,8 @@ class AppendBatch:
         self._parked[record.transaction] = len(transaction.parked)
         return STORED
 
-    def _store_wait(self, transaction: OpenTransaction, record: Parked) -> None:
-        if record.deferral is None:
-            self._store_parking(transaction, record)
-            return
+    def _defer(self, transaction: OpenTransaction, record: Parked) -> None:
+        assert record.deferral is not None
         txn, deferral = record.transaction, record.deferral
         begun = self._new.get(txn) or self._stored[txn].begun
         before = self._deferrals[txn].deferral if txn in self._deferrals else None
@@ -482,11 +484,10 @@ class AppendBatch:
     def _resolved_step(self, transaction: OpenTransaction, record: Parked) -> AppendResult:
         """Handle a Parked record for a step that an operator has resolved.
 
-        A resolved step is never parked again. A record with an empty code means that the service's
-        ledger now agrees with the resolution.
+        A resolved step is never parked again. Unparking it settles the resolution.
         """
         assert transaction.resolved is not None
-        if record.code:
+        if record.kind is not ParkedKind.UNPARKED:
             return STORED
         del transaction.resolved[record.step]
         self._store_parking(transaction, record)

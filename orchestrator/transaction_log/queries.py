@@ -43,7 +43,13 @@ from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id, oldest_id
 from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import DEFERRED_STAGE, WAKE_CANCELLED, Parked, TransactionState
+from raytx.orchestrator.wire.records import (
+    DEFERRED_STAGE,
+    WAKE_CANCELLED,
+    Parked,
+    ParkedKind,
+    TransactionState,
+)
 
 LIMIT_MAX = 10_000
 # A drain lists at most this many of the transactions that are still open when it ends.
@@ -295,7 +301,7 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
     rows = sql.rows(_OPEN)
     parkings = records_of(sql, "parkings", [txn for txn, *_ in rows])
     waits = {
-        txn: [one for one in waits_in(history) if not one.deferral]
+        txn: [one for one in waits_in(history) if one.kind is ParkedKind.WAITING]
         for txn, history in parkings.items()
     }
     sleepers = queue_counts(sql)

@@ -72,6 +72,7 @@ from raytx.orchestrator.wire.records import (
     DueSleeper,
     EpochRecord,
     Parked,
+    ParkedKind,
     Pause,
     Pauses,
     Pin,
@@ -662,7 +663,7 @@ class LogStore:
                 continue
             if record.transaction not in self._open:
                 named.add(record.transaction)
-            if type(record) is Parked and record.deferral is not None:
+            if type(record) is Parked and record.kind is ParkedKind.DEFERRED:
                 named.add(record.transaction)
             if type(record) not in _READ_TABLES:
                 continue

@@ -39,6 +39,7 @@ from raytx.orchestrator.wire.records import (
     Ended,
     FlowRecord,
     Parked,
+    ParkedKind,
     Record,
     Resolved,
     Sent,
@@ -173,7 +174,7 @@ class _Verification:
             problem = self._check_flow_record(sequence, record, row)
         elif isinstance(record, (Parked, Act)) and not row.begun_sequence < sequence:
             problem = "it comes before its Begun record"
-        elif isinstance(record, Parked) and record.deferral is not None:
+        elif isinstance(record, Parked) and record.kind is ParkedKind.DEFERRED:
             problem = self._check_deferral(sequence, row)
         if problem:
             self._found.append(

@@ -140,6 +140,11 @@ class Command(Wire, frozen=True):
     # The transaction's identity for providers, if that is not its id; see `identities`.
     identity: str = ""
 
+    @property
+    def stores_vote(self) -> bool:
+        """Whether the service stores the vote of this locking prepare, instead of carrying it."""
+        return self.caution > 0
+
 
 class LockWait(Wire, frozen=True):
     """The lock that a step waits for."""
@@ -168,7 +173,7 @@ class Reply(Wire, frozen=True):
     retry_after_ms: int = 0
     # The execution of the command that this reply answers.
     execution: int = 0
-    # With WORKING, the lock that the step is waiting for, if any.
+    # With WORKING, the lock that the step is waiting for. With E_HELD, the key and its holder.
     lock: LockWait | None = None
     # For a locking prepare, the ticket of its entry. A vote holds only under the entry's newest
     # ticket.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 
 import msgspec
 
@@ -23,6 +23,7 @@ WHOLE_TRANSACTION = ""
 # The answer code for a step that the flow stopped waiting for because the step's `gather` had
 # failed.
 UNANSWERED = ErrorCode.ABANDONED.value
+_RUNNING_AGAIN = ErrorCode.FLOW_FAILED.value, "the transaction is running again after a fault"
 
 
 class Decision(IntEnum):
@@ -317,12 +318,24 @@ class Deferral(Wire, frozen=True):
     done: list[StepAnswer]
 
 
+class ParkedKind(Enum):
+    """The meaning of a `Parked` record. The first three kinds have a code, and count as parked."""
+
+    PARKED = auto()
+    ON_TRIAL = auto()
+    RUNNING_AGAIN = auto()
+    # For a step that an operator has resolved, this means that the service's ledger now agrees.
+    UNPARKED = auto()
+    WAITING = auto()
+    WAIT_OVER = auto()
+    DEFERRED = auto()
+
+
 class Parked(Wire, frozen=True, tag="parked"):
     """Records a change in whether a step is parked or is waiting on `NotYet`.
 
-    Create instances with the constructors below. An empty code unparks the step, and an empty
-    message ends a wait. The record of a wait also has an empty code, so releases that predate waits
-    treat the step as not parked.
+    Create instances with the constructors below, and tell them apart by `kind`. The kind is not
+    stored, but follows from the fields, whose bytes earlier releases wrote too.
     """
 
     transaction: str
@@ -346,6 +359,11 @@ class Parked(Wire, frozen=True, tag="parked"):
         return cls(transaction, step, str(code), message, at_ms, service)
 
     @classmethod
+    def run_again(cls, transaction: str, at_ms: int) -> Parked:
+        """Record a retry after a fault, during which recovery must not apply the old deadline."""
+        return cls(transaction, WHOLE_TRANSACTION, *_RUNNING_AGAIN, at_ms)
+
+    @classmethod
     def unpark(cls, transaction: str, step: str, at_ms: int) -> Parked:
         return cls(transaction, step, "", "", at_ms)
 
@@ -365,25 +383,24 @@ class Parked(Wire, frozen=True, tag="parked"):
         cls, transaction: str, at_ms: int, deferral: Deferral, reason: str, service: str
     ) -> Parked:
         """Record that the whole transaction leaves memory. The record outlasts the wake."""
-        return cls(
-            transaction,
-            WHOLE_TRANSACTION,
-            "",
-            reason,
-            at_ms,
-            service,
-            is_wait=True,
-            deferral=deferral,
-        )
+        return cls(transaction, WHOLE_TRANSACTION, "", reason, at_ms, service, True, deferral)
+
+    @property
+    def kind(self) -> ParkedKind:
+        if self.deferral is not None:
+            return ParkedKind.DEFERRED
+        if self.is_wait:
+            return ParkedKind.WAITING if self.message else ParkedKind.WAIT_OVER
+        if self.code == ErrorCode.SUSPECT:
+            return ParkedKind.ON_TRIAL
+        if (self.code, self.message) == _RUNNING_AGAIN:
+            return ParkedKind.RUNNING_AGAIN
+        return ParkedKind.PARKED if self.code else ParkedKind.UNPARKED
 
     @property
     def event(self) -> str:
         """A human-readable description of what happened to the step."""
-        if self.deferral is not None:
-            return "deferred"
-        if self.is_wait:
-            return "waiting" if self.message else "wait over"
-        return "parked" if self.code else "unparked"
+        return "parked" if self.code else self.kind.name.lower().replace("_", " ")
 
 
 class CancelledKey(Wire, frozen=True, tag="cancelled_key"):

@@ -6,22 +6,6 @@ is locked. It is stored as one lock row, which is read again only when the flow 
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final
-
-from raytx.actors.runtime.quantities import shown
-
-_IS_HELD: Final = " is held by transaction "
-
-
-def held_message(key: str, holder: str) -> str:
-    """Return the beginning of the message of an E_HELD."""
-    return f"key {shown(key)!r}{_IS_HELD}{holder}"
-
-
-def holder_in(message: str) -> tuple[str, str]:
-    """Return the quoted key and the holder that the message of an E_HELD names."""
-    key, _, rest = message.removeprefix("key ").rpartition(_IS_HELD)
-    return key, rest.partition(":")[0]
 
 
 class Holds:

@@ -14,7 +14,6 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import RefusedRequest, run_handler
-from raytx.actors.runtime.locking.holds import held_message
 from raytx.actors.runtime.locking.locks import (
     ALL_KEYS,
     EXCLUSIVE,
@@ -51,7 +50,7 @@ from raytx.orchestrator.limits import CARRIED_BYTES_MAX, LOCK_KEYS_MAX, LOCK_ROW
 from raytx.orchestrator.storage.tables import key_range
 from raytx.orchestrator.time_limit import SPECULATION_S_MAX, TookTooLongError
 from raytx.orchestrator.user_code import is_app_error
-from raytx.orchestrator.wire.messages import Caution, Command
+from raytx.orchestrator.wire.messages import Caution, Command, LockWait
 
 _STRICT = Caution.STRICT
 _encode = msgspec.msgpack.Encoder().encode
@@ -112,6 +111,7 @@ class KeysUsed:
         "_own",
         "_ranges",
         "_taken",
+        "holder",
         "is_speculative",
         "is_stopped",
         "key_length_max",
@@ -133,6 +133,7 @@ class KeysUsed:
         self._deltas: dict[str, int] = {}
         # The key at which another flow's hold has stopped the handler, and the step's refusal.
         self._held: tuple[str, Refused] | None = None
+        self.holder: LockWait | None = None
         self._holds = locks.holds
         self._has_ended = self._has_run_away = self.is_speculative = self.is_stopped = False
 
@@ -321,7 +322,8 @@ class KeysUsed:
                 self._refuse(key, holder, ": use state.take or state.add")
 
     def _refuse(self, key: str, holder: str, remedy: str = "") -> NoReturn:
-        message = held_message(key, holder) + remedy
+        message = f"key {shown(key)!r} is held by transaction {holder}{remedy}"
+        self.holder = self.holder or LockWait(shown(key), holder)
         self._held = self._held or (key, Refused(ErrorCode.HELD, message))
         raise KeyIsHeld
 

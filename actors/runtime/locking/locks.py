@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from raytx.actors.runtime.ledger import Key, Row
 from raytx.actors.runtime.locking.holds import Holds
 from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import HOLD, Caution
+from raytx.orchestrator.wire.messages import HOLD, Caution, LockWait
 
 SHARED: Final = 1
 EXCLUSIVE: Final = 3
@@ -183,6 +183,8 @@ class Entry(msgspec.Struct, eq=False):
     needs: LockSet | None = None
     # The lock rows that the entry had when it was last voided.
     voided_rows: Mapping[str, LockRow] | None = None
+    # The hold that has refused a step, by step.
+    refused_by: dict[str, LockWait] | None = None
     blocker: Blocker | None = None
     # When the entry began to wait, in Unix ms; 0 if it has not waited.
     since_ms: int = 0

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 from raytx.actors.runtime.batch import Handled
 from raytx.actors.runtime.ledger import Key
-from raytx.actors.runtime.locking.holds import Holds, holder_in
+from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.locks import LockTable
 from raytx.actors.runtime.quantities import shown
 from raytx.actors.runtime.store_reader import lock_modes
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import BUILT_IN
+from raytx.orchestrator.wire.messages import BUILT_IN, LockWait
 
 # The status lists at most this many carried rows, the oldest first, and this many keys of each.
 ROWS_SHOWN_MAX: Final = 200
@@ -51,23 +51,23 @@ class HeldRefusals:
     """The steps that were recently refused with E_HELD; used from the event loop."""
 
     def __init__(self) -> None:
-        # The time and message of each step's refusal, oldest first.
-        self._recent: dict[Key, tuple[int, str]] = {}
+        # The time and cause of each step's refusal, oldest first.
+        self._recent: dict[Key, tuple[int, LockWait]] = {}
 
     def note(self, outcomes: Iterable[Handled], now_ms: int) -> None:
         for outcome in outcomes:
-            if (reply := outcome.reply) is not None and reply.code == _HELD:
+            if (reply := outcome.reply) is not None and reply.code == _HELD and reply.lock:
                 key = reply.transaction, reply.step
                 self._recent.pop(key, None)
-                self._recent[key] = now_ms, reply.message
+                self._recent[key] = now_ms, reply.lock
                 if len(self._recent) > REFUSALS_MAX:
                     del self._recent[next(iter(self._recent))]
 
     def report(self, holds: Holds, now_ms: int) -> dict[str, Any] | None:
         """Describe the hold that has refused the most steps, among those that still exist."""
         self._recent = {k: one for k, one in self._recent.items() if now_ms - one[0] < REFUSALS_MS}
-        for message, count in Counter(one for _, one in self._recent.values()).most_common():
-            key, holder = holder_in(message)
+        for hold, count in Counter(one for _, one in self._recent.values()).most_common():
+            key, holder = repr(hold.key), hold.holder
             if holder in holds.executions:
                 return {"steps": count, "within_ms": REFUSALS_MS, "key": key, "holder": holder}
         return None

@@ -251,7 +251,7 @@ class SerializableRunner(BatchRunner):
         if (
             not entry.peer
             and len(entry.rows) == entry.placed
-            and (command.caution or entry.is_carried)
+            and (command.stores_vote or entry.is_carried)
         ):
             entry.caution = command.caution
         entry.peer = work.peer
@@ -279,7 +279,7 @@ class SerializableRunner(BatchRunner):
             work.peer,
             command.caution,
             next(locks.tickets),
-            is_carried=not command.caution,
+            is_carried=not command.stores_vote,
             reruns=command.restarts,
         )
         return entry
@@ -427,6 +427,8 @@ class SerializableRunner(BatchRunner):
             if used.is_speculative:
                 return ledger.answer(command, Status.DOUBTED)
             raise
+        if used.holder is not None:
+            entry.refused_by = (entry.refused_by or {}) | {command.step: used.holder}
         trial.is_speculative |= used.is_speculative
         trial.steps.append((lock, needs))
         trial.needs = trial.needs.joined(needs)
@@ -670,9 +672,12 @@ def _reply_to(command: Command, entry: Entry) -> Reply:
         after = [(one.transaction, one.ticket) for one in entry.ahead] if entry.ahead else ()
         lock, is_read_only = entry.rows[command.step], not entry.held.exclusive
         carried = carried_form(lock) if entry.is_carried else None
-        return ledger.vote(
+        vote = ledger.vote(
             command, lock.row, entry.ticket, after, is_read_only=is_read_only, carried=carried
         )
+        if entry.refused_by and vote.code == ErrorCode.HELD:
+            return replace(vote, lock=entry.refused_by.get(command.step))
+        return vote
     blocker = entry.blocker
     wait = None if blocker is None else LockWait(shown(blocker.key), blocker.entry.transaction)
     return ledger.answer(command, Status.WORKING, lock=wait, ticket=entry.ticket)
