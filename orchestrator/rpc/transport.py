@@ -283,8 +283,8 @@ class RemoteOwners:
         answers = await _answered(
             {shard: self._inquire(shard, batch) for shard, batch in by_shard.items()}, silent
         )
-        # The number of shards may have changed, and a new owner with no commands to send would not
-        # make itself known.
+        # Look up the owner again next time if this shard was silent or disowned a partition. After
+        # resharding, the service would otherwise hear of the new owner only from its first command.
         for partition, shard in owners.items():
             if shard not in answers or answers[shard].is_misdirected:
                 self._owners.pop(partition, None)

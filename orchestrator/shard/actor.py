@@ -96,8 +96,8 @@ _CLIENT_BATCH = msgspec.msgpack.Decoder(ClientBatch)
 _INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 # Bound to a global for speed, because it is compared with every outcome.
 _REJECTED = OutcomeStatus.REJECTED
-# After a crash, Begun is durable before any code runs for this long. A transaction that crashes its
-# shard would otherwise leave no record, and escape the quarantine.
+# For this long after a crash, the shard stores Begun before it runs a transaction's code. If that
+# code crashes the shard again, the next shard finds the record and can quarantine the transaction.
 BEGUN_FIRST_MS = 60_000
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 # Bound to globals for speed, because they are compared with every command.

@@ -114,7 +114,8 @@ def backup_time_ms(place: Place) -> int:
     if note is None:
         return 0
     if "last_record" not in note:
-        # The releases that wrote no such field also left no trace when they started from a backup.
+        # An older release made this backup, and did not record starts from it. If the log has been
+        # written since the backup, it has already been restored, and this is an ordinary start.
         with closing(place.read_log()) as log:
             if last_write_ms(log) > note["taken_ms"] + 1_000 * (note["seconds"] + 1):
                 return 0

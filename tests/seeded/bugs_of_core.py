@@ -99,7 +99,7 @@ CORE: Final = (
         "every recovery allows the whole duration again",
         (
             Edit(
-                f"{_RECOVERY}._transaction_of",
+                f"{_RECOVERY}.restore",
                 "now_ms + _time_left_ms(txn, stored, self._call.wall_ms)",
                 "now_ms + begun.duration_ms",
             ),
@@ -111,21 +111,15 @@ CORE: Final = (
         (
             Edit(
                 f"{_RECOVERY}._load_input",
-                "txn.input = txn.saga.decode_input(txn.begun.input)",
-                "txn.input = txn.saga.sample(0)",
+                "txn.saga.decode_input(txn.begun.input)",
+                "txn.saga.sample(0)",
             ),
         ),
     ),
     Bug(
         "outcome without results",
         "after a recovery, COMMITTED is reported before the results are known",
-        (
-            Edit(
-                f"{_FINISHING}.report_outcome",
-                " or (txn.state is _COMMITTING and not txn.driver.knows_results(txn))",
-                "",
-            ),
-        ),
+        (Edit(f"{_FINISHING}.report_outcome", " or _awaits_results(txn)", ""),),
     ),
     Bug(
         "executions do not contain the epoch",

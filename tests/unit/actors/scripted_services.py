@@ -120,7 +120,7 @@ def rollback(number: int, step: str = "s", execution: int = ALL_EXECUTIONS) -> C
 def brief(reply: Reply) -> tuple[Any, ...]:
     """Summarize a reply: the transaction's number, then its reads, wait (key, holder) or error."""
     number = int(reply.transaction[-10:], 16)
-    if reply.lock is not None:
+    if reply.lock is not None and not reply.code:
         return number, "waits", reply.lock.key, int(reply.lock.holder[-10:], 16)
     if reply.status is Status.YES:
         return number, "yes", *msgspec.msgpack.decode(reply.result)["values"]

@@ -4,7 +4,8 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.batch import Handled, Work
+from raytx.actors.runtime.locking.reports import HeldRefusals
 from raytx.orchestrator.wire.messages import NO_FIELDS, RESUME, UNDO, Caution, Status
 from unit.actors.scripted_services import NOW_MS, commit, prepare, rollback, txn
 
@@ -67,6 +68,19 @@ def test_a_held_write_refuses_every_use_of_its_key_at_once(rig, line):
     (reply,) = rig.replies(prepare(2, "put mine 1", line))
     assert (reply.code, reply.message) == ("E_HELD", f"key 'seat' is held by transaction {txn(1)}")
     assert statuses(rig, resume(1), prepare(3, "put mine 2")) == ["YES", "YES"]
+
+
+def test_the_status_names_the_hold_that_refuses_the_most_steps(rig):
+    hold(rig, 1, "put seat 7")
+    hold(rig, 2, "put desk 7")
+    replies = rig.replies(prepare(3, "get seat"), prepare(4, "get desk"), prepare(5, "get desk"))
+    refusals = HeldRefusals()
+    refusals.note([Handled(None, reply) for reply in replies], NOW_MS)
+    found = refusals.report(rig.runner.locks.holds, NOW_MS)
+    assert (found["steps"], found["key"], found["holder"]) == (2, "'desk'", txn(2))
+    rig.send(rollback(2, "(resume)"))
+    assert refusals.report(rig.runner.locks.holds, NOW_MS)["holder"] == txn(1)
+    assert refusals.report(rig.runner.locks.holds, NOW_MS + found["within_ms"]) is None
 
 
 def test_a_scan_that_stops_before_a_held_key_is_not_refused(rig):

@@ -10,9 +10,12 @@ from pathlib import Path
 import pytest
 
 from raytx import InvariantViolation
+from raytx.orchestrator.core.driver import FinishPlan
+from raytx.orchestrator.core.execution import Execution
 from raytx.orchestrator.core.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
+    ExecutionState,
     Phase,
     RunEvent,
     RunState,
@@ -49,7 +52,7 @@ def test_every_path_through_the_phases_keeps_the_counters_right(name: str) -> No
     paths, reached = [[]], set()
     while paths:
         path, txn = paths.pop(), transaction()
-        txn.run_state, txn.is_finish_planned = RunState.RUNNING, True
+        txn.run_state, txn.plan = RunState.RUNNING, FinishPlan()
         progress = txn.steps[name]
         progress.set_timer(1)
         for event in path:
@@ -70,12 +73,15 @@ def test_only_a_new_vote_or_a_stall_returns_a_step_to_an_earlier_phase() -> None
 
 def test_a_transition_missing_from_the_table_is_refused_and_changes_nothing() -> None:
     txn = transaction()
-    progress, counters = txn.steps["a"], [getattr(txn, name) for name in COUNTERS]
+    progress, counters = txn.steps["a"], [getattr(txn.counts, name) for name in COUNTERS]
     for phase, step_event in set(product(Phase, StepEvent)) - set(STEP_TRANSITIONS):
         progress.phase = phase
         with pytest.raises(InvariantViolation, match=f"step 'a' cannot .* in {phase.name}"):
             txn.move_step(progress, step_event)
-        assert (progress.phase, [getattr(txn, name) for name in COUNTERS]) == (phase, counters)
+        assert (progress.phase, [getattr(txn.counts, name) for name in COUNTERS]) == (
+            phase,
+            counters,
+        )
     for state, event in set(product(RunState, RunEvent)) - set(RUN_TRANSITIONS):
         txn.run_state = state
         with pytest.raises(InvariantViolation, match=f"while it is {state.name}"):
@@ -83,11 +89,23 @@ def test_a_transition_missing_from_the_table_is_refused_and_changes_nothing() ->
         assert txn.run_state is state
 
 
+def test_a_suspended_execution_must_resume_before_it_freezes() -> None:
+    stalled, first = transaction().steps["a"], Execution("t", 1)
+    execution = first.successor(first.caution, stalled)
+    with pytest.raises(InvariantViolation, match="cannot freeze while SUSPENDED"):
+        execution.freeze()
+    assert execution.resume() is stalled
+    execution.freeze()
+    assert (execution.number, execution.restarts, execution.is_frozen) == (2, 0, True)
+    with pytest.raises(InvariantViolation, match="cannot resume while FROZEN"):
+        execution.resume()
+
+
 @pytest.mark.parametrize("counter", COUNTERS)
 @pytest.mark.parametrize("error", [1, -1])
 def test_the_check_finds_a_wrong_counter(counter: str, error: int) -> None:
     bench, txn = undecided_flow()
-    setattr(txn, counter, getattr(txn, counter) + error)
+    setattr(txn.counts, counter, getattr(txn.counts, counter) + error)
     with pytest.raises(InvariantViolation, match="but the steps give"):
         bench.core.check()
 
@@ -112,7 +130,11 @@ DECIDED = Decided("t", Decision.ABORT, 0)
         ),
         (lambda txn: txn.steps["silent"], {"due_ms": NEVER_MS}, "a reason to wait"),
         (lambda txn: txn.execution, {"unvoted": 5}, "unvoted is counted"),
-        (lambda txn: txn.execution, {"is_frozen": True, "unsettled": {0: None}}, "votes are final"),
+        (
+            lambda txn: txn.execution,
+            {"state": ExecutionState.FROZEN, "unsettled": {0: None}},
+            "votes are final",
+        ),
         (lambda txn: txn.flow, {"unanswered": 2}, "unanswered is counted"),
         (lambda txn: txn.steps["silent"].load, {"waiting": 0}, "the bulkheads count"),
         (lambda txn: txn.steps["silent"], {"awaits_outside": True}, "the bulkheads count"),
@@ -138,6 +160,19 @@ OWNERS = [
         rf"\b(?!self|txn|execution|fault)\w+\.({STEP_FIELDS})\b(, [\w.]+)* [-+|&]?= ",
         ("step_progress.py", "flows/run.py"),
         "progress.due_ms, txn.x = 0, 1",
+    ),
+    (
+        r"\b(txn|admitted)\.(counts\.)?\w+(, [\w.]+)* [-+|&]?= ",
+        ("transaction.py",),
+        "txn.ended = 1",
+    ),
+    (
+        (
+            r"\b(execution(_of\(txn\))?|theirs|ended)\.\w+(\[.*\])?"
+            r"((, [\w.]+)* [-+|&]?= |\.(pop|append|clear)\()"
+        ),
+        ("execution.py",),
+        "execution_of(txn).failed[name] = 1",
     ),
     (r"Parked\.(un)?park\(", ("parking.py",), "Parked.unpark(txn.id, step, 0)"),
 ]
