@@ -3,6 +3,7 @@
 This module also exports the public names that users import through `raytx`.
 """
 
+from importlib import import_module
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.definitions.event import Event, ReceivedEvent
@@ -83,26 +84,9 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import the client on first use, so that commands such as `raytx list` start quickly."""
-    if name in {"Client", "connect"}:
-        from raytx.orchestrator.client import client  # noqa: PLC0415
-
-        return getattr(client, name)
-    if name in {"Change", "Changes"}:
-        from raytx.orchestrator.client import changes  # noqa: PLC0415
-
-        return getattr(changes, name)
-    if name in {
-        "AnswerHandle",
-        "Handle",
-        "Outcome",
-        "OutcomeKind",
-        "QueryHandle",
-        "Snapshot",
-        "Waiting",
-    }:
-        from raytx.orchestrator.client import handle  # noqa: PLC0415
-
-        return getattr(handle, name)
+    for module in ("handle", "changes", "client") if name in __all__ else ():
+        if found := getattr(import_module(f"raytx.orchestrator.client.{module}"), name, None):
+            return found
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

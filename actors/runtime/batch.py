@@ -687,17 +687,6 @@ class ServiceBatch:
     the batch. `stored_locks` has the lock rows to write, or None for one to delete.
     """
 
-    __slots__ = (
-        "changed",
-        "loaded",
-        "locks",
-        "new_context",
-        "now_ms",
-        "state",
-        "stored_locks",
-        "waiting",
-    )
-
     def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
         self.loaded = store.load(keys)
         self.changed: dict[Key, Row] = {}

@@ -1,20 +1,14 @@
 """Reads the steps that keep failing but are not parked yet, which only running shards know."""
 
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
+from raytx.orchestrator.core.failing_steps import FailingStep
 from raytx.orchestrator.values.redaction import redact
 
 
-class Failing(NamedTuple):
-    """A commit, rollback or perform, with the redacted error of its latest attempt."""
-
-    transaction: str
-    step: str
-    service: str
-    attempts: int
-    code: str
-    message: str
+class Failing(FailingStep):
+    """A failing step whose message is redacted."""
 
     def describe(self) -> str:
         return (

@@ -7,7 +7,7 @@
 - `two_phase_commit` names the parts of the protocol, in the order in which a vote passes them.
 - `driver` is the interface of `sagas` and `flows`, which choose a transaction's steps.
 
-Locking steps are in `executions`, `chains` and `locking_votes`.
+Locking steps are in `execution` (their state), `executions`, `chains` and `locking_votes`.
 
 The other files can be read when they are needed: `admission` (refusals before a transaction
 begins), `recovery` and `trials` (after a restart), `parking`, `inquiries`, `not_yet`, `requests`,

@@ -45,11 +45,8 @@ class Attempts:
         """
         progress.note_working(reply.calls)
         self._service_limits.on_working(progress, self._call.now_ms)
-        policy = (
-            progress.step.prepare_retry
-            if progress.phase is Phase.SENT
-            else progress.step.finish_retry
-        )
+        step = progress.step
+        policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
         # Limit each step to two calls, so that calls do not pile up at a slow external system.
         again_ms = CALL_MS_MAX if reply.calls >= CALLS_MAX else CALL_AGAIN_MS
         self._delivery.retry_at(txn, progress, max(policy.attempt_timeout_ms, again_ms))
@@ -64,14 +61,7 @@ class Attempts:
     ) -> str:
         """Log that a step's request could not be built, and return the message."""
         message = clipped(f"step {progress.step.name!r}: its request builder {error}")
-        self._delivery.log(
-            txn,
-            "builder_failed",
-            "ERROR",
-            service=progress.step.service,
-            step=progress.step.name,
-            code=ErrorCode.BUILDER_FAILED,
-            message=message,
-            traceback=error.traceback,
-        )
+        why = {"code": ErrorCode.BUILDER_FAILED, "message": message, "traceback": error.traceback}
+        where = {"service": progress.step.service, "step": progress.step.name}
+        self._delivery.log(txn, "builder_failed", "ERROR", **where, **why)
         return message

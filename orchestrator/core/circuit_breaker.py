@@ -56,29 +56,6 @@ class Breaker:
     the counters were reset. Nothing is counted then.
     """
 
-    __slots__ = (
-        "_blocked_ms",
-        "_errors",
-        "_failing",
-        "_finish_blocked_ms",
-        "_good",
-        "_good_in_row",
-        "_new_left",
-        "_new_since_ms",
-        "_on_change",
-        "_policy",
-        "_probes_left",
-        "_probes_since_ms",
-        "_silent",
-        "_silent_since_ms",
-        "_window_ms",
-        "cause",
-        "has_failures",
-        "last_error",
-        "since_ms",
-        "state",
-    )
-
     def __init__(self, policy: BreakerPolicy, on_change: Callable[[Breaker, str], None]) -> None:
         self._policy, self._on_change = policy, on_change
         self.state = BreakerState.CLOSED

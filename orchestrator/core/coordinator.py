@@ -81,6 +81,7 @@ from raytx.orchestrator.wire.records import (
     Decided,
     DueSleeper,
     Ended,
+    LoggedStep,
     Parked,
     Pauses,
     Pin,
@@ -596,20 +597,10 @@ class Coordinator:
             return rejection(caller, ErrorCode.PAUSED, _PAUSED, admission.PAUSED_RETRY_MS)
         if self._call.now_ms < self.drain_until_ms:
             return draining_rejection(caller)
-        service_limits, needs = (
-            self._protocol.service_limits,
-            self._needs.get(saga, admission.NO_NEEDS),
-        )
-        if service_limits.open_breakers and (
-            down := service_limits.find_down(needs.required, self._call.now_ms)
-        ):
-            return rejection(
-                caller,
-                ErrorCode.UNAVAILABLE,
-                f"{down} does not answer",
-                service_limits.retry_after_ms,
-                down,
-            )
+        limits, needs = self._protocol.service_limits, self._needs.get(saga, admission.NO_NEEDS)
+        if limits.open_breakers and (down := limits.find_down(needs.required, self._call.now_ms)):
+            text = f"{down} does not answer"
+            return rejection(caller, ErrorCode.UNAVAILABLE, text, limits.retry_after_ms, down)
         if self._paused and (why := self._paused.refusal_of(saga, needs.services)):
             return rejection(caller, ErrorCode.PAUSED, why, admission.PAUSED_RETRY_MS)
         return None
@@ -655,6 +646,7 @@ class Coordinator:
         wall_ms = self._call.wall_ms
         duration_ms = request.duration_ms or saga.deadline_ms
         driver = self._drivers.of(saga)
+        logged = saga.steps if driver.logs_steps else ()
         begun = Begun(
             self._new_id(partition),
             request.key,
@@ -668,7 +660,7 @@ class Coordinator:
             business_key,
             request.traceparent,
             saga.is_flow,
-            driver.steps_to_log(saga),
+            tuple([LoggedStep(one.name, one.service, one.operation) for one in logged]),
             labels,
             request.origin,
             request.start_ms,

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
@@ -17,21 +21,16 @@ from raytx.orchestrator.wire.records import Decided, Decision
 _ABORT = Decision.ABORT
 
 
+@dataclass(eq=False)
 class Decisions:
     """Moves transactions from the first phase to the second."""
 
-    def __init__(
-        self,
-        call: CoreCall,
-        delivery: Delivery,
-        *,
-        attempts: Attempts,
-        executions: Executions,
-        parking: Parking,
-        finishing: Finishing,
-    ) -> None:
-        self._call, self._delivery, self._parking = call, delivery, parking
-        self._attempts, self._executions, self._finishing = attempts, executions, finishing
+    _call: CoreCall
+    _delivery: Delivery
+    _attempts: Attempts
+    _executions: Executions
+    _parking: Parking
+    _finishing: Finishing
 
     def decide(self, txn: Transaction, decided: Decided) -> None:
         """Propose a decision. From now on no prepare is sent, and no execution restarts."""
@@ -52,18 +51,8 @@ class Decisions:
 
     def decide_resolved(self, txn: Transaction) -> None:
         """Propose an ABORT that leaves the transaction's effects at providers in place."""
-        self.decide(
-            txn,
-            Decided(
-                txn.id,
-                _ABORT,
-                self._call.wall_ms,
-                ErrorCode.CANCELLED.value,
-                "resolved by an operator: a provider had served it before a failover or restore",
-                flow=txn.driver.end_of_abort(txn),
-                is_resolved=True,
-            ),
-        )
+        why = "resolved by an operator: a provider had served it before a failover or restore"
+        self.decide(txn, replace(self._abort(txn, ErrorCode.CANCELLED, why), is_resolved=True))
 
     def decide_abort(
         self,
@@ -91,20 +80,8 @@ class Decisions:
             return
         service, step = (progress.step.service, progress.step.name) if progress else where
         attempts = progress.tries if progress else 0
-        self.decide(
-            txn,
-            Decided(
-                txn.id,
-                Decision.ABORT,
-                self._call.wall_ms,
-                str(code),
-                message,
-                service,
-                step,
-                attempts,
-                flow=txn.driver.end_of_abort(txn),
-            ),
-        )
+        abort = self._abort(txn, code, message)
+        self.decide(txn, replace(abort, service=service, step=step, attempts=attempts))
 
     def on_decided(self, txn: Transaction, decided: Decided) -> None:
         """Apply the stored decision: finish every step, and report the outcome."""
@@ -148,3 +125,7 @@ class Decisions:
             self._parking.park(txn, code, message, progress)
         else:
             self.decide_abort(txn, code, message, progress)
+
+    def _abort(self, txn: Transaction, code: str, message: str) -> Decided:
+        end = txn.driver.end_of_abort(txn)
+        return Decided(txn.id, _ABORT, self._call.wall_ms, str(code), message, flow=end)

@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.messages import OutcomeMessage
-from raytx.orchestrator.wire.records import Begun, Decided, FlowEnd, LoggedStep, StoredTransaction
+from raytx.orchestrator.wire.records import Begun, Decided, FlowEnd, StoredTransaction
 
 # This is always `Transaction`, which itself refers to its driver.
 Txn = TypeVar("Txn")
@@ -59,10 +59,6 @@ class Driver(ABC, Generic[Txn]):
     def definition_of(self, _stored: StoredTransaction, deployed: Saga | None) -> Saga | None:
         """Return the definition with which a stored transaction continues."""
         return deployed
-
-    def steps_to_log(self, _saga: Saga) -> tuple[LoggedStep, ...]:
-        """Return the value of `Begun.after_abort`."""
-        return ()
 
     @abstractmethod
     def start(self, txn: Txn) -> None:

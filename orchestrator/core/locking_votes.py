@@ -7,6 +7,8 @@ if a request then differs from the one that was sent does a new execution begin.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from raytx.orchestrator.core.chains import advance
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
@@ -28,22 +30,16 @@ _YES, _ERROR = Status.YES, Status.ERROR
 _VOTED, _VOTE_YES = Phase.YES, StepEvent.VOTE_YES
 
 
+@dataclass(eq=False)
 class LockingVotes:
     """Keeps the results of locking steps up to date until their transaction concludes."""
 
-    def __init__(
-        self,
-        call: CoreCall,
-        delivery: Delivery,
-        *,
-        executions: Executions,
-        decisions: Decisions,
-        prepares: Prepares,
-        votes: Votes,
-    ) -> None:
-        self._call, self._delivery, self._service_limits = call, delivery, delivery.service_limits
-        self._executions, self._decisions, self._prepares = executions, decisions, prepares
-        self._votes, self._chains = votes, executions.chains
+    _call: CoreCall
+    _delivery: Delivery
+    _executions: Executions
+    _decisions: Decisions
+    _prepares: Prepares
+    _votes: Votes
 
     def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply to the prepare of a locking step, which may have voted before."""
@@ -52,7 +48,7 @@ class LockingVotes:
             return
         if execution.is_frozen or not txn.is_undecided:
             return
-        if reply.ticket and not self._chains.note_ticket(txn, progress, reply.ticket):
+        if reply.ticket and not self._executions.chains.note_ticket(txn, progress, reply.ticket):
             return
         if status is not _YES and reply.code == ErrorCode.EXPIRED and not execution.caution:
             # If the shard's clock is behind, only its Begun exempts a transaction from retention.
@@ -96,7 +92,7 @@ class LockingVotes:
             refusal = reply.code or ErrorCode.VIOLATION, reply.message
         is_first = not progress.has_voted
         if is_first:
-            self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
         else:
             progress.stop_awaiting()
         execution.note_vote(progress, reply, refusal)
@@ -109,7 +105,7 @@ class LockingVotes:
         if (refusal or execution.has_changed) and self._must_restart(txn, execution, progress):
             self._executions.restart(txn)
             return
-        self._chains.note_conditions(txn, progress, reply)
+        self._executions.chains.note_conditions(txn, progress, reply)
         if execution.carried_bytes > CARRIED_BYTES_MAX:
             self._executions.restart(txn, Caution.ALONE)
             return

@@ -15,6 +15,7 @@ slowly until they succeed or an operator resolves them, except those with a code
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from enum import Flag, auto
 from typing import Final
 
@@ -74,19 +75,15 @@ STEP_TIMEOUTS = (ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE)
 OUTAGES = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE, ErrorCode.DISK_FULL)
 
 
+@dataclass(eq=False)
 class Parking:
     """Parks and unparks, in memory and in the log."""
 
-    def __init__(
-        self,
-        call: CoreCall,
-        delivery: Delivery,
-        open_transactions: OpenTransactions,
-        attempts: Attempts,
-        executions: Executions,
-    ) -> None:
-        self._call, self._delivery, self._open = call, delivery, open_transactions
-        self._attempts, self._executions = attempts, executions
+    _call: CoreCall
+    _delivery: Delivery
+    _open: OpenTransactions
+    _attempts: Attempts
+    _executions: Executions
 
     def park(
         self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None

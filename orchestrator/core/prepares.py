@@ -6,6 +6,7 @@ The vote of a locking step may have conditions, and may be replaced by a new vot
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
 
 from raytx.orchestrator.core.attempts import Attempts
@@ -30,27 +31,21 @@ _MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUA
 _SEND_PREPARE, _NEW = StepEvent.SEND_PREPARE, RunState.NEW
 
 
+@dataclass(eq=False)
 class Prepares:
     """Moves undecided transactions towards their decision."""
 
-    def __init__(
-        self,
-        call: CoreCall,
-        delivery: Delivery,
-        *,
-        attempts: Attempts,
-        executions: Executions,
-        parking: Parking,
-        decisions: Decisions,
-    ) -> None:
-        self._call, self._delivery, self._parking = call, delivery, parking
-        self._attempts, self._executions, self._decisions = attempts, executions, decisions
-        self._service_limits, self._serializable = delivery.service_limits, executions.serializable
+    _call: CoreCall
+    _delivery: Delivery
+    _attempts: Attempts
+    _executions: Executions
+    _parking: Parking
+    _decisions: Decisions
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:
         """Send a step's first prepare, unless the service's circuit breaker is open."""
         step = progress.step
-        is_locking = step.service in self._serializable
+        is_locking = step.service in self._executions.serializable
         if is_locking and txn.execution is not None and txn.execution.stalled is progress:
             self._executions.resume(txn)
             return
@@ -61,7 +56,9 @@ class Prepares:
                 one.stop_timers()
             self._call.effects.needs_append = True
             return
-        if self._service_limits.open_breakers and self._delivery.blocked_by_breaker(txn, progress):
+        if self._delivery.service_limits.open_breakers and self._delivery.blocked_by_breaker(
+            txn, progress
+        ):
             # The step stays unsent: if the transaction aborts meanwhile, there is nothing to undo.
             return
         if txn.fault and (before := txn.fault.attempts.get(step.name, 0)) > progress.attempt:

@@ -245,18 +245,6 @@ class StepProgress(msgspec.Struct, eq=False):
 class ServiceLoad:
     """A shard's measurements of one service's load, maintained by `ServiceLimits`."""
 
-    __slots__ = (
-        "answer_ms",
-        "awaiting_outside",
-        "breaker",
-        "budget",
-        "finished",
-        "has_locks",
-        "poll_budget",
-        "prepared",
-        "waiting",
-    )
-
     def __init__(self, budget: RetryBudget, poll_budget: RetryBudget, breaker: Breaker) -> None:
         # By step: the ms from the first prepare attempt to the vote.
         self.prepared: dict[str, Histogram] = {}

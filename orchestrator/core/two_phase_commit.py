@@ -8,7 +8,6 @@ there to `prepares` for the next step, or to `decisions`. A stored decision goes
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any
 
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.decisions import Decisions
@@ -63,18 +62,11 @@ class TwoPhaseCommit:
             serializable=executions.serializable,
             apply_wait_ms=apply_wait_ms,
         )
-        parts: dict[str, Any] = {"attempts": attempts, "executions": executions, "parking": parking}
-        self.decisions = decisions = Decisions(call, delivery, **parts, finishing=self.finishing)
-        self.prepares = prepares = Prepares(call, delivery, **parts, decisions=decisions)
-        self.votes = votes = Votes(call, delivery, **parts, decisions=decisions, prepares=prepares)
-        self.locking_votes = LockingVotes(
-            call,
-            delivery,
-            executions=executions,
-            decisions=decisions,
-            prepares=prepares,
-            votes=votes,
-        )
+        parts = call, delivery, attempts, executions, parking
+        self.decisions = decisions = Decisions(*parts, self.finishing)
+        self.prepares = prepares = Prepares(*parts, decisions)
+        self.votes = votes = Votes(*parts, decisions, prepares)
+        self.locking_votes = LockingVotes(call, delivery, executions, decisions, prepares, votes)
 
     def start(self, txn: Transaction) -> None:
         """Send the first prepares once Begun is durable, or abort if a caller has cancelled."""

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
@@ -29,23 +31,17 @@ _PREPARING, _VOTE_YES = TransactionState.PREPARING, StepEvent.VOTE_YES
 _YES, REFUSALS = Status.YES, (Status.NO, Status.VIOLATION)
 
 
+@dataclass(eq=False)
 class Votes:
     """Collects the votes of undecided transactions for their drivers."""
 
-    def __init__(
-        self,
-        call: CoreCall,
-        delivery: Delivery,
-        *,
-        attempts: Attempts,
-        executions: Executions,
-        parking: Parking,
-        decisions: Decisions,
-        prepares: Prepares,
-    ) -> None:
-        self._call, self._delivery, self._service_limits = call, delivery, delivery.service_limits
-        self._attempts, self._executions, self._parking = attempts, executions, parking
-        self._decisions, self._prepares = decisions, prepares
+    _call: CoreCall
+    _delivery: Delivery
+    _attempts: Attempts
+    _executions: Executions
+    _parking: Parking
+    _decisions: Decisions
+    _prepares: Prepares
 
     def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply to the prepare of a compensating step."""
@@ -53,13 +49,13 @@ class Votes:
             return
         status = reply.status
         if status is _YES:
-            self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             txn.move_step(progress, _VOTE_YES)
             txn.set_result(progress, reply.result)
             progress.stop_timer()
             txn.driver.on_vote(txn, progress)
         elif status in REFUSALS:
-            self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+            self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
             self._prepares.fail(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
         else:
             self.on_transient(txn, progress, reply)

@@ -116,34 +116,6 @@ class Ask(msgspec.Struct):
 class Asked:
     """The steps and waits that one run of a flow requested, and the run's first broken rule."""
 
-    __slots__ = (
-        "_counts",
-        "_misuses",
-        "_starts",
-        "abandoned",
-        "awaitables",
-        "branches",
-        "events",
-        "fatal",
-        "gathers",
-        "has_branch_contexts",
-        "has_log",
-        "is_closing_branches",
-        "is_replaying",
-        "is_running",
-        "key",
-        "limit",
-        "now_ms",
-        "parks_on_fault",
-        "performs",
-        "sagas",
-        "steps",
-        "targets",
-        "times_branches",
-        "uncaught",
-        "undone",
-    )
-
     def __init__(
         self,
         targets: Mapping[str, Target],

@@ -452,17 +452,9 @@ class AppendBatch:
         if known.resolved is not None and record.step in known.resolved:
             # Only the first resolution is stored.
             return STORED
-        required = (
-            transaction is not None
-            and transaction.decided is not None
-            and (transaction.decided.decision is record.decision)
-        )
-        if (
-            transaction is None
-            or not required
-            or not record.step
-            or record.step not in transaction.parked
-        ):
+        if transaction is None or not record.step or record.step not in transaction.parked:
+            return REFUSED
+        if transaction.decided is None or transaction.decided.decision is not record.decision:
             return REFUSED
         del transaction.parked[record.step]
         transaction.resolved = {**(transaction.resolved or {}), record.step: record}

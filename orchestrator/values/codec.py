@@ -520,8 +520,8 @@ class _Reading:
             expected = expected.intersection(self._codec.classes)
             if expected and (lost := expected - {type(part) for _, part in parts_of(value)}):
                 raise self._error(
-                    f"a nested {lost.pop().__name__} would arrive as a different class, because the "
-                    f"value is plain data: send a {self._codec.model.__name__} object instead"
+                    f"a nested {lost.pop().__name__} would arrive as a different class: send a "
+                    f"{self._codec.model.__name__} object instead of plain data around it"
                 )
             return value
 

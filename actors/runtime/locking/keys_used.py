@@ -97,29 +97,6 @@ class KeysUsed:
         is_stopped: whether `KeyIsChanging` was raised, even if the handler has caught it.
     """
 
-    __slots__ = (
-        "_committed",
-        "_deltas",
-        "_entry",
-        "_has_ended",
-        "_has_run_away",
-        "_held",
-        "_holds",
-        "_limit",
-        "_locks",
-        "_operation",
-        "_own",
-        "_ranges",
-        "_taken",
-        "holder",
-        "is_speculative",
-        "is_stopped",
-        "key_length_max",
-        "own_reads",
-        "reads",
-        "writes",
-    )
-
     def __init__(
         self, committed: BatchState, locks: LockTable, entry: Entry, own: LockSet, limit: CpuLimit
     ) -> None:

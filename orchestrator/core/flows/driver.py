@@ -46,7 +46,6 @@ from raytx.orchestrator.wire.records import (
     Decision,
     FlowEnd,
     FlowRecords,
-    LoggedStep,
     Staged,
     StepAnswer,
     StoredTransaction,
@@ -101,9 +100,6 @@ class FlowDriver(Driver[Transaction]):
         for name in flow.records.abandoned().keys() - flow.unreleased.keys():
             txn.steps[name].begin_finish(Kind.ROLLBACK)
             txn.move_step(txn.steps[name], StepEvent.SKIP)
-
-    def steps_to_log(self, saga: Saga) -> tuple[LoggedStep, ...]:
-        return tuple(LoggedStep(step.name, step.service, step.operation) for step in saga.steps)
 
     def start(self, txn: Transaction) -> None:
         self.proceed(txn)

@@ -68,21 +68,6 @@ class FlowProgress:
             waiting for rollbacks, or gives up on a failed step's siblings.
     """
 
-    __slots__ = (
-        "answers",
-        "due_ms",
-        "has_failure",
-        "has_new_refusal",
-        "loaded_events",
-        "records",
-        "released",
-        "run",
-        "sleep",
-        "staging",
-        "unanswered",
-        "unreleased",
-    )
-
     def __init__(self, records: FlowRecords) -> None:
         self.records = FlowRecords([*records.stages], [*records.wakes], [*records.events])
         self.loaded_events = len(records.events)
