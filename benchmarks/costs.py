@@ -34,8 +34,8 @@ from raytx.loadgen.workloads.workload import PLACE_ORDER, ShopWorkload
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import Context, decode_plain, encode_plain
-from raytx.orchestrator.deploy.app_definitions import definitions_of
-from raytx.orchestrator.deploy.deploy_check import check_app, next_requests
+from raytx.orchestrator.deploy.check.app_definitions import definitions_of
+from raytx.orchestrator.deploy.check.deploy_check import check_app, next_requests
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
 from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.storage.engines import place_at

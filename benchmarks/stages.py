@@ -35,10 +35,10 @@ from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention
 from raytx.loadgen.workloads.workload import ShopWorkload
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.client.handle import from_message
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain, encode_plain
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
 from raytx.orchestrator.runtime.app import App, load_app

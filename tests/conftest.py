@@ -94,7 +94,7 @@ def event_log_turned_off() -> Generator[None]:
 @pytest.fixture
 def prompt_interruptions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give an endless loop no extra time for being the first of its function."""
-    monkeypatch.setattr("raytx.orchestrator.cpu_limit.FIRST_S_MIN", 0)
+    monkeypatch.setattr("raytx.orchestrator.app_code.cpu_limit.FIRST_S_MIN", 0)
 
 
 @pytest.fixture

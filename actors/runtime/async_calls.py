@@ -22,6 +22,13 @@ from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quarantine import CALLING
+from raytx.orchestrator.app_code.threads import stack_of
+from raytx.orchestrator.app_code.user_code import (
+    describe_failure,
+    fresh_context,
+    is_app_error,
+    traceback_end,
+)
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import CALL_AGAIN_MS, CALLS_MAX
@@ -29,13 +36,6 @@ from raytx.orchestrator.rpc.http_connections import UnknownEffectError
 from raytx.orchestrator.runtime.app_loop import take_app_loop
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
-from raytx.orchestrator.threads import stack_of
-from raytx.orchestrator.user_code import (
-    describe_failure,
-    fresh_context,
-    is_app_error,
-    traceback_end,
-)
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 

@@ -33,18 +33,18 @@ from raytx.actors.runtime.unsynced import (
     not_yet_durable,
 )
 from raytx.actors.runtime.views import Before, UndoLog
+from raytx.orchestrator.app_code.user_code import (
+    context_maker,
+    describe_failure,
+    is_app_error,
+    traceback_end,
+)
 from raytx.orchestrator.definitions.saga import describe
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.rpc.batching import BATCH_MAX
 from raytx.orchestrator.storage.tables import StoreError, StoreFullError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.user_code import (
-    context_maker,
-    describe_failure,
-    is_app_error,
-    traceback_end,
-)
 from raytx.orchestrator.values.added_fields import extends
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import partition_of, partitions_in
@@ -443,7 +443,7 @@ class BatchRunner:
         command = work.command
         if row is None and operation.calls_outside:
             if operation.is_async and self._provider and not self._provider.may_begin():
-                return _held_back(command, self._provider)
+                return _delayed(command, self._provider)
             batch.put(ledger.asked(command, batch.now_ms))
             batch.wait(replace(work, is_only=True))
         return None
@@ -845,7 +845,7 @@ def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel |
     return encoded, decoded
 
 
-def _held_back(command: Command, provider: Provider) -> Reply:
+def _delayed(command: Command, provider: Provider) -> Reply:
     """Reply to a new prepare while the provider's circuit breaker is open.
 
     The prepare either waits for the breaker's probes or is refused. No ledger row is written.

@@ -23,6 +23,7 @@ from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import Retention, Store, lock_of
 from raytx.actors.runtime.store_reader import ledger_row, locked_steps
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, is_app_error
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import (
     HandlerCall,
@@ -40,7 +41,6 @@ from raytx.orchestrator.storage.memory.service_tables import (
     ledger_history,
 )
 from raytx.orchestrator.storage.tables import PURGED
-from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error
 from raytx.orchestrator.wire.messages import (
     BUILT_IN,
     SCHEMA_VERSION,

@@ -31,9 +31,9 @@ from msgspec.structs import replace
 
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.store import Store
+from raytx.orchestrator.app_code.user_code import is_app_error
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.user_code import is_app_error
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Command, Kind, QueryRequest, Reply, Status
 

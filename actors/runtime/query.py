@@ -10,10 +10,15 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.operation import Refused, check_state_method, models_of, names_after
 from raytx.actors.runtime.state import State
+from raytx.orchestrator.app_code.user_code import (
+    describe_failure,
+    fresh_context,
+    is_app_error,
+    location_of,
+)
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
-from raytx.orchestrator.user_code import describe_failure, fresh_context, is_app_error, location_of
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact

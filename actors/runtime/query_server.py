@@ -14,11 +14,11 @@ from raytx.actors.runtime.query import Query, find_query
 from raytx.actors.runtime.state import QueryState, State
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.views import View
-from raytx.orchestrator.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.batching import BATCH_BYTES_MAX
 from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.user_code import location_of
 from raytx.orchestrator.wire.messages import Position, QueryReply, QueryRequest
 
 # The maximum number of queued queries, across all clients.

@@ -14,11 +14,11 @@ from raytx.actors.runtime.state import BatchState, paged
 from raytx.actors.runtime.store import decode_lock, lock_of, row_of
 from raytx.actors.runtime.store_reader import checked_items
 from raytx.actors.runtime.views import finish_hold, is_committed
+from raytx.orchestrator.app_code.user_code import context_maker
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
 from raytx.orchestrator.storage.tables import ANY_LENGTH, LEDGER_COLUMNS, Columns, StoreSnapshot
 from raytx.orchestrator.storage.vote_rows import StoredVotes
-from raytx.orchestrator.user_code import context_maker
 from raytx.orchestrator.wire.messages import Command, Committing, Kind
 
 _PUT = "INSERT OR REPLACE INTO state (key, value) VALUES (?, ?)"

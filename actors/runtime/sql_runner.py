@@ -15,6 +15,7 @@ from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.query_server import QUERY_S_MAX
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store
+from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.app_transaction import (
@@ -25,7 +26,6 @@ from raytx.orchestrator.storage.postgres.app_transaction import (
     is_conflict,
 )
 from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
-from raytx.orchestrator.user_code import describe_failure
 from raytx.orchestrator.wire.messages import Reply, Status
 
 # After a lock wait times out, steps do not wait for locks for a while. That period is

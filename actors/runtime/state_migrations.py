@@ -24,17 +24,17 @@ from raytx.actors.runtime.migration_identity import (
 from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.state import BatchState, OperationState, decode_value
 from raytx.actors.runtime.store import value_crc
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
-from raytx.orchestrator.storage.tables import Columns
-from raytx.orchestrator.user_code import (
+from raytx.orchestrator.app_code.user_code import (
     ContextMaker,
     context_maker,
     describe_failure,
     is_app_error,
     location_of,
 )
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.storage.sqlite.scratch import ScratchStore
+from raytx.orchestrator.storage.tables import Columns
 from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.redaction import redact
 

@@ -19,8 +19,8 @@ from raytx.actors.runtime.quarantine import Lane, Mark, Quarantine, mark_of
 from raytx.actors.runtime.query import failed_read
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState
 from raytx.actors.runtime.store import Store
+from raytx.orchestrator.app_code.user_code import context_maker, is_app_error
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.user_code import context_maker, is_app_error
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Committing, Kind, Position
 
 # How far back the undo log reaches.

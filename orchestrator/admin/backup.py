@@ -382,7 +382,7 @@ def _compare(source: Place, target: Place) -> None:
                 )
 
 
-def _problem_of(source: Path, target: Path, what: str, *, holds_databases: bool) -> str:
+def _problem_of(source: Path, target: Path, what: str, *, has_databases: bool) -> str:
     """Return the reason why a directory cannot be the target, or "" if it can."""
     problem = ""
     if target.is_relative_to(source):
@@ -395,7 +395,7 @@ def _problem_of(source: Path, target: Path, what: str, *, holds_databases: bool)
         problem = "a file system is mounted there: name a new directory inside it"
     elif not target.parent.is_dir():
         problem = f"there is no directory {target.parent}: create it first"
-    elif holds_databases and (kind := unsafe_file_system(target)):
+    elif has_databases and (kind := unsafe_file_system(target)):
         problem = (
             f"it is on {kind}, {danger_of(kind)}: name a directory on a disk of this machine, and "
             f"copy the complete {what} from there"
@@ -405,12 +405,12 @@ def _problem_of(source: Path, target: Path, what: str, *, holds_databases: bool)
 
 @contextmanager
 def draft_of(
-    source: Path, target: Path, what: str, *, holds_databases: bool = True
+    source: Path, target: Path, what: str, *, has_databases: bool = True
 ) -> Iterator[Path]:
     """Create a draft directory, which becomes the target on success and is removed on failure."""
     target, draft = target.expanduser().resolve(), None
     try:
-        problem = _problem_of(source.resolve(), target, what, holds_databases=holds_databases)
+        problem = _problem_of(source.resolve(), target, what, has_databases=has_databases)
     except OSError as error:
         problem = f"it cannot be read ({error.strerror})"
     if problem:
@@ -421,7 +421,7 @@ def draft_of(
         lock = DataDirectory(draft).lock()
         try:
             yield draft
-            if not holds_databases:
+            if not has_databases:
                 (draft / "lock").unlink()
             _sync(draft)
             draft.rename(target)

@@ -94,7 +94,7 @@ def export(
             E_SERVICE_ERROR if a handler fails; E_CONFIG, E_DATA_DIR, E_STORE_REFUSED, E_OVERLOADED.
     """
     with (
-        draft_of(place.path, target, "export", holds_databases=False) as draft,
+        draft_of(place.path, target, "export", has_databases=False) as draft,
         place.read_at_one_moment() as stores,
     ):
         taken, log = iso(time.time_ns() // 1_000_000), stores[LOG_KIND]

@@ -84,7 +84,7 @@ class TimelineEvent(msgspec.Struct, frozen=True):
 Ranked = tuple[int, TimelineEvent]
 
 
-class HeldLock(msgspec.Struct, frozen=True):
+class GrantedLock(msgspec.Struct, frozen=True):
     # None stands for the ranges that the step has scanned.
     key: str | None
     # The mode is "shared", "exclusive", "quantity" or "insert".
@@ -137,7 +137,7 @@ class StepView(msgspec.Struct, frozen=True):
     abandoned: bool = False
     # The first few keys that the step has locked until the decision, and the total number of locked
     # keys.
-    locks: list[HeldLock] = []
+    locks: list[GrantedLock] = []
     lock_count: int = 0
     # The transaction that a start or signal has reached.
     target: str = ""
@@ -385,7 +385,7 @@ def _with_carried_locks(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -
                 key = lock["step"], status["role"]
                 steps[key] = replace(
                     steps.get(key) or StepView(*key, lock["operation"]),
-                    locks=[HeldLock(*one) for one in lock["locks"]],
+                    locks=[GrantedLock(*one) for one in lock["locks"]],
                     **{name: lock[name] for name in ("state", "code", "prepared_ms", "lock_count")},
                 )
     return sorted(steps.values(), key=lambda one: bool(view.flow and one.is_performed))
@@ -568,7 +568,7 @@ def _steps(
 def _with_locks(step: StepView, lock: LockedStep) -> StepView:
     if not lock.is_held:
         first = islice(lock.locks.items(), LOCKS_SHOWN_MAX)
-        locks = [HeldLock(redact(key), mode) for key, mode in first]
+        locks = [GrantedLock(redact(key), mode) for key, mode in first]
         return replace(step, locks=locks, lock_count=len(lock.locks))
     changes: dict[str, int | None] = {**lock.amounts, **dict.fromkeys(lock.writes)}
     holds = [HeldKey(redact(key), one) for key, one in islice(changes.items(), LOCKS_SHOWN_MAX)]

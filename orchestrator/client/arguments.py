@@ -4,6 +4,7 @@ import time
 from datetime import datetime, timedelta
 from typing import Any
 
+from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.client.array_values import as_python
 from raytx.orchestrator.core.admission import check_deadline
 from raytx.orchestrator.definitions.asked import EPOCH, MS
@@ -17,7 +18,6 @@ from raytx.orchestrator.limits import (
     FLOW_WAIT_MS_MAX,
     clipped,
 )
-from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.wire.ids import is_id
 

@@ -19,6 +19,7 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.operation import Refused
 from raytx.actors.runtime.query import query_named_by
+from raytx.orchestrator.app_code.user_code import use_decimal_context, with_decimal_context
 from raytx.orchestrator.client.arguments import (
     check_size,
     check_timeout,
@@ -83,7 +84,6 @@ from raytx.orchestrator.transaction_log.queries import (
     check_query,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.user_code import use_decimal_context, with_decimal_context
 from raytx.orchestrator.values.class_names import with_classes_of
 from raytx.orchestrator.wire.messages import (
     ActKind,

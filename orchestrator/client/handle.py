@@ -17,6 +17,7 @@ from typing import Any, Generic, Protocol, Self, cast
 from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeVar
 
+from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.core.flows.progress import results_so_far
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import (
@@ -30,7 +31,6 @@ from raytx.orchestrator.errors import (
     wrong_type,
 )
 from raytx.orchestrator.telemetry.event_log import tell_program
-from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.plain import decode_for_caller

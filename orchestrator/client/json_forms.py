@@ -12,6 +12,7 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.query import Query
 from raytx.actors.service import Refused, Service
+from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.client.handle import (
     Outcome,
     QueryHandle,
@@ -29,7 +30,6 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.app_styles import result_source, saga_source, value_model
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.commits import FeedCommit
-from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.json_documents import (
     exact_input,
     has_exact_numbers,

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from pydantic import BaseModel, RootModel, ValidationError
 from pydantic.fields import FieldInfo
 
+from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.errors import invalid_input
-from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import encoded_reader, field_name
 
 # A name counts as a misspelling of another name if their `difflib` ratio is at least this high.

@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.app_code.time_limit import NO_LIMIT, TimeLimit
 from raytx.orchestrator.core import admission, inquiries
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.deferrals import Deferrals
@@ -54,7 +55,6 @@ from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, Servic
 from raytx.orchestrator.definitions.saga import Saga, check_key
 from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.time_limit import NO_LIMIT, TimeLimit
 from raytx.orchestrator.values.labels import Labels
 from raytx.orchestrator.wire.ids import input_fingerprint, make_id, partition_of, partition_of_key
 from raytx.orchestrator.wire.messages import (

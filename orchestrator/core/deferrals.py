@@ -77,7 +77,7 @@ class Deferrals:
         # An operator must decide about the steps of a backup, which keep their place until then.
         if not left or any(one.error_code == ErrorCode.FAILOVER for one in left):
             return False
-        if not all(map(_is_held_up, left)):
+        if not all(map(_is_lagging, left)):
             return False
         if not any(self._has_room(txn, one) for one in left) and self._defer(txn, left):
             return True
@@ -85,7 +85,7 @@ class Deferrals:
         self._lanes.leave(txn.id)
         for members in places:
             members.add(txn.id)
-        self._open.hold_up(txn)
+        self._open.note_lagging(txn)
         return False
 
     def _members(self, txn: Transaction, progress: StepProgress) -> set[str]:
@@ -99,7 +99,7 @@ class Deferrals:
         lane, members = self._lanes.get(lane_of(progress.step)), self._members(txn, progress)
         if txn.id in members:
             return True
-        if not progress.attempt and self._lanes.holds_back(txn.id, progress.step):
+        if not progress.attempt and self._lanes.delays(txn.id, progress.step):
             return False
         size_max = self._lanes.calling_max if members is lane.calling else self._lanes.resting_max
         return len(members) < size_max
@@ -158,6 +158,6 @@ def _performs_under_way(txn: Transaction) -> list[StepProgress]:
     return [one for one in left if one.phase is Phase.FINISHING or one.parked]
 
 
-def _is_held_up(progress: StepProgress) -> bool:
+def _is_lagging(progress: StepProgress) -> bool:
     """Whether a step is past the first attempt that usually finishes it, or may not make that."""
     return progress.attempt != 1 or progress.answered_attempt > 0 or progress.parked

@@ -21,7 +21,7 @@ NO_TRANSACTION = ""
 # How often to check whether a message to a paused service can be sent.
 PAUSED_CHECK_MS = 1_000
 # A perform that its lane holds back is sent after this time, unless it is deferred by then.
-HELD_BACK_MS = 1_000
+DELAYED_MS = 1_000
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARE, _ROLLBACK, _NO_CAUTION = Kind.PREPARE, Kind.ROLLBACK, Caution.NONE
 # After this many restarts a STRICT step is trusted, so that a slow or failing handler can end.
@@ -43,8 +43,8 @@ class Delivery:
     def send_first(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the first commit, rollback or perform of a step."""
         step = progress.step
-        if self.lanes.by_name and step.after_commit and self.lanes.holds_back(txn.id, step):
-            self.retry_at(txn, progress, HELD_BACK_MS)
+        if self.lanes.by_name and step.after_commit and self.lanes.delays(txn.id, step):
+            self.retry_at(txn, progress, DELAYED_MS)
         elif not self.service_limits.open_breakers or not self.blocked_by_breaker(txn, progress):
             self.send(txn, progress)
 

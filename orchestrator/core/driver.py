@@ -112,7 +112,7 @@ class Driver(ABC, Generic[Txn]):
     def reset_locking_step(self, txn: Txn, progress: StepProgress) -> None:
         """Forget a locking step of an execution that has ended."""
 
-    def is_held_up_by(self, _txn: Txn, _progress: StepProgress) -> bool:
+    def depends_on(self, _txn: Txn, _progress: StepProgress) -> bool:
         """Whether the transaction cannot continue without an answer to this step's message."""
         return True
 

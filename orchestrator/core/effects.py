@@ -16,9 +16,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.app_code.time_limit import NO_LIMIT, TimeLimit
+from raytx.orchestrator.app_code.user_code import context_maker
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.time_limit import NO_LIMIT, TimeLimit
-from raytx.orchestrator.user_code import context_maker
 from raytx.orchestrator.wire.messages import (
     ActRequest,
     Command,

@@ -341,7 +341,7 @@ def describe_wait(lock: LockWait) -> str:
     return f"{_key_text(lock.key)} is locked by transaction {lock.holder}"
 
 
-def describe_hold(txn: Transaction) -> str:
+def describe_locks(txn: Transaction) -> str:
     """Say which locks a transaction has held for too long."""
     services = {p.step.service for p in txn.steps.values() if p.execution and p.phase is Phase.YES}
     what = f"locks at {', '.join(sorted(services))}" if services else "locks"

@@ -18,7 +18,7 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import finishing_execution
 from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.parking import HELD_CODES, Parking
+from raytx.orchestrator.core.parking import MANUAL_CODES, Parking
 from raytx.orchestrator.core.requests import build_request, logged_request
 from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
@@ -34,13 +34,9 @@ from raytx.orchestrator.wire.sends import OWN_SERVICE
 # multiple of `timers.BUCKET_MS`.
 SYNC_EVERY_MS = 240
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_PREPARING, _COMMITTING, _ABORTING = (
-    TransactionState.PREPARING,
-    TransactionState.COMMITTING,
-    TransactionState.ABORTING,
-)
+_PREPARING, _COMMITTING = TransactionState.PREPARING, TransactionState.COMMITTING
+_ABORTING, _RUNNING = TransactionState.ABORTING, RunState.RUNNING
 _WAITING, _FINISHING = Phase.WAITING, Phase.FINISHING
-_RUNNING = RunState.RUNNING
 _SUSPECT, _QUARANTINED = Trust.SUSPECT, Trust.QUARANTINED
 _COMMIT, _ROLLBACK, _PERFORM = Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
 _ACK, _APPLIED = Status.ACK, Status.APPLIED
@@ -154,7 +150,7 @@ class Finishing:
                 # A step that an earlier incarnation parked has no due time, so this condition does
                 # not skip such a step.
                 continue
-            if progress.error_code in HELD_CODES:
+            if progress.error_code in MANUAL_CODES:
                 continue
             unknown = unknown_results(txn, step)
             if not unknown:

@@ -45,7 +45,7 @@ class Lanes:
     def get(self, name: str) -> PerformLane:
         return self.by_name.get(name) or self.by_name.setdefault(name, PerformLane())
 
-    def holds_back(self, transaction: str, step: AnyStep) -> bool:
+    def delays(self, transaction: str, step: AnyStep) -> bool:
         """Whether a step's first attempt would only add to calls that hang or fail."""
         lane = self.by_name.get(lane_of(step))
         if lane is None or transaction in lane.calling:

@@ -133,7 +133,7 @@ class LockingVotes:
         ):
             return True
         return execution.has_changed and any(
-            one.is_held_back
+            one.is_delayed
             for one in txn.steps.values()
             if one.step.service in self._executions.serializable
         )

@@ -39,7 +39,7 @@ class OpenTransactions:
         self._reserved_max = reserved_max
         # The ids of parked and waiting transactions.
         self._idle: set[str] = set()
-        self._held_up: set[str] = set()
+        self._lagging: set[str] = set()
 
     def __len__(self) -> int:
         idle = len(self._idle)
@@ -53,14 +53,14 @@ class OpenTransactions:
     def forget(self, txn: Transaction) -> None:
         self.by_id.pop(txn.id, None)
         if txn.id in self._idle:
-            self._held_up.discard(txn.id)
+            self._lagging.discard(txn.id)
             self.update_slot(txn)
         if self.by_key.get(txn.begun.key) is txn:
             del self.by_key[txn.begun.key]
 
-    def hold_up(self, txn: Transaction) -> None:
+    def note_lagging(self, txn: Transaction) -> None:
         """Count a transaction as idle from now on, because it has a place in the `Lanes`."""
-        self._held_up.add(txn.id)
+        self._lagging.add(txn.id)
         self._idle.add(txn.id)
 
     def update_slot(self, txn: Transaction) -> None:
@@ -68,7 +68,7 @@ class OpenTransactions:
         is_open, saga = txn.id in self.by_id, txn.begun.saga
         is_parent = is_open and _waits_to_send(txn)
         is_waiting = is_open and not is_parent and (txn.is_waiting or _waits_for_retry(txn))
-        if is_parent or is_waiting or (is_open and (txn.is_parked or txn.id in self._held_up)):
+        if is_parent or is_waiting or (is_open and (txn.is_parked or txn.id in self._lagging)):
             self._idle.add(txn.id)
         else:
             self._idle.discard(txn.id)
@@ -101,7 +101,7 @@ class OpenTransactions:
         """Whether this very object is still open, and not an earlier copy of its transaction."""
         return self.by_id.get(txn.id) is txn
 
-    def holds(self, transaction: str) -> bool:
+    def owns(self, transaction: str) -> bool:
         """Whether the shard owns the partition of this transaction id."""
         return partition_of(transaction) in self.epochs
 

@@ -83,7 +83,7 @@ class OperatorActions:
         txn = self._open.by_id.get(request.transaction)
         if (problem := _problem_of(request)) is not None:
             self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
-        elif not self._open.holds(request.transaction) or (
+        elif not self._open.owns(request.transaction) or (
             txn is not None and txn.run_state is RunState.NEW
         ):
             self._call.ask_to_retry(caller)

@@ -9,7 +9,7 @@ transaction is parked as a whole if aborting it would do harm:
 
 It then keeps its holds and gives up its locks, until one of the `ENDS` of its code. No deadline
 ends a parked transaction. After the decision, single steps are parked instead. They are retried
-slowly until they succeed or an operator resolves them, except those with a code in `HELD_CODES`.
+slowly until they succeed or an operator resolves them, except those with a code in `MANUAL_CODES`.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ ENDS: Final[Mapping[str, End]] = {
 }
 
 # A step that is parked with one of these codes is sent only after an operator's retry.
-HELD_CODES: Final = (ErrorCode.KEY_ABORTED, ErrorCode.FAILOVER)
+MANUAL_CODES: Final = (ErrorCode.KEY_ABORTED, ErrorCode.FAILOVER)
 
 # See `park_if_failing`. These attempts take a few seconds.
 FAULT_ATTEMPTS = 8
@@ -222,7 +222,7 @@ def restore_parking(txn: Transaction, stored: StoredTransaction) -> None:
     for parked in stored.parked:
         if (progress := txn.steps.get(parked.step)) is not None:
             txn.park_step(progress)
-            if parked.code in HELD_CODES:
+            if parked.code in MANUAL_CODES:
                 progress.note_error(parked.code)
 
 
@@ -232,7 +232,7 @@ def parked_code(stored: StoredTransaction) -> str:
 
 
 def may_be_parked_by(txn: Transaction, progress: StepProgress) -> bool:
-    return txn.parks_on_fault and txn.driver.is_held_up_by(txn, progress)
+    return txn.parks_on_fault and txn.driver.depends_on(txn, progress)
 
 
 def is_parked_by(txn: Transaction, progress: StepProgress, code: str) -> bool:

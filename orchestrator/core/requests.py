@@ -5,6 +5,8 @@ from __future__ import annotations
 from itertools import filterfalse
 from typing import Any
 
+from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, SPECULATION_S_MAX, TookTooLongError
+from raytx.orchestrator.app_code.user_code import ContextMaker
 from raytx.orchestrator.core.chains import may_be_misled
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.step_progress import AnyStep
@@ -18,8 +20,6 @@ from raytx.orchestrator.definitions.saga import (
 )
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
-from raytx.orchestrator.time_limit import CALL_S_MAX, SPECULATION_S_MAX, TookTooLongError
-from raytx.orchestrator.user_code import ContextMaker
 
 
 class MisledError(Exception):

@@ -194,7 +194,7 @@ class SagaDriver(Driver[Transaction]):
         )
         for step in saga.prepares:
             progress = txn.steps[step.name]
-            if progress.phase is not _WAITING or progress.is_held_back:
+            if progress.phase is not _WAITING or progress.is_delayed:
                 continue
             if step.name in gated and has_all_locks:
                 execution.freeze()

@@ -103,7 +103,7 @@ class StepProgress(msgspec.Struct, eq=False):
         return self.result is not None or self.vote.refusal is not None
 
     @property
-    def is_held_back(self) -> bool:
+    def is_delayed(self) -> bool:
         """Whether a pause, a circuit breaker or a failing builder delays the first message."""
         return self.phase is Phase.WAITING and self.due_ms != NEVER_MS
 

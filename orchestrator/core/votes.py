@@ -10,7 +10,7 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import (
     Executions,
-    describe_hold,
+    describe_locks,
     describe_wait,
     execution_of,
 )
@@ -172,7 +172,7 @@ def _timeout_of(
 ) -> tuple[ErrorCode, str, StepProgress | None]:
     """Explain why a transaction is late, and return the step to blame."""
     if now_ms < txn.deadline_ms:
-        why = describe_hold(txn)
+        why = describe_locks(txn)
     elif failing := next((p for p in pending if p.error_code), None):
         return ErrorCode.SERVICE_UNAVAILABLE, _unavailable(failing), failing
     else:

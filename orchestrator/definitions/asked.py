@@ -15,7 +15,8 @@ from typing import Any, NamedTuple, NoReturn, TypeVar
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.orchestrator.coroutines import CallSite, is_being_handled, unfinished
+from raytx.orchestrator.app_code.coroutines import CallSite, is_being_handled, unfinished
+from raytx.orchestrator.app_code.time_limit import TimeLimit
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.saga import NAME, Saga, check_key
 from raytx.orchestrator.errors import DefiniteError
@@ -26,7 +27,6 @@ from raytx.orchestrator.limits import (
     REQUEST_BYTES_MAX,
 )
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
-from raytx.orchestrator.time_limit import TimeLimit
 from raytx.orchestrator.values.added_fields import marks_of
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.plain import encode_unchecked

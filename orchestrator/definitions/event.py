@@ -9,6 +9,7 @@ from typing import Any, Generic, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.definitions.saga import NAME
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
@@ -17,7 +18,6 @@ from raytx.orchestrator.limits import (
     clipped,
     has_control_characters,
 )
-from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.readers import encoded_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable

@@ -15,6 +15,14 @@ import msgspec
 from pydantic import BaseModel, ValidationError
 from typing_extensions import TypeVar
 
+from raytx.orchestrator.app_code.user_code import (
+    ContextMaker,
+    describe_failure,
+    fresh_context,
+    is_app_error,
+    location_of,
+    traceback_end,
+)
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import (
     BUSINESS_KEY_CHARS_MAX,
@@ -26,14 +34,6 @@ from raytx.orchestrator.limits import (
     is_open_ended,
 )
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
-from raytx.orchestrator.user_code import (
-    ContextMaker,
-    describe_failure,
-    fresh_context,
-    is_app_error,
-    location_of,
-    traceback_end,
-)
 from raytx.orchestrator.values.annotations import signature_of
 from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
 from raytx.orchestrator.values.labels import Labels, LabelValue, checked_labels

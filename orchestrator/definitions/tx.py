@@ -10,7 +10,10 @@ from typing import Any, Concatenate, TypeVar, overload
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.coroutines import ASYNCIO_IN_A_FLOW, CallSite, caller_site
+from raytx.orchestrator.app_code.coroutines import ASYNCIO_IN_A_FLOW, CallSite, caller_site
+from raytx.orchestrator.app_code.flow_log import FlowLogger, flow_logger
+from raytx.orchestrator.app_code.time_limit import NO_LIMIT
+from raytx.orchestrator.app_code.user_code import branch_context
 from raytx.orchestrator.definitions.asked import (
     EPOCH,
     MS,
@@ -26,7 +29,6 @@ from raytx.orchestrator.definitions.asked import (
 from raytx.orchestrator.definitions.event import BodyT, Event, ReceivedEvent, check_item
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.flow_log import FlowLogger, flow_logger
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,
     clipped,
@@ -34,8 +36,6 @@ from raytx.orchestrator.limits import (
     has_control_characters,
 )
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
-from raytx.orchestrator.time_limit import NO_LIMIT
-from raytx.orchestrator.user_code import branch_context
 from raytx.orchestrator.wire.records import UNANSWERED
 from raytx.orchestrator.wire.sends import SignalStep, StartStep
 

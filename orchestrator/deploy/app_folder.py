@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from raytx.orchestrator.app_code.import_path import named_import_path, named_path
 from raytx.orchestrator.deploy.code_copy import DeployedCode
 from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.import_path import named_import_path, named_path
 from raytx.orchestrator.storage.place import DeploymentRecord
 
 

@@ -13,8 +13,8 @@ from typing import Any, BinaryIO
 
 import msgspec
 
+from raytx.orchestrator.app_code.import_path import CODE_PATH, code_path, join_paths
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
-from raytx.orchestrator.import_path import CODE_PATH, code_path, join_paths
 
 Child = subprocess.Popen[bytes]
 

@@ -26,16 +26,16 @@ from typing import NamedTuple
 
 import msgspec
 
-from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
-from raytx.orchestrator.deploy.unwatched import DRAFT, remove_folder, workshop_for
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
-from raytx.orchestrator.import_path import (
+from raytx.orchestrator.app_code.import_path import (
     CODE_FOLDER,
     CODE_MANIFEST,
     is_installed,
     join_paths,
     split_paths,
 )
+from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
+from raytx.orchestrator.deploy.unwatched import DRAFT, remove_folder, workshop_for
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import Place, directory_errors, write_durably

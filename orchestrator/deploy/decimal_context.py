@@ -7,9 +7,9 @@ import subprocess
 import sys
 from contextlib import suppress
 
+from raytx.orchestrator.app_code.import_path import code_path, import_path
 from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.import_path import code_path, import_path
 from raytx.orchestrator.runtime.app import App, decimals_of, load_app
 from raytx.orchestrator.runtime.app_decimals import context_with, settings_of
 

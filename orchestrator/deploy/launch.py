@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.app_code.import_path import import_path
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
-from raytx.orchestrator.deploy.app_definitions import stored_definitions
+from raytx.orchestrator.deploy.check.app_definitions import stored_definitions
 from raytx.orchestrator.deploy.code_copy import DeployedCode
 from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.input_shape import shape_of
@@ -43,7 +43,7 @@ class Supervision(NamedTuple):
         unused: see `Gateway`.
         code: the copy of the code that this process imports from, or None for the original files.
         reload_error: why the last reload failed.
-        must_stop: see `Place.hold`.
+        must_stop: see `Place.acquire`.
     """
 
     stays: bool = False

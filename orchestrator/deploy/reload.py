@@ -12,14 +12,14 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from raytx.orchestrator.deploy.app_definitions import is_unchanged
 from raytx.orchestrator.deploy.app_folder import choose_folder, refuse_other_app
 from raytx.orchestrator.deploy.app_outline import AppOutline
 from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.deploy.check_process import Checker, release_of
+from raytx.orchestrator.deploy.check.app_definitions import is_unchanged
+from raytx.orchestrator.deploy.check.check_process import Checker, release_of
+from raytx.orchestrator.deploy.check.obstacles import WAIT_S_MAX, Obstacle, refuse
 from raytx.orchestrator.deploy.code_copy import CodeCopier, DeployedCode, fetch_code
 from raytx.orchestrator.deploy.launch import app_path_of
-from raytx.orchestrator.deploy.obstacles import WAIT_S_MAX, Obstacle, refuse
 from raytx.orchestrator.deploy.record import (
     POLL_S,
     RELOAD_S_MAX,

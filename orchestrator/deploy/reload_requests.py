@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from raytx.orchestrator.app_code.import_path import CODE_FOLDER
 from raytx.orchestrator.deploy.record import POLL_S, RELOAD_S_MAX, poll
 from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.import_path import CODE_FOLDER
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import LOOK_S_MAX, DeploymentRecord, Place, directory_errors
 from raytx.orchestrator.storage.processes import is_alive

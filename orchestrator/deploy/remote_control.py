@@ -30,7 +30,7 @@ def stop_remotely(place: Place, progress: Callable[[str], None]) -> None:
     assert isinstance(place, PostgresPlace)
     progress("asking the supervisor to stop the deployment")
     send_request(place.url, STOP)
-    state = _wait(place, lambda now: now.request != STOP or not now.is_held(LEASE_S), STOP_S_MAX)
+    state = _wait(place, lambda now: now.request != STOP or not now.is_taken(LEASE_S), STOP_S_MAX)
     if state.request == STOP and state.record is not None and state.record.state != "stopped":
         progress("no supervisor answers: revoking the actors' access to the stores")
         _fence(place, state.record)
@@ -49,7 +49,7 @@ def requested_code(place: Place) -> str:
 def request_on_cluster(place: Place, code: DeployedCode) -> bool:
     """Ask a cluster's supervisor to deploy a copy; return False if it has another request."""
     assert isinstance(place, PostgresPlace)
-    if not (state := read_lease(place.url)).is_held(LEASE_S):
+    if not (state := read_lease(place.url)).is_taken(LEASE_S):
         raise unreachable_error(
             f"the deployment on {place.data} has no supervisor: start one (`raytx up --address`)"
         )

@@ -12,6 +12,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from raytx.orchestrator.app_code.import_path import import_path, named_import_path
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.child_process import Child, python_path, read_result, start_child
 from raytx.orchestrator.deploy.gateway_client import ask
@@ -19,7 +20,6 @@ from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
-from raytx.orchestrator.import_path import import_path, named_import_path
 from raytx.orchestrator.runtime.app import not_importable
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local

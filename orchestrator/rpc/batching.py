@@ -39,7 +39,7 @@ GATHER_S_MAX = 0.05
 DEFER_S = 0.01
 # A call that has no results returns empty after this time. The client calls again as long as it has
 # outstanding operations.
-HOLD_S_MAX = 10.0
+LONG_POLL_S = 10.0
 PEER_IDLE_S = 120.0
 PROBE_S = 0.1
 RECONNECT_S_MIN = 0.02
@@ -395,7 +395,7 @@ class BatchingServer(Generic[Result]):
     async def collect(self, peer_name: str, *, empty: bool = False) -> list[Result]:
         """Return a client's results as soon as there are any.
 
-        The result is empty if the client makes a newer call, or if `HOLD_S_MAX` passes. A client's
+        The result is empty if the client makes a newer call, or if `LONG_POLL_S` passes. A client's
         first call returns at once if it has no operations (`empty`).
         """
         loop = asyncio.get_running_loop()
@@ -407,7 +407,7 @@ class BatchingServer(Generic[Result]):
             return self._portion(peer)
         waiter: asyncio.Future[list[Result]] = loop.create_future()
         peer.waiting.append(waiter)
-        self._deadlines.add(waiter, HOLD_S_MAX)
+        self._deadlines.add(waiter, LONG_POLL_S)
         self._release_older(peer)
         try:
             return await waiter

@@ -14,10 +14,11 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from raytx.orchestrator.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.time_limit import TimeLimit
 from raytx.orchestrator.definitions.settings import LogLevel, Transport, unpack_settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
-from raytx.orchestrator.rpc.batching import HOLD_S_MAX
+from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import MakePort
 from raytx.orchestrator.runtime.app import App, load_app
@@ -27,7 +28,6 @@ from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
 from raytx.orchestrator.telemetry.watchdog import Watchdog
-from raytx.orchestrator.time_limit import TimeLimit
 from raytx.orchestrator.wire.runs import is_reload, of_start
 
 # Python's default thresholds suit small programs, and would trigger hundreds of collections per
@@ -197,7 +197,7 @@ class Actor:
     async def _serves(self) -> bool:
         """Wait until the actor has opened its store, up to the time limit for holding a call."""
         try:
-            await asyncio.wait_for(self._opened.wait(), HOLD_S_MAX)
+            await asyncio.wait_for(self._opened.wait(), LONG_POLL_S)
         except TimeoutError:
             return False
         return self._state == "serving"

@@ -17,23 +17,23 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.old_names import OLD_NAMES, current_name
-from raytx.orchestrator.core.admission import newest
-from raytx.orchestrator.core.executions import lock_plan
-from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga, Step
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
-from raytx.orchestrator.import_path import import_deployed_first, import_error_message
-from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
-from raytx.orchestrator.runtime.app_loop import call_with_app_loop
-from raytx.orchestrator.runtime.input_shape import note_import_of
-from raytx.orchestrator.runtime.participant import Participant
-from raytx.orchestrator.runtime.schedule import Schedule
-from raytx.orchestrator.user_code import (
+from raytx.orchestrator.app_code.import_path import import_deployed_first, import_error_message
+from raytx.orchestrator.app_code.user_code import (
     describe_failure,
     failed_in_app,
     note_app_file,
     use_decimal_context,
 )
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.executions import lock_plan
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
+from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
+from raytx.orchestrator.runtime.app_loop import call_with_app_loop
+from raytx.orchestrator.runtime.input_shape import note_import_of
+from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.runtime.schedule import Schedule
 from raytx.orchestrator.values.class_names import MAIN, note_app_module
 
 

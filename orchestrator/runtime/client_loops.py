@@ -15,8 +15,8 @@ from itertools import islice
 from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, Final
 
+from raytx.orchestrator.app_code.user_code import is_own_file
 from raytx.orchestrator.runtime.app_loop import is_app_loop
-from raytx.orchestrator.user_code import is_own_file
 
 # These limits keep the search short if a handler refers to much data.
 _OBJECTS_MAX: Final = 50_000

@@ -9,13 +9,13 @@ from functools import cached_property
 from typing import Any, Literal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
-from raytx.orchestrator.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, TookTooLongError
+from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, location_of
 from raytx.orchestrator.definitions.saga import NAME, Saga, check_function
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.cron import Cron, CronError, tick_text
-from raytx.orchestrator.time_limit import CALL_S_MAX, TookTooLongError
-from raytx.orchestrator.user_code import describe_failure, fresh_context, location_of
 
 _POLICIES = ("all", "last", "none")
 _OVERLAPS = ("allow", "skip", "queue")

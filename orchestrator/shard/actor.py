@@ -41,12 +41,12 @@ from raytx.orchestrator.rpc.transport import (
     shard_actor,
 )
 from raytx.orchestrator.runtime.actor import CONFIRM_EVERY_S, Actor, Process
-from raytx.orchestrator.shard.held_requests import HeldRequests, Hold
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.shard.log_load import Found, Loader
 from raytx.orchestrator.shard.metrics import ShardMeter
 from raytx.orchestrator.shard.relay import RELAY_PREFIX, Relay
 from raytx.orchestrator.shard.scheduler import Scheduler
+from raytx.orchestrator.shard.waiting_submits import Freeze, WaitingSubmits
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
@@ -144,7 +144,7 @@ class Shard(Actor):
             self._handle,
             self._receive,
         )
-        self._held = HeldRequests(self._handle)
+        self._submits = WaitingSubmits(self._handle)
         self._schedulers: list[Scheduler] = []
         self._exempt: list[str] = []
         # The highest log sequence that this shard has seen, and the database history of that
@@ -177,7 +177,7 @@ class Shard(Actor):
                 OutcomeBatch(SCHEMA_VERSION, _retry_all_later(batch, self._log_waits_for))
             )
         try:
-            self._held.add(batch)
+            self._submits.add(batch)
         except Exception as error:  # noqa: BLE001 - part of the batch may be handled: recover from the log
             self._failed(error)
         outcomes = await self._clients.collect(batch.client, empty=batch.empty)
@@ -251,11 +251,11 @@ class Shard(Actor):
         # A parent cannot start its children during the drain, and will do so after the restart.
         return msgspec.msgpack.encode(self._core.open_count - self._core.waiting_parents)
 
-    async def hold(self, payload: bytes) -> bytes:
-        """Apply a `Hold`. A hold of all sagas gives the open transactions a moment to end."""
-        hold = msgspec.msgpack.decode(payload, type=Hold)
-        self._held.hold(hold)
-        for _ in range(REST_POLLS if hold.sagas is None and self._state == "serving" else 0):
+    async def freeze(self, payload: bytes) -> bytes:
+        """Apply a `Freeze`. A hold of all sagas gives the open transactions a moment to end."""
+        freeze = msgspec.msgpack.decode(payload, type=Freeze)
+        self._submits.freeze(freeze)
+        for _ in range(REST_POLLS if freeze.sagas is None and self._state == "serving" else 0):
             if not self._core.open_count:
                 break
             await asyncio.sleep(REST_POLL_S)

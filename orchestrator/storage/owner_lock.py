@@ -31,14 +31,14 @@ _POLL_S = 0.02
 _HELD: set[int] = set()
 
 
-class HeldError(Exception):
+class LockedError(Exception):
     """The lock is held by a process that could not be killed; the message names the process."""
 
 
 class OwnerLock:
     """An exclusive lock on a file (created 0600), held until `release` or process exit.
 
-    Raises `HeldError` if the lock is held by a process that cannot be killed from here.
+    Raises `LockedError` if the lock is held by a process that cannot be killed from here.
     """
 
     def __init__(self, path: Path) -> None:
@@ -65,10 +65,10 @@ class OwnerLock:
         while not try_lock(self._fd):
             holder = read_holder(self._fd)
             if holder == this_process():
-                raise HeldError(f"{path} is already held by this process")
+                raise LockedError(f"{path} is already held by this process")
             if time.monotonic() > end_s:
                 who = holder and f"process {holder.pid} (boot {holder.boot})"
-                raise HeldError(f"{path} is held by {who or _UNRECORDED}")
+                raise LockedError(f"{path} is held by {who or _UNRECORDED}")
             if holder is not None and holder == seen and self._end(holder, end_s):
                 seen = None
                 continue
@@ -81,7 +81,7 @@ class OwnerLock:
         )
 
 
-def held_elsewhere(path: Path) -> ProcessId | None:
+def locked_elsewhere(path: Path) -> ProcessId | None:
     """Return the process on another machine that holds a lock file, or None if there is none."""
     with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         holder = read_holder(file.fileno())

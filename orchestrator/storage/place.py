@@ -326,7 +326,7 @@ class Place(ABC):
         """Write the record of a reload's run and begin that run, in one durable step."""
         self.write_record(record)
 
-    def hold(self, must_stop: Callable[[], None]) -> None:  # noqa: B027 - as above
+    def acquire(self, must_stop: Callable[[], None]) -> None:  # noqa: B027 - as above
         """Keep other machines from starting a deployment here until `release`.
 
         The caller must hold the directory's lock. Raises E_DATA_DIR_IN_USE if another machine holds
@@ -335,7 +335,7 @@ class Place(ABC):
         """
 
     def release(self) -> None:  # noqa: B027 - as above
-        """Release the claim that `hold` took."""
+        """Release the claim that `acquire` took."""
 
     def store_code(self, digest: str, archive: bytes) -> None:  # noqa: B027 - for shared places
         """Store a packed copy of the app's code for other machines."""

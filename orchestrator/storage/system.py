@@ -130,7 +130,7 @@ def allocate(fd: int, size: int) -> None:
         end += os.pwrite(fd, _ZEROS[: size - end], end)
 
 
-def hold_read_lock(path: Path, start: int, length: int) -> int | None:
+def keep_read_lock(path: Path, start: int, length: int) -> int | None:
     """Lock bytes of a file until the returned descriptor is closed, or return None outside Linux.
 
     Unlike an ordinary POSIX lock, this lock survives when another descriptor of the file is closed.

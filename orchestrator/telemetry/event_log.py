@@ -27,7 +27,7 @@ import msgspec
 import psutil
 from loguru import logger
 
-from raytx.orchestrator.flow_log import FLOW_LINES
+from raytx.orchestrator.app_code.flow_log import FLOW_LINES
 from raytx.orchestrator.values.redaction import redact
 
 if TYPE_CHECKING:

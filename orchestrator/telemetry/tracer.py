@@ -20,8 +20,8 @@ from opentelemetry.trace import (
     TraceFlags,
 )
 
+from raytx.orchestrator.app_code.import_path import import_error_message
 from raytx.orchestrator.errors import ErrorCode, config_error
-from raytx.orchestrator.import_path import import_error_message
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.trace_context import TraceParent
 

@@ -198,7 +198,7 @@ class TransactionLog(Actor):
             raise IndefiniteError(ErrorCode.UNREACHABLE, "a reload has replaced this shard")
         return msgspec.msgpack.encode(await writer.append(request))
 
-    async def hold(self, lease_ms: int) -> bytes:
+    async def freeze(self, lease_ms: int) -> bytes:
         """Hold appends back for a reload, and return the last record's number; 0 ends the hold."""
         writer = await self._serving()
         self._appends.close_for(lease_ms)

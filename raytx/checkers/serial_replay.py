@@ -27,6 +27,8 @@ from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.state import BatchState, Items, QueryState, decode_value
 from raytx.actors.service import NotYet, Refused, Service
 from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.core.flows.parts import identity_of
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.core.flows.run import (
@@ -38,7 +40,6 @@ from raytx.orchestrator.core.flows.run import (
     Sleep,
     wait_identity,
 )
-from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain
@@ -47,7 +48,6 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.values.plain import to_plain
 from raytx.orchestrator.wire.erasure import ERASED_TEXT

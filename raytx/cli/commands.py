@@ -35,7 +35,7 @@ from raytx.cli.testing import prove
 from raytx.cli.top import top
 from raytx.cli.transactions import audit, list_transactions, watch
 from raytx.cli.web import console, serve
-from raytx.orchestrator.import_path import leave_deleted_folder
+from raytx.orchestrator.app_code.import_path import leave_deleted_folder
 from raytx.orchestrator.telemetry.event_log import redact_user_lines
 from raytx.orchestrator.version import VERSION
 

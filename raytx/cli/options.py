@@ -15,10 +15,10 @@ import typer
 
 from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
 from raytx.orchestrator.admin.typed_times import parse_age, parse_time, utc_remark
+from raytx.orchestrator.app_code.import_path import named_path
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError, invalid_input
-from raytx.orchestrator.import_path import named_path
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url

@@ -30,6 +30,7 @@ from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, open_client
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.client import spelling
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, Outcome, Waiting
@@ -46,7 +47,6 @@ from raytx.orchestrator.errors import (
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.codec import field_name, input_reader
 from raytx.orchestrator.values.json_documents import (
     exact_input,

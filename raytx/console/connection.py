@@ -10,13 +10,13 @@ import msgspec
 
 from raytx.console.charts import ChartSample, Point, RecentMetrics
 from raytx.orchestrator.admin.operator import TIMEOUT_S, Operator
+from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
-from raytx.orchestrator.user_code import describe_failure
 
 SAMPLE_S = 1.0
 # How long a sample waits for the slowest actor.

@@ -14,8 +14,8 @@ from typing import NoReturn
 import msgspec
 
 from raytx.console.charts import Point
+from raytx.orchestrator.app_code.import_path import leave_deleted_folder
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.import_path import leave_deleted_folder
 from raytx.orchestrator.storage.place import Place
 
 LOOK_S = 0.2

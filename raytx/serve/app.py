@@ -21,6 +21,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
 from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.client import json_forms
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
@@ -38,7 +39,6 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.storage.postgres.url import is_url
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.user_code import describe_failure, fresh_context
 from raytx.orchestrator.values.added_fields import is_same_value
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.json_documents import exact_input, with_shortest_numbers

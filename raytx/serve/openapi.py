@@ -18,6 +18,7 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 
 from raytx.actors.runtime.query import Query
 from raytx.actors.service import Service
+from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
@@ -25,7 +26,6 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import ITEM_CHARS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.transaction_log.queries import STATES
-from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.serve import documents
 from raytx.serve.documents import KEY_HEADER

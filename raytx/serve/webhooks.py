@@ -25,6 +25,7 @@ from typing import Final, NamedTuple, Self
 import msgspec
 
 from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Outcome
 from raytx.orchestrator.client.json_forms import needs_log
@@ -48,7 +49,6 @@ from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader, ReadPosition, StoredRecord
-from raytx.orchestrator.user_code import describe_failure
 from raytx.orchestrator.wire.records import Decided, StoredTransaction
 from raytx.serve.documents import Event, as_document, encode
 

@@ -21,7 +21,9 @@ from raytx.actors.runtime.state import BatchState, OperationState, QueryState, S
 from raytx.actors.runtime.state_migrations import migrated_copy
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
-from raytx.orchestrator.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
+from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.definitions.saga import decode_plain, describe
 from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.extras import from_extra
@@ -35,8 +37,6 @@ from raytx.orchestrator.runtime.participant import (
 )
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
-from raytx.orchestrator.time_limit import TookTooLongError
-from raytx.orchestrator.user_code import fresh_context
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.wire.messages import RESUME, Caution, Command, Kind
@@ -233,7 +233,7 @@ class ServiceBench:
         )
         if transaction in self._holds and not entry.rows and (waits := self._resume(entry)):
             return waits
-        used = KeysUsed(committed, locks, entry, entry.held, thread_limit())
+        used = KeysUsed(committed, locks, entry, entry.granted, thread_limit())
         try:
             result, encoded, _ = thread_limit().call(
                 inf, used.run, operation, command, request, None
@@ -249,7 +249,7 @@ class ServiceBench:
         if encoded is not None:
             lock = lock_row(command, encoded, needs, entry, 1)
             locks.entries[transaction] = entry
-            locks.hold(entry, lock, needs, ())
+            locks.grant(entry, lock, needs, ())
             self._add_row(command, state, result, encoded)
         return result
 
@@ -259,7 +259,7 @@ class ServiceBench:
         resume = replace(hold, row=replace(hold.row, step=RESUME, operation=RESUME))
         if (waits := self._blocked(entry, LockSet.of(resume))) is None:
             self._locks.entries[entry.transaction] = entry
-            self._locks.hold(entry, resume, LockSet.of(resume), ())
+            self._locks.grant(entry, resume, LockSet.of(resume), ())
         return waits
 
     def _blocked(self, entry: Entry, needs: LockSet) -> NotYet | None:
@@ -283,7 +283,7 @@ class ServiceBench:
         entry, hold = self._locks.entries.get(transaction), self._holds.get(transaction)
         rows = entry.current_rows() if entry else [hold] if hold else []
         if state == "COMMITTED" and rows:
-            layer, changes = self.state.layer(), entry.held if entry else LockSet.of(rows[0])
+            layer, changes = self.state.layer(), entry.granted if entry else LockSet.of(rows[0])
             layer.writes.update(applied(changes, layer.value))
         for lock in steps_of(rows):
             if (row := self.rows.get((transaction, lock.row.step))) is not None:

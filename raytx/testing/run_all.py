@@ -21,20 +21,20 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
-from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.flow_log import flows_muted
-from raytx.orchestrator.import_path import import_error_message
-from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.runtime.participant import refuse_own_tables
-from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.user_code import (
+from raytx.orchestrator.app_code.flow_log import flows_muted
+from raytx.orchestrator.app_code.import_path import import_error_message
+from raytx.orchestrator.app_code.user_code import (
     Tracebacks,
     describe_failure,
     failed_in_app,
     tracebacks_collected,
 )
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
+from raytx.orchestrator.extras import from_extra
+from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.runtime.participant import refuse_own_tables
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.testing.contract.check import check_app, services_of
 from raytx.testing.contract.events import bodies_of
 from raytx.testing.contract.report import ContractReport

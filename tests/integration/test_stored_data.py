@@ -26,7 +26,7 @@ Till.state_migrations = [to_cents]
 FAILS_LATE = """
 def late(key, value):
     import ray
-    from raytx.orchestrator.deploy.migration_check import applied_migrations
+    from raytx.orchestrator.deploy.check.migration_check import applied_migrations
     from raytx.orchestrator.errors import config_error
     from raytx.orchestrator.storage.engines import place_at
 

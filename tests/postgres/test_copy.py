@@ -13,8 +13,8 @@ from raytx.actors.shop import app
 from raytx.cli.main import cli
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.admin.backup import back_up
+from raytx.orchestrator.app_code.import_path import import_path
 from raytx.orchestrator.deploy.code_copy import CodeCopier, read_code
-from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import WEBHOOKS

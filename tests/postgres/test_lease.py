@@ -98,7 +98,7 @@ def test_a_start_is_refused_while_another_machine_runs_the_deployment(place, far
     far_lease()
     assert place.running() == RECORD
     with pytest.raises(DefiniteError, match=r"already running on .* \(on far\)"):
-        place.hold(lambda: None)
+        place.acquire(lambda: None)
     with pytest.raises(DefiniteError, match="runs on far with a private Ray head"):
         connect(place.data)
 
@@ -107,14 +107,14 @@ def test_a_deployment_on_a_cluster_runs_without_a_supervisor_until_it_is_stopped
     place.write_record(replace(RECORD, on_cluster=True))
     log = place.open_log(RECORD.run)
     with pytest.raises(DefiniteError, match="E_DATA_DIR_IN_USE"):
-        place.hold(lambda: None)
+        place.acquire(lambda: None)
     assert bring_down(place)
     assert place.running() is None
     with pytest.raises(SupersededError):
         log.confirm()
     with pytest.raises(DefiniteError, match="has been restarted"):
         place.open_log(RECORD.run)
-    place.hold(lambda: None)
+    place.acquire(lambda: None)
     assert place.lease.request == ""
     place.release()
 

@@ -27,6 +27,7 @@ from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.sql_runner import SqlBatchRunner, queries_on, with_connection
 from raytx.actors.runtime.store import Retention, Store
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.storage.engines import place_at
@@ -34,7 +35,6 @@ from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.days import DAY_MS
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status

@@ -222,8 +222,8 @@ LOG: Final = (
         (
             Edit(
                 f"{_APPEND_BATCH}._resolve",
-                "transaction.decided.decision is record.decision)",
-                "True)",
+                "transaction.decided.decision is not record.decision",
+                "False",
             ),
         ),
         "log",

@@ -378,8 +378,8 @@ SERVICES: Final = (
         (
             Edit(
                 f"{_LOCK_TABLE}.supersede",
-                "replace(entry.held, writes={}, ",
-                "replace(entry.held, ",
+                "replace(entry.granted, writes={}, ",
+                "replace(entry.granted, ",
             ),
         ),
         "generated",

@@ -20,7 +20,7 @@ from zlib import crc32
 from pydantic import BaseModel, ConfigDict
 
 from raytx import Call, NotYet, Refused, SerializableService, Service, ServiceAudit, State
-from raytx.orchestrator.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
 
 PIECES = ("z0", "z1")
 READS = ("get", "item", "in", "scan", "scan", "scan", "page", "len", "bool", "keys", "items")

@@ -7,7 +7,7 @@ import pytest
 from raytx import App, DefiniteError, Service
 from raytx.actors.runtime import migrator
 from raytx.orchestrator.core import executions
-from raytx.orchestrator.deploy import check_process
+from raytx.orchestrator.deploy.check import check_process
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import theatre

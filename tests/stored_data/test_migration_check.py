@@ -5,7 +5,7 @@ from contextlib import closing
 import pytest
 
 from raytx import backward_compatible
-from raytx.orchestrator.deploy.migration_check import MigrationTrials, one_way_warnings
+from raytx.orchestrator.deploy.check.migration_check import MigrationTrials, one_way_warnings
 from raytx.orchestrator.storage.engines import place_at
 from stored_data.theatre import Hall, app_with, asleep, run, start
 

@@ -10,7 +10,7 @@ from rich.console import Console
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.orchestrator.admin.health import advise, observe
-from raytx.orchestrator.admin.timeline import HeldKey, HeldLock, timeline, with_live_state
+from raytx.orchestrator.admin.timeline import GrantedLock, HeldKey, timeline, with_live_state
 from raytx.orchestrator.admin.timeline_chart import lanes
 from raytx.orchestrator.client.changes import read_page
 from raytx.orchestrator.client.json_forms import json_commit
@@ -102,7 +102,7 @@ def test_carried_locks_come_from_the_service(data, monkeypatch) -> None:
         assert (step.step, step.state, step.locks) == (
             "seat",
             "PREPARED",
-            [HeldLock("A1", "exclusive")],
+            [GrantedLock("A1", "exclusive")],
         )
         assert not client.cancel(transaction=transaction).outcome().committed
         client.deployment.stop()
@@ -110,4 +110,4 @@ def test_carried_locks_come_from_the_service(data, monkeypatch) -> None:
 
 def test_the_locks_of_an_unapplied_commit_come_from_the_log(data, monkeypatch) -> None:
     unapplied = theatre.commit_without_applying(data, monkeypatch, "book", seat="B1")
-    assert shown(data, unapplied).steps[0].locks == [HeldLock("B1", "exclusive")]
+    assert shown(data, unapplied).steps[0].locks == [GrantedLock("B1", "exclusive")]

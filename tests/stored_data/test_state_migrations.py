@@ -14,8 +14,8 @@ from raytx.actors.runtime import migrator
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store_reader import SnapshotState
 from raytx.orchestrator.admin.backup import copy_deployment
+from raytx.orchestrator.deploy.check.migration_check import applied_migrations
 from raytx.orchestrator.deploy.in_process import actor_group, host
-from raytx.orchestrator.deploy.migration_check import applied_migrations
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.wire.messages import Caution, Kind

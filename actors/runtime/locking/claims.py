@@ -38,7 +38,7 @@ class Claims:
         because the claiming waiter is waiting for this entry.
         """
         shared, exclusive, quantities = self._shared, self._exclusive, self._quantities
-        held = entry.held
+        granted = entry.granted
         sides: tuple[tuple[Mapping[str, Any], dict[str, Entry]], ...] = (
             (needs.exclusive, exclusive),
             (needs.exclusive, shared),
@@ -50,7 +50,11 @@ class Claims:
         )
         for keys, claims in sides:
             for key in filter(claims.__contains__, keys) if claims else ():
-                if key not in held.exclusive and key not in held.shared and key not in held.taken:
+                if (
+                    key not in granted.exclusive
+                    and key not in granted.shared
+                    and key not in granted.taken
+                ):
                     return Blocker(key, claims[key])
         return self._range_blocker(entry, needs) if needs.ranges or self._scanners else None
 
@@ -93,15 +97,15 @@ class Claims:
             if key is not None and changed_by(theirs.ranges, entry) is None:
                 return Blocker(key, other)
             key = added_in(theirs.ranges, needs)
-            if key is not None and added_in(theirs.ranges, entry.held) is None:
+            if key is not None and added_in(theirs.ranges, entry.granted) is None:
                 return Blocker(key, other)
         for key, other in self._quantities.items() if needs.ranges else ():
-            is_new = covers(needs.ranges, key) and not covers(entry.held.ranges, key)
+            is_new = covers(needs.ranges, key) and not covers(entry.granted.ranges, key)
             if is_new and self._locks.may_be_absent(key):
                 return Blocker(key, other)
         for key, other in self._exclusive.items() if needs.ranges else ():
             writes = other.needs.writes if other.needs else {}
-            is_new = key in writes and not covers(entry.held.ranges, key)
+            is_new = key in writes and not covers(entry.granted.ranges, key)
             if is_new and changed_in(needs.ranges, {key: writes[key]}) is not None:
                 return Blocker(key, other)
         return None

@@ -83,7 +83,8 @@ class Contests:
         named = key
         if named is None:
             named = next(
-                iter(holder.held.exclusive or holder.held.taken or holder.held.shared), None
+                iter(holder.granted.exclusive or holder.granted.taken or holder.granted.shared),
+                None,
             )
         return Inquiry(
             holder.transaction,
@@ -105,9 +106,9 @@ class Contests:
             conflicts = (
                 holder is blocker.entry
                 or key in needs.exclusive
-                or key in holder.held.exclusive
-                or (key in needs.taken and key in holder.held.shared)
-                or (key in needs.shared and key in holder.held.taken)
+                or key in holder.granted.exclusive
+                or (key in needs.taken and key in holder.granted.shared)
+                or (key in needs.shared and key in holder.granted.taken)
             )
             if conflicts and holder.age > waiter.age:
                 yield holder
@@ -115,7 +116,7 @@ class Contests:
 
 def _key_between(first: Entry, second: Entry) -> str:
     """Return a key on which two entries of a chain conflict, or "" if they conflict on a range."""
-    mine, theirs = first.held, second.held
+    mine, theirs = first.granted, second.granted
     for key in (*theirs.exclusive, *theirs.shared):
         if key in mine.exclusive or (key in mine.shared and key in theirs.exclusive):
             return key

@@ -44,12 +44,12 @@ from raytx.actors.runtime.state import (
     encode_quantity,
     refuse_late_use,
 )
-from raytx.orchestrator.cpu_limit import CpuLimit
+from raytx.orchestrator.app_code.cpu_limit import CpuLimit
+from raytx.orchestrator.app_code.time_limit import SPECULATION_S_MAX, TookTooLongError
+from raytx.orchestrator.app_code.user_code import is_app_error
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX, LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import key_range
-from raytx.orchestrator.time_limit import SPECULATION_S_MAX, TookTooLongError
-from raytx.orchestrator.user_code import is_app_error
 from raytx.orchestrator.wire.messages import Caution, Command, LockWait
 
 _STRICT = Caution.STRICT
@@ -166,7 +166,7 @@ class KeysUsed:
             self._see_changers(key)
         if key in locks.writers and (writer := self._writer_of(key)) is not None:
             self._see_pending()
-            value = writer.held.writes[key]
+            value = writer.granted.writes[key]
         else:
             value = self._committed.value(key)
         if key in own.deltas:
@@ -312,7 +312,7 @@ class KeysUsed:
 
     def _writer_of(self, key: str) -> Entry | None:
         for other in reversed(self._locks.writers[key]):
-            if other is not self._entry and key in other.held.writes:
+            if other is not self._entry and key in other.granted.writes:
                 return other
         return None
 
@@ -320,7 +320,7 @@ class KeysUsed:
         """Return the newest pending writes of other transactions in a range."""
         own = self._own.writes
         keys = [key for key in self._locks.writers if covers([whole], key) and key not in own]
-        return {key: one.held.writes[key] for key in keys if (one := self._writer_of(key))}
+        return {key: one.granted.writes[key] for key in keys if (one := self._writer_of(key))}
 
     def _see_pending(self) -> None:
         if self._entry.caution is _STRICT:

@@ -164,7 +164,7 @@ class Entry(msgspec.Struct, eq=False):
     # The lock rows by step. After a shard's crash, they include rows of an earlier execution.
     rows: dict[str, LockRow] = {}
     # The locks of all rows, and the writes of the rows of `execution`.
-    held: LockSet = NOTHING
+    granted: LockSet = NOTHING
     # The writes of earlier executions, which the new execution will probably repeat. Their inserts
     # and deletions keep scans waiting. They are not stored, so they must never link a chain.
     replaced_writes: Writes | None = None
@@ -293,7 +293,7 @@ class LockTable:
                 if lock.execution != entry.execution:
                     self.supersede(entry, lock.execution)
                 entry.ticket = lock.ticket
-                self.hold(entry, lock, needs, ahead)
+                self.grant(entry, lock, needs, ahead)
         self.settle()
 
     def add_hold(self, hold: LockRow) -> None:
@@ -321,13 +321,13 @@ class LockTable:
         for other in self.entries.values() if needs.ranges else ():
             if (
                 other is not entry
-                and (found := self.added_in(needs.ranges, other.held)) is not None
+                and (found := self.added_in(needs.ranges, other.granted)) is not None
             ):
                 return Blocker(found, other)
         for other in self._scanners:
             if (
                 other is not entry
-                and (found := self.added_in(other.held.ranges, needs)) is not None
+                and (found := self.added_in(other.granted.ranges, needs)) is not None
             ):
                 return Blocker(found, other)
         return None
@@ -376,14 +376,14 @@ class LockTable:
 
     def changed_by(self, ranges: Collection[KeyRange], entry: Entry) -> str | None:
         """Like `changed_in`, for an entry's writes, including those of its earlier executions."""
-        key = self.changed_in(ranges, entry.held.writes)
+        key = self.changed_in(ranges, entry.granted.writes)
         if key is None and entry.replaced_writes:
             return self.changed_in(ranges, entry.replaced_writes)
         return key
 
     def may_be_absent(self, key: str) -> bool:
         """Whether a key is absent from the committed state, or a pending write deletes the key."""
-        pending = (entry.held.writes.get(key, b"") for entry in self.writers.get(key, ()))
+        pending = (entry.granted.writes.get(key, b"") for entry in self.writers.get(key, ()))
         return None in pending or self.committed(key) is None
 
     def holders(self, key: str) -> Iterator[Entry]:
@@ -391,12 +391,12 @@ class LockTable:
         yield from self._readers.get(key, ())
         yield from self.changers.get(key, ())
 
-    def hold(self, entry: Entry, lock: LockRow, needs: LockSet, ahead: Iterable[Entry]) -> None:
+    def grant(self, entry: Entry, lock: LockRow, needs: LockSet, ahead: Iterable[Entry]) -> None:
         """Give an entry's next step its locks, behind the entries that the step conflicts with."""
         step, writers, readers = lock.row.step, self.writers, self._readers
         self.changed.setdefault((entry.transaction, step), entry.rows.get(step))
         self.has_changed_stored |= not entry.is_carried
-        entry.rows[step], entry.held = lock, entry.held.joined(needs)
+        entry.rows[step], entry.granted = lock, entry.granted.joined(needs)
         entry.placed += 1
         if needs.taken:
             self._reserve(entry, needs.taken)
@@ -422,9 +422,9 @@ class LockTable:
         entry.execution, entry.ticket = execution, next(self.tickets)
         entry.works, entry.placed, entry.unanswered = [], 0, {}
         entry.is_wounded = False
-        entry.replaced_takes = {key: self.changers[key][entry] for key in entry.held.taken}
-        taken = dict.fromkeys(entry.held.taken, 0)
-        entry.held = replace(entry.held, writes={}, taken=taken, deltas={})
+        entry.replaced_takes = {key: self.changers[key][entry] for key in entry.granted.taken}
+        taken = dict.fromkeys(entry.granted.taken, 0)
+        entry.granted = replace(entry.granted, writes={}, taken=taken, deltas={})
         # The rows lose their writes too, or `load` would find conflicts with later scans.
         for step, lock in entry.rows.items():
             if (was := LockSet.of(lock)).writes:
@@ -455,9 +455,9 @@ class LockTable:
             entry = stack.pop()
             if not entry.rows:
                 continue
-            entry.needs, entry.blocker, entry.voided_rows = entry.held, None, entry.rows
+            entry.needs, entry.blocker, entry.voided_rows = entry.granted, None, entry.rows
             stack += self._release(entry)
-            entry.rows, entry.held, entry.ahead, entry.behind = {}, NOTHING, {}, {}
+            entry.rows, entry.granted, entry.ahead, entry.behind = {}, NOTHING, {}, {}
             entry.placed, entry.is_wounded = 0, False
             entry.replaced_writes = entry.replaced_takes = None
             entry.ticket, entry.reruns = next(self.tickets), entry.reruns + 1
@@ -477,7 +477,7 @@ class LockTable:
     def _reserve(self, entry: Entry, keys: Iterable[str]) -> None:
         """Bring an entry's reservations of these quantities up to its takes."""
         changers, totals = self.changers, self.taken
-        taken, replaced = entry.held.taken, entry.replaced_takes
+        taken, replaced = entry.granted.taken, entry.replaced_takes
         for key in keys:
             amount = max(taken[key], replaced.get(key, 0)) if replaced else taken[key]
             if key in changers:
@@ -492,12 +492,12 @@ class LockTable:
             if (key := self.changed_by(needs.ranges, other)) is not None:
                 yield other, key
         for other in self._scanners:
-            if (key := self.changed_in(other.held.ranges, needs.writes)) is not None:
+            if (key := self.changed_in(other.granted.ranges, needs.writes)) is not None:
                 yield other, key
 
     def _release_quantities(self, entry: Entry) -> None:
         changers, totals = self.changers, self.taken
-        for key in entry.held.taken:
+        for key in entry.granted.taken:
             if len(changers[key]) == 1:
                 del changers[key], totals[key]
             else:
@@ -505,19 +505,19 @@ class LockTable:
 
     def _release(self, entry: Entry) -> Collection[Entry]:
         writers, readers, behind = self.writers, self._readers, entry.behind
-        for key in entry.held.exclusive:
+        for key in entry.granted.exclusive:
             if len(writers[key]) == 1:
                 del writers[key]
             else:
                 writers[key].remove(entry)
-        for key in entry.held.shared:
+        for key in entry.granted.shared:
             if len(readers[key]) == 1:
                 del readers[key]
             else:
                 del readers[key][entry]
-        if entry.held.taken:
+        if entry.granted.taken:
             self._release_quantities(entry)
-        if entry.held.ranges:
+        if entry.granted.ranges:
             del self._scanners[entry]
         for other in entry.ahead:
             del other.behind[entry]

@@ -42,10 +42,10 @@ from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quantities import shown
 from raytx.actors.runtime.store import Retention, Store, decode_lock
 from raytx.actors.runtime.unsynced import is_lost
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.core.counters import Histogram
-from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.wire.ids import began_ms_of, begin_order, partition_of
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
@@ -89,7 +89,7 @@ class _Trial:
         self.is_complete = False
         # Whether the entry's writes may be derived from the pending writes of others.
         self.is_speculative = (
-            bool(entry.ahead and entry.held.writes) and entry.caution is not _STRICT
+            bool(entry.ahead and entry.granted.writes) and entry.caution is not _STRICT
         )
 
 
@@ -266,7 +266,7 @@ class SerializableRunner(BatchRunner):
             if earlier.rows and not earlier.is_carried and len(set(epochs)) > 1:
                 # The shard has restarted, and may already have sent a compensating step whose
                 # request rests on these locks. Keep them, so that the steps read the same values.
-                earlier.replaced_writes = (earlier.replaced_writes or {}) | earlier.held.writes
+                earlier.replaced_writes = (earlier.replaced_writes or {}) | earlier.granted.writes
                 locks.supersede(earlier, command.execution)
                 earlier.age, earlier.peer, earlier.caution = age, work.peer, Caution.ALONE
                 return earlier
@@ -330,9 +330,9 @@ class SerializableRunner(BatchRunner):
             # The shard cannot commit without the new step's vote, so the earlier steps may give up
             # their locks. That also frees the keys of any entry that has been blocking this one
             # from behind.
-            held = entry.held
+            granted = entry.granted
             locks.void([entry])
-            entry.needs = held.joined(needs)
+            entry.needs = granted.joined(needs)
             return
         assert blocker is not None
         entry.needs, entry.since_ms = needs, entry.since_ms or batch.now_ms
@@ -410,7 +410,7 @@ class SerializableRunner(BatchRunner):
         """Run one step's handler, and add the step to the trial."""
         command, trial, limit = work.command, self._trial, thread_limit()
         entry = trial.entry
-        own = entry.held.joined(trial.needs) if trial.steps else entry.held
+        own = entry.granted.joined(trial.needs) if trial.steps else entry.granted
         used = KeysUsed(batch.state, self.locks, entry, own, limit)
         try:
             result = limit.call(inf, self._run_handler, work, used)
@@ -447,7 +447,7 @@ class SerializableRunner(BatchRunner):
         del self.locks.waiters[entry.transaction]
         for lock, needs in trial.steps:
             entry.unanswered[entry.placed] = None
-            self.locks.hold(entry, lock, needs, ahead)
+            self.locks.grant(entry, lock, needs, ahead)
         self._touched[entry] = entry.needs = None
         if entry.blocker is not None:
             self.wait_ms.observe(max(now_ms - entry.since_ms, 0))
@@ -527,7 +527,7 @@ class SerializableRunner(BatchRunner):
             if entry.ahead or not entry.commits:
                 continue
             commits, entry.commits = entry.commits, []
-            self._write_commit(entry.held, entry.current_rows(), commits[0].command, batch)
+            self._write_commit(entry.granted, entry.current_rows(), commits[0].command, batch)
             stack += self.locks.remove(entry)
             for work in commits:
                 self._outcomes.append(Handled(work, _ack(work.command, batch)))
@@ -567,7 +567,7 @@ class SerializableRunner(BatchRunner):
         return ledger.ack(command, None)
 
     def _drop_aborted(self, entry: Entry, batch: ServiceBatch) -> None:
-        if entry.held.exclusive:
+        if entry.granted.exclusive:
             self.locks.drop(entry)
             return
         # Nobody has read anything from an entry without writes. The entries behind it stay valid,
@@ -670,7 +670,7 @@ def _reply_to(command: Command, entry: Entry) -> Reply:
     """Return a step's vote with its conditions, or report what the step is waiting for."""
     if command.position < entry.placed:
         after = [(one.transaction, one.ticket) for one in entry.ahead] if entry.ahead else ()
-        lock, is_read_only = entry.rows[command.step], not entry.held.exclusive
+        lock, is_read_only = entry.rows[command.step], not entry.granted.exclusive
         carried = carried_form(lock) if entry.is_carried else None
         vote = ledger.vote(
             command, lock.row, entry.ticket, after, is_read_only=is_read_only, carried=carried

@@ -47,8 +47,8 @@ def note_reply(flow: FlowProgress, progress: StepProgress) -> None:
 def must_wait(txn: Transaction, flow: FlowProgress, service: str) -> bool:
     """Whether a new step at this service must wait for an unfinished rollback."""
     return any(
-        holds_up and txn.steps[name].step.service == service
-        for name, holds_up in flow.unreleased.items()
+        delays and txn.steps[name].step.service == service
+        for name, delays in flow.unreleased.items()
     )
 
 

@@ -210,16 +210,16 @@ class FlowDriver(Driver[Transaction]):
         self._roll_back(txn)
         if flow.sleep is not None and not flow.unreleased:
             self._sleep(txn, flow.sleep)
-        held_up = [
+        delayed = [
             one
             for one in map(txn.steps.get, flow.answers)
             if one and one.phase is Phase.WAITING and one.due_ms == NEVER_MS
             if one.step.service == service
         ]
         if not abandoned_steps.must_wait(txn, flow, service):
-            for one in held_up:
+            for one in delayed:
                 self._prepares.send(txn, one)
-        elif any(one.timeout_ms == NEVER_MS for one in held_up):
+        elif any(one.timeout_ms == NEVER_MS for one in delayed):
             self._protocol.parking.park_if_failing(txn, progress)
 
     def due_ms(self, txn: Transaction) -> int:
@@ -256,7 +256,7 @@ class FlowDriver(Driver[Transaction]):
         # The next execution may ask for different steps.
         txn.remove_step(progress.step.name)
 
-    def is_held_up_by(self, txn: Transaction, progress: StepProgress) -> bool:
+    def depends_on(self, txn: Transaction, progress: StepProgress) -> bool:
         """A flow waits for the rollback of an abandoned step only if an unsent step does.
 
         While a stage is on its way, the flow waits for the log alone. It must not be parked then,

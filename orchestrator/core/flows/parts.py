@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from raytx.orchestrator.coroutines import CallSite
+from raytx.orchestrator.app_code.coroutines import CallSite
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import FINISH_RETRY

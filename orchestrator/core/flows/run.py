@@ -18,7 +18,27 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.clauses import Clause, clauses_around
+from raytx.orchestrator.app_code.clauses import Clause, clauses_around
+from raytx.orchestrator.app_code.coroutines import (
+    ASYNCIO_IN_A_FLOW,
+    CallSite,
+    NoEventLoop,
+    describe_interruption,
+    unfinished,
+)
+from raytx.orchestrator.app_code.time_limit import (
+    CALL_S_MAX,
+    SPECULATION_S_MAX,
+    TimeLimit,
+    TookTooLongError,
+)
+from raytx.orchestrator.app_code.user_code import (
+    ContextMaker,
+    describe_failure,
+    fresh_context,
+    location_of,
+    traceback_end,
+)
 from raytx.orchestrator.core.flows.inbox import Inbox
 from raytx.orchestrator.core.flows.parts import (
     Parts,
@@ -27,13 +47,6 @@ from raytx.orchestrator.core.flows.parts import (
     identity_of,
     logged_step_of,
 )
-from raytx.orchestrator.coroutines import (
-    ASYNCIO_IN_A_FLOW,
-    CallSite,
-    NoEventLoop,
-    describe_interruption,
-    unfinished,
-)
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
@@ -41,14 +54,6 @@ from raytx.orchestrator.definitions.tx import ENDINGS, Abort, StepError, Tx, bra
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX, clipped
 from raytx.orchestrator.retry import FINISH_RETRY
-from raytx.orchestrator.time_limit import CALL_S_MAX, SPECULATION_S_MAX, TimeLimit, TookTooLongError
-from raytx.orchestrator.user_code import (
-    ContextMaker,
-    describe_failure,
-    fresh_context,
-    location_of,
-    traceback_end,
-)
 from raytx.orchestrator.values.added_fields import extends_any
 from raytx.orchestrator.values.plain import as_text, encode_unchecked
 from raytx.orchestrator.wire.ids import fingerprint_of

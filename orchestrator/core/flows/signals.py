@@ -48,7 +48,7 @@ from raytx.orchestrator.wire.records import (
 
 # After an event has been held this long, the shard asks the sender to resend it. This avoids
 # holding events for senders that have disconnected.
-HELD_MS_MAX = 10_000
+PENDING_MS_MAX = 10_000
 
 
 class _Sender(NamedTuple):
@@ -119,7 +119,7 @@ class Signals:
             records.events.append(record)
         if result.status is AppendStatus.BETWEEN_WAITS:
             if record in self._senders:
-                until_ms = self._call.now_ms + HELD_MS_MAX
+                until_ms = self._call.now_ms + PENDING_MS_MAX
                 self.held.setdefault(record.transaction, []).append((record, until_ms))
             return
         for caller, unchecked in self._senders.pop(record, []):

@@ -162,7 +162,7 @@ class Sleepers:
         is_cancelled = stored.decided is not None or any(one.cancel for one in fitting)
         if identity in self._waking:
             self._waking[identity] += fitting
-        elif flow.wait is None or not self._open.holds(identity):
+        elif flow.wait is None or not self._open.owns(identity):
             self._ask_to_retry(fitting)
         elif is_cancelled:
             self._cancel(stored, len(flow.stages) - 1, fitting)
@@ -222,7 +222,7 @@ class Sleepers:
         for one in due:
             identity = one.transaction
             is_known = identity in self._waking or identity in self._open.by_id
-            if is_known or not self._open.holds(identity):
+            if is_known or not self._open.owns(identity):
                 continue
             if one.stage != DEFERRED_STAGE:
                 if not one.saga or self._quota.take(one.saga):
@@ -237,7 +237,7 @@ class Sleepers:
         subscribers = self._waking.pop(record.transaction, [])
         txn = self._open.by_id.get(record.transaction)
         resident, stored = self._resuming.pop(record.transaction, None), result.stored
-        is_woken = result.status is AppendStatus.STORED and self._open.holds(record.transaction)
+        is_woken = result.status is AppendStatus.STORED and self._open.owns(record.transaction)
         if txn is None and is_woken and stored is not None:
             self.wakes += record.stage != DEFERRED_STAGE
             self._quota.add(record.transaction)

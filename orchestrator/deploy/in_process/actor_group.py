@@ -14,6 +14,8 @@ from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
+from raytx.orchestrator.app_code.threads import interrupt_thread
+from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.deploy.in_process.clock import DebuggerClock
 from raytx.orchestrator.deploy.in_process.external_calls import calls_of
 from raytx.orchestrator.deploy.in_process.incarnation import Incarnation
@@ -24,8 +26,6 @@ from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_e
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
-from raytx.orchestrator.threads import interrupt_thread
-from raytx.orchestrator.user_code import describe_failure
 
 # How long a running handler or commit may take to return once its actor has been halted.
 RELEASE_S_MAX = 5.0

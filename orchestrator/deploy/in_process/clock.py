@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Collection
 from functools import partial
 
-from raytx.orchestrator.threads import is_in_debugger
+from raytx.orchestrator.app_code.threads import is_in_debugger
 
 # The interval between checks for a debugger. Nothing reports that a debugger has paused a thread.
 LOOK_S = 0.1

@@ -16,9 +16,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.definitions.settings import Settings, make_settings
-from raytx.orchestrator.deploy.app_definitions import definitions_of
-from raytx.orchestrator.deploy.check_process import check_loaded_app
+from raytx.orchestrator.deploy.check.app_definitions import definitions_of
+from raytx.orchestrator.deploy.check.check_process import check_loaded_app
 from raytx.orchestrator.deploy.code_copy import DeployedCode, copy_code, remove_other_code
 from raytx.orchestrator.deploy.decimal_context import decimal_context_of
 from raytx.orchestrator.deploy.in_process.actor_group import ActorGroup
@@ -45,7 +46,6 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
-from raytx.orchestrator.user_code import with_decimal_context
 
 # How long to wait for the services to apply decided transactions. Any that remain are finished at
 # the next start.
@@ -67,8 +67,8 @@ class Host:
         self._listeners: list[Callable[[str], None]] = []
         self._group: ActorGroup | None = None
         self._lock: DirectoryLock | None = None
-        # `_serving` is closed before the actors are stopped, and `_held` afterwards.
-        self._serving, self._held = ExitStack(), ExitStack()
+        # `_serving` is closed before the actors are stopped, and `_resources` afterwards.
+        self._serving, self._resources = ExitStack(), ExitStack()
         self._stopping = threading.Lock()
 
     def start(self, settings: Settings | None, *, copies_code: bool = True) -> None:
@@ -138,7 +138,7 @@ class Host:
                 _in_background(partial(self._stop_after, self._group))
                 return False
             self._group = self._lock = None
-            self._held.close()
+            self._resources.close()
             return True
 
     def leave_to_parent(self) -> None:
@@ -154,10 +154,10 @@ class Host:
         check_settings(app, settings)
         warnings = prepare_place(place, app)
         self._lock = place.lock()
-        self._held.callback(self._lock.release)
+        self._resources.callback(self._lock.release)
         _refuse_surviving_actors(place)
-        place.hold(partial(self.fail, "it was stopped or taken over from another machine"))
-        self._held.callback(place.release)
+        place.acquire(partial(self.fail, "it was stopped or taken over from another machine"))
+        self._resources.callback(place.release)
         code = self._copy_code() if copies_code else None
         definitions = self._definitions(code)
         check_loaded_app(place, app, definitions)
@@ -170,7 +170,7 @@ class Host:
         self.record = replace(record, in_process=True, warnings=warnings)
         place.begin_run(record.run)
         place.write_record(self.record)
-        self._held.callback(self._note_stop)
+        self._resources.callback(self._note_stop)
         self._serve(settings, definitions)
         if code is not None:
             remove_other_code(place.path, code.digest, self.record.previous_code)
@@ -191,8 +191,8 @@ class Host:
 
     def _serve(self, settings: Settings, definitions: Definitions) -> None:
         events = EventSink(self.place.path / "logs", settings.log_level)
-        self._held.callback(events.close)
-        self._held.callback(LOCK_KEEPER.release, self.place.path)
+        self._resources.callback(events.close)
+        self._resources.callback(LOCK_KEEPER.release, self.place.path)
         launches = launches_of(self.place, self.record, self.app)
         decimals = decimal_context_of(self.app, self.app_path)
         group = self._group = ActorGroup(self.app, decimals, launches, events, self.fail)

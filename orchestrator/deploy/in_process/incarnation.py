@@ -15,6 +15,7 @@ from raytx.actors.runtime.async_calls import CallThread
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.quarantine import CALLING, Lane, Quarantine, mark_of
 from raytx.actors.runtime.store import Store
+from raytx.orchestrator.app_code.user_code import is_app_error, use_decimal_context_here
 from raytx.orchestrator.definitions.settings import LogLevel, Transport
 from raytx.orchestrator.deploy.in_process.actor_writer import ActorWriter
 from raytx.orchestrator.deploy.in_process.clock import DebuggerClock
@@ -33,7 +34,6 @@ from raytx.orchestrator.telemetry.event_log import EventSink, send_events_to
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.user_code import is_app_error, use_decimal_context_here
 
 
 class Surroundings(Protocol):

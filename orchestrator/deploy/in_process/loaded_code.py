@@ -19,8 +19,8 @@ from typing import Any, get_args
 
 from pydantic import BaseModel
 
+from raytx.orchestrator.app_code.import_path import is_installed
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.import_path import is_installed
 from raytx.orchestrator.runtime.app import App
 
 _CONSTANTS = (str, bytes, int, float, Decimal, Enum, type(None))

@@ -10,7 +10,7 @@ import os
 import threading
 from pathlib import Path
 
-from raytx.orchestrator.storage.system import hold_read_lock
+from raytx.orchestrator.storage.system import keep_read_lock
 
 # The bytes that every user of a database keeps locked, as (start, length), by the file's suffix.
 # See https://sqlite.org/walformat.html.
@@ -22,7 +22,7 @@ class LockKeeper:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._held: dict[tuple[Path, int], int] = {}
+        self._locked: dict[tuple[Path, int], int] = {}
 
     def keep(self, database: Path) -> None:
         """Lock the files of a database that this process has just opened."""
@@ -32,16 +32,16 @@ class LockKeeper:
             key = (path, path.stat().st_ino)
             with self._lock:
                 if (
-                    key not in self._held
-                    and (fd := hold_read_lock(path, start, length)) is not None
+                    key not in self._locked
+                    and (fd := keep_read_lock(path, start, length)) is not None
                 ):
-                    self._held[key] = fd
+                    self._locked[key] = fd
 
     def release(self, directory: Path) -> None:
         """Release the locks in a data directory, whose databases must be closed by now."""
         with self._lock:
-            for key in [key for key in self._held if key[0].parents[1] == directory]:
-                os.close(self._held.pop(key))
+            for key in [key for key in self._locked if key[0].parents[1] == directory]:
+                os.close(self._locked.pop(key))
 
 
 LOCK_KEEPER = LockKeeper()

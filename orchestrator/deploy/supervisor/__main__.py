@@ -24,6 +24,12 @@ from pathlib import Path
 from types import FrameType
 from typing import TYPE_CHECKING, NoReturn
 
+from raytx.orchestrator.app_code.import_path import (
+    CODE_PATH,
+    join_paths,
+    leave_deleted_folder,
+    named_import_path,
+)
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.child_process import Reporter
 from raytx.orchestrator.deploy.code_copy import (
@@ -38,12 +44,6 @@ from raytx.orchestrator.deploy.record import log_serving
 from raytx.orchestrator.deploy.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
-from raytx.orchestrator.import_path import (
-    CODE_PATH,
-    join_paths,
-    leave_deleted_folder,
-    named_import_path,
-)
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DirectoryLock, Place
 from raytx.orchestrator.storage.processes import open_pidfd, wait_for_end

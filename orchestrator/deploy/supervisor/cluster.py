@@ -23,9 +23,10 @@ from typing import Any, NoReturn
 import ray
 from msgspec.structs import replace
 
+from raytx.orchestrator.app_code.import_path import CODE_PATH, import_path, join_paths
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
-from raytx.orchestrator.deploy.app_definitions import definitions_of
-from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.check.app_definitions import definitions_of
+from raytx.orchestrator.deploy.check.check_process import check_deploy
 from raytx.orchestrator.deploy.child_process import Reporter
 from raytx.orchestrator.deploy.code_copy import (
     CodeCopier,
@@ -59,7 +60,6 @@ from raytx.orchestrator.deploy.supervisor.ray_head import (
     kill_run,
 )
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
-from raytx.orchestrator.import_path import CODE_PATH, import_path, join_paths
 from raytx.orchestrator.runtime.app import same_app
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place, stopped
 from raytx.orchestrator.storage.postgres.lease import POLL_S, STOP, Lease, read_lease

@@ -22,9 +22,12 @@ from msgspec.structs import replace
 from ray.exceptions import GetTimeoutError, RayActorError, RayError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raytx.orchestrator.app_code.import_path import CODE_PATH, code_path, import_path, join_paths
+from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.definitions.settings import Settings, make_settings
-from raytx.orchestrator.deploy.app_definitions import definitions_of
-from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.check.app_definitions import definitions_of
+from raytx.orchestrator.deploy.check.check_process import check_deploy
+from raytx.orchestrator.deploy.check.migration_check import PROGRESS_S
 from raytx.orchestrator.deploy.launch import (
     Supervision,
     checked_app,
@@ -34,7 +37,6 @@ from raytx.orchestrator.deploy.launch import (
     refusal_of,
 )
 from raytx.orchestrator.deploy.leftovers import clean_up
-from raytx.orchestrator.deploy.migration_check import PROGRESS_S
 from raytx.orchestrator.deploy.record import (
     START_S_MAX,
     STATUS_S,
@@ -68,7 +70,6 @@ from raytx.orchestrator.errors import (
     config_error,
     unreachable_error,
 )
-from raytx.orchestrator.import_path import CODE_PATH, code_path, import_path, join_paths
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport, namespace_of
 from raytx.orchestrator.rpc.transport import LOG_ACTOR
@@ -85,7 +86,6 @@ from raytx.orchestrator.storage.place import (
 )
 from raytx.orchestrator.storage.sqlite.file_system import check_nodes
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.user_code import describe_failure
 from raytx.orchestrator.wire.runs import is_reload
 
 # The interval between status calls to a starting actor. Polling is needed because Ray provides no
@@ -258,7 +258,7 @@ def start_deployment(
         if lock is None:
             lock = place.lock()
             undo.callback(lock.release)
-        place.hold(supervision.must_stop)
+        place.acquire(supervision.must_stop)
         undo.callback(place.release)
         check()
         last = clean_up(place)

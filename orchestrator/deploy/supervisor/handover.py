@@ -1,7 +1,7 @@
 """Replaces a deployment's shards and services with those of new code, while Ray and the log run on.
 
 1. The new actors import the app and stand by, and the new code is checked. The old ones serve.
-2. The old shards hold new submits, and the log holds appends. The transactions that have begun or
+2. The old shards delay new submits, and the log delays appends. The transactions that have begun or
    advanced since step 1 are checked, and new migrations are tried on what has changed or is held by
    flows. Submits and appends are held under leases, which end if the supervisor is killed.
 3. One durable write of the record names the new run. Before it the old release runs, and after it
@@ -21,19 +21,19 @@ import ray
 from msgspec.structs import replace
 from ray.exceptions import RayError
 
+from raytx.orchestrator.app_code.import_path import leave_deleted_folder
 from raytx.orchestrator.deploy.app_outline import AppOutline
-from raytx.orchestrator.deploy.check_process import Checker, Outline, release_of
+from raytx.orchestrator.deploy.check.check_process import Checker, Outline, release_of
+from raytx.orchestrator.deploy.check.migration_check import applied_migrations
+from raytx.orchestrator.deploy.check.obstacles import WAIT_S_MAX, refuse
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.orchestrator.deploy.launch import app_path_of
-from raytx.orchestrator.deploy.migration_check import applied_migrations
-from raytx.orchestrator.deploy.obstacles import WAIT_S_MAX, refuse
 from raytx.orchestrator.deploy.record import POLL_S, actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import Launcher, ServingDeployment
 from raytx.orchestrator.deploy.supervisor.ray_head import find_actor, kill_other_runs
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
-from raytx.orchestrator.import_path import leave_deleted_folder
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
-from raytx.orchestrator.shard.held_requests import Hold
+from raytx.orchestrator.shard.waiting_submits import Freeze
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.version import VERSION
@@ -178,23 +178,23 @@ class _Handover:
         while True:
             self._go_on()
             pauses.renew(None)
-            self._old_shards.hold(None)
-            position = self._hold_log(LEASE_MS)
+            self._old_shards.freeze(None)
+            position = self._freeze_log(LEASE_MS)
             if not (found := checker.latest_obstacles()):
                 self._is_frozen = True
                 refuse(checker.latest_migration_obstacles())
                 self._is_frozen = False
                 pauses.renew(None)
             # The log has moved if its hold has expired, or if it has restarted.
-            if not found and self._hold_log(LEASE_MS) == position:
+            if not found and self._freeze_log(LEASE_MS) == position:
                 return
-            self._hold_log(0)
+            self._freeze_log(0)
             if time.monotonic() >= until_s:
                 refuse(found)
                 raise unreachable_error("the transaction log keeps restarting: try again")
             sagas = sorted({one.saga for one in found})
             held = None if "" in sagas else sagas
-            self._old_shards.hold(held)
+            self._old_shards.freeze(held)
             refuse(checker.wait_out(found, until_s, lambda: self._old_shards.renew(held)))  # noqa: B023 - called at once
 
     def _checking(self, _progress: str) -> None:
@@ -202,14 +202,14 @@ class _Handover:
         self._go_on()
         if self._is_frozen:
             self._old_shards.renew(None)
-            self._hold_log(LEASE_MS)
+            self._freeze_log(LEASE_MS)
 
-    def _hold_log(self, lease_ms: int) -> bytes:
+    def _freeze_log(self, lease_ms: int) -> bytes:
         until_s = time.monotonic() + LOG_S_MAX
         while (left_s := until_s - time.monotonic()) > 0:
             # The call fails while the log is restarting.
             with suppress(RayError):
-                return bytes(ray.get(self._log.hold.remote(lease_ms), timeout=left_s))
+                return bytes(ray.get(self._log.freeze.remote(lease_ms), timeout=left_s))
             self._go_on()
             time.sleep(POLL_S)
         raise unreachable_error(
@@ -224,8 +224,8 @@ class _Handover:
         """Leave only the run that the record names."""
         current = self._deployment.record
         if current.run == self._old.run:
-            self._log.hold.remote(0)
-            self._old_shards.hold([])
+            self._log.freeze.remote(0)
+            self._old_shards.freeze([])
         kill_other_runs(current.namespace)
 
     def _go_on(self, _progress: str = "") -> None:
@@ -241,17 +241,17 @@ class _Shards:
         self._sagas: list[str] | None = []
         self._renew_s = 0.0
 
-    def hold(self, sagas: list[str] | None) -> None:
+    def freeze(self, sagas: list[str] | None) -> None:
         """Hold the submits of these sagas and no others; None stands for all sagas."""
         self._sagas, self._renew_s = sagas, time.monotonic() + RENEW_S
-        payload = msgspec.msgpack.encode(Hold(0 if sagas == [] else LEASE_MS, sagas))
-        calls = [actor.hold.remote(payload) for actor in self._actors]
+        payload = msgspec.msgpack.encode(Freeze(0 if sagas == [] else LEASE_MS, sagas))
+        calls = [actor.freeze.remote(payload) for actor in self._actors]
         if calls:
             ray.wait(calls, num_returns=len(calls), timeout=SHARD_S_MAX)
 
     def renew(self, sagas: list[str] | None) -> None:
         if sagas != self._sagas or (sagas != [] and time.monotonic() >= self._renew_s):
-            self.hold(sagas)
+            self.freeze(sagas)
 
 
 class _MigrationPauses:

@@ -84,7 +84,7 @@ class ReservedPorts:
     """Keeps ports free for a head's servers, which take several seconds to start listening."""
 
     def __init__(self) -> None:
-        self._held = ExitStack()
+        self._resources = ExitStack()
 
     def reserve_any(self) -> int:
         """Reserve and return a free port, so that the kernel gives it to no other socket.
@@ -92,7 +92,7 @@ class ReservedPorts:
         A server with SO_REUSEADDR can still listen on the port, since the reserving socket does not
         listen.
         """
-        holder = self._held.enter_context(_reusing_socket())
+        holder = self._resources.enter_context(_reusing_socket())
         holder.bind(("", 0))
         return int(holder.getsockname()[1])
 
@@ -104,12 +104,12 @@ class ReservedPorts:
                 # unix(7).
                 attempt.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0raytx-port-{port}")
                 probe.bind(("127.0.0.1", port))
-                self._held.push(attempt.pop_all())
+                self._resources.push(attempt.pop_all())
                 return port
         return 0
 
     def release(self) -> None:
-        self._held.close()
+        self._resources.close()
 
 
 def _reusing_socket() -> socket.socket:

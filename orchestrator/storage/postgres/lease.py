@@ -69,7 +69,7 @@ class LeaseState(NamedTuple):
     age_s: float = 0.0
     request: str = ""
 
-    def is_held(self, age_s_max: float = float("inf")) -> bool:
+    def is_taken(self, age_s_max: float = float("inf")) -> bool:
         """Whether the holder may be alive; only a holder on this machine can be checked."""
         if self.holder is None:
             return False
@@ -142,7 +142,7 @@ class Lease:
         if seen != self._seen or now_s - self._looked_s > 2 * RENEW_S:
             self._seen, self._seen_s = seen, now_s
         self._looked_s = now_s
-        if state.is_held() and state.holder != this_process() and now_s - self._seen_s < LEASE_S:
+        if state.is_taken() and state.holder != this_process() and now_s - self._seen_s < LEASE_S:
             return False
         is_open = state.record is not None and state.record.on_cluster
         with borrowed(self._url) as connection:

@@ -163,7 +163,7 @@ class PostgresPlace(Place):
         except StoreError as error:
             raise unreachable_error(f"{error}: repeat `raytx down`") from error
 
-    def hold(self, must_stop: Callable[[], None]) -> None:
+    def acquire(self, must_stop: Callable[[], None]) -> None:
         if not self.exists():
             self.create_stores(())
         lease = Lease(self.url, must_stop)
@@ -205,7 +205,7 @@ class PostgresPlace(Place):
         record = state.record
         if record is None or record.state == "stopped":
             return None
-        is_owned = state.holder == record.owner and state.is_held(SILENT_S_MAX)
+        is_owned = state.holder == record.owner and state.is_taken(SILENT_S_MAX)
         return record if record.on_cluster or is_owned else None
 
     def write_record(self, record: DeploymentRecord) -> None:

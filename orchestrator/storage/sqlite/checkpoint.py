@@ -47,7 +47,7 @@ _READ_LOCKS: Final = range(123, 128)
 class WriteAheadLog:
     """A write-ahead log as seen by the database's writer, which must have run a query already.
 
-    `held_bytes` is the log's length if readers have let it grow to several times its usual size,
+    `pinned_bytes` is the log's length if readers have let it grow to several times its usual size,
     and otherwise 0.
     """
 
@@ -57,7 +57,7 @@ class WriteAheadLog:
         self._stride = _FRAME_BYTES + page_bytes
         self._file = files.open(path.with_name(path.name + "-wal"))
         self._salts = b""
-        self._copied = self.held_bytes = 0
+        self._copied = self.pinned_bytes = 0
         self.limit(files.wal_pages)
 
     def limit(self, pages: int) -> None:
@@ -94,7 +94,7 @@ class WriteAheadLog:
             comes_and_goes = copied != self._copied
             copied = self._wait_for_readers(pages, READERS_MS_MAX if comes_and_goes else 0)
         self._copied = copied
-        self.held_bytes = (
+        self.pinned_bytes = (
             pages * self._stride if copied < pages and pages >= _HELD * self._pages else 0
         )
         self._due = pages + (self._pages if copied == pages else max(self._pages // _RETRIES, 1))

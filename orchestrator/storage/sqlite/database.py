@@ -21,7 +21,7 @@ import msgspec
 
 from raytx.orchestrator.core.counters import BOUNDS_OF_COMMITS_MS, Histogram
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.owner_lock import HeldError
+from raytx.orchestrator.storage.owner_lock import LockedError
 from raytx.orchestrator.storage.sqlite.checkpoint import WAL_PAGES_FULL, WriteAheadLog
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES, Files, Lock, is_left_open
 from raytx.orchestrator.storage.sqlite.disk_failure import (
@@ -413,7 +413,7 @@ class OwnedDatabase:
         self.sync()
         try:
             self.wal.checkpoint()
-            held = self.wal.held_bytes
+            held = self.wal.pinned_bytes
             if held and held > self.files.free_bytes(self.path):
                 why = (
                     f"its write-ahead log has grown to {held >> 20} MiB, because a process is "
@@ -488,7 +488,7 @@ def _acquire_lock(path: Path, files: Files) -> Lock:
         if not files.identity(path):
             raise refused(path, "it is missing")
         return files.lock(_lock_path(path))
-    except HeldError as error:
+    except LockedError as error:
         raise refused(path, f"another process owns it: {error}") from error
     except OSError as error:
         if _may_pass(error):
@@ -601,7 +601,7 @@ def _refuse_other_machine(path: Path, files: Files) -> None:
     Even a reader writes into the index of the write-ahead log, which machines do not share.
     """
     kind = files.network(path)
-    holder = files.held_elsewhere(_lock_path(path)) if kind else ""
+    holder = files.locked_elsewhere(_lock_path(path)) if kind else ""
     if holder:
         raise DefiniteError(
             ErrorCode.STORE_REFUSED,

@@ -13,7 +13,7 @@ import uuid
 from pathlib import Path
 from typing import Final, Literal, Protocol
 
-from raytx.orchestrator.storage.owner_lock import OwnerLock, held_elsewhere
+from raytx.orchestrator.storage.owner_lock import OwnerLock, locked_elsewhere
 from raytx.orchestrator.storage.sqlite.file_system import unsafe_file_system
 from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.system import allocate, sync_file
@@ -117,7 +117,7 @@ class Files(Protocol):
         return _RealFile(os.open(path, os.O_RDWR | os.O_CLOEXEC | flags, 0o600))
 
     def lock(self, path: Path) -> Lock:
-        """Acquire a lock file; raises `HeldError` if its holder cannot be killed."""
+        """Acquire a lock file; raises `LockedError` if its holder cannot be killed."""
         return OwnerLock(path)
 
     def identity(self, path: Path) -> int:
@@ -142,9 +142,9 @@ class Files(Protocol):
         """Return the type of a file's file system if it is unsafe for SQLite, otherwise ""."""
         return _network(path.parent)
 
-    def held_elsewhere(self, path: Path) -> str:
+    def locked_elsewhere(self, path: Path) -> str:
         """Describe the process on another machine that holds a lock file; empty if none."""
-        holder = held_elsewhere(path)
+        holder = locked_elsewhere(path)
         return f"process {holder.pid}" if holder else ""
 
     def sync_directory(self, path: Path) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import cache
 from typing import Any
 
-from raytx.orchestrator.coroutines import frames_of
+from raytx.orchestrator.app_code.coroutines import frames_of
 from raytx.orchestrator.definitions.asked import FlowStep
 
 _CATCHING = frozenset({"StepError", "BaseException"})

@@ -21,6 +21,8 @@ from typing import Any, Protocol
 import msgspec
 
 from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.flows.run import (
     Commit,
     Fail,
@@ -30,13 +32,11 @@ from raytx.orchestrator.core.flows.run import (
     Sleep,
     wait_identity,
 )
-from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.user_code import location_of
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Staged, StepAnswer, Woken
 from raytx.testing.contract.events import HOW_TO_GIVE_EXAMPLES, bodies_of, sample_item

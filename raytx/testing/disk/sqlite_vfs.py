@@ -94,7 +94,7 @@ class SimulatedFiles:
     def network(self, path: Path) -> str:
         return ""
 
-    def held_elsewhere(self, path: Path) -> str:
+    def locked_elsewhere(self, path: Path) -> str:
         return ""
 
     def sync_directory(self, path: Path) -> None:

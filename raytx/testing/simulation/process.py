@@ -15,6 +15,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from raytx.actors.runtime.blocked_connections import blocked_in_thread
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.definitions.settings import (
     FaultSettings,
     LogLevel,
@@ -28,7 +29,6 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.writer_thread import Job, Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
-from raytx.orchestrator.time_limit import TookTooLongError
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import AppendResult, Record

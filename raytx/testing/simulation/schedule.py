@@ -18,7 +18,7 @@ from raytx.orchestrator.core import recovery
 from raytx.orchestrator.core.flows import resident_flows, wake_quota
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc import batching
-from raytx.orchestrator.rpc.batching import HOLD_S_MAX
+from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -64,7 +64,7 @@ SLICE_MS = 500
 # The approximate number of sequential messages needed to decide a transaction.
 HOPS = 12
 # This idle time exceeds the time for which a server keeps a call that the caller has abandoned.
-IDLE_MS = round(HOLD_S_MAX * 1_000) + 2_000
+IDLE_MS = round(LONG_POLL_S * 1_000) + 2_000
 # The calm phase spreads its submits over roughly the duration of a transaction, so that messages
 # interleave in every order.
 CALM_SPREAD_MS = 25

@@ -12,12 +12,12 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
+from raytx.orchestrator.app_code.time_limit import TimeLimit, TookTooLongError
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.time_limit import TimeLimit, TookTooLongError
 from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
 from raytx.orchestrator.wire.messages import Command, Inquiry, OutcomeStatus, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Parked, Record, TakeReply

@@ -19,7 +19,7 @@ from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.definitions.settings import FaultSettings, make_settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.rpc.batching import HOLD_S_MAX
+from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow, ParticipantSpec
 from raytx.orchestrator.storage import data_directory
@@ -537,7 +537,7 @@ async def test_small_batches_run_on_the_event_loop_if_writes_are_fast(rig_of, mo
 
     monkeypatch.setattr(host_module, "run_batch", located)
     # A call that had no answer would be held for longer than this timeout.
-    async with asyncio.timeout(HOLD_S_MAX / 2):
+    async with asyncio.timeout(LONG_POLL_S / 2):
         for number in range(writer_module.QUICK_JOBS + 5):
             assert (await rig.one(message(P, number, amount=1))).status is Status.YES
             assert (await rig.one(message(C, number))).status is Status.ACK

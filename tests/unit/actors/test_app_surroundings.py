@@ -13,7 +13,7 @@ import msgspec
 import pytest
 
 from raytx.actors.runtime.process import ServiceProcess
-from raytx.orchestrator import user_code
+from raytx.orchestrator.app_code import user_code
 from raytx.orchestrator.definitions.saga import Context as BuilderContext
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.runtime.app_decimals import AppDecimals

@@ -185,17 +185,17 @@ def test_an_outcome_counts_in_the_second_of_its_arrival_even_if_noticed_later():
         return handle
 
     client.submit = answered_later
-    held_up = []
+    delayed = []
 
     def progress(tally, in_flight):
-        if not held_up:
-            held_up.append(in_flight)
+        if not delayed:
+            delayed.append(in_flight)
             time.sleep(0.7)
 
     _, tally, _ = run(client, rate=200.0, duration=0.7, progress=progress)
     for timer in timers:
         timer.join()
-    assert held_up[0] > 0
+    assert delayed[0] > 0
     assert tally.seconds[0].latencies_us.total() == tally.seconds[0].outcomes[Answer.COMMITTED]
     assert tally.orders.outcomes[Answer.COMMITTED] == sum(
         second.outcomes.total() for second in tally.seconds.values()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raytx.orchestrator.clauses import Clause, clauses_around
+from raytx.orchestrator.app_code.clauses import Clause, clauses_around
 
 MODULE = """
 import decimal, types

@@ -9,8 +9,8 @@ import pytest
 from raytx import App, Flow, Tx
 from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.deploy.app_definitions import definitions_of, version_key
-from raytx.orchestrator.deploy.replay_check import NextRequests, Replay
+from raytx.orchestrator.deploy.check.app_definitions import definitions_of, version_key
+from raytx.orchestrator.deploy.check.replay_check import NextRequests, Replay
 from raytx.orchestrator.wire.records import StoredTransaction
 from unit.actors.scripted_services import Script
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Right, saga_of

@@ -336,8 +336,8 @@ def test_forgetting_a_transaction_keeps_its_key_if_another_transaction_uses_it()
     assert len(table) == 0
     assert table.find(first.begun.key, "") is None
     table.epochs[5] = 1
-    assert table.holds(first.id)
-    assert not table.holds(make_id(1, 6, 1, 1))
+    assert table.owns(first.id)
+    assert not table.owns(make_id(1, 6, 1, 1))
 
 
 def test_service_limits_count_each_step_once_and_measure_first_attempts() -> None:

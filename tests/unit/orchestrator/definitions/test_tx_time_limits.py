@@ -2,9 +2,9 @@
 
 import pytest
 
+from raytx.orchestrator.app_code.time_limit import TimeLimit
 from raytx.orchestrator.definitions.asked import Asked
 from raytx.orchestrator.definitions.tx import Tx
-from raytx.orchestrator.time_limit import TimeLimit
 
 
 class Stopwatch(TimeLimit):

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from raytx.orchestrator.app_code.import_path import source_file_of
 from raytx.orchestrator.deploy import code_copy
 from raytx.orchestrator.deploy.code_copy import (
     BYTES_MAX,
@@ -25,7 +26,6 @@ from raytx.orchestrator.deploy.code_copy import (
     remove_other_code,
 )
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.import_path import source_file_of
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from unit.orchestrator.deploy.small_deployment import SmallDeployment
 

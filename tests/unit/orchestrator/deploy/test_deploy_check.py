@@ -14,11 +14,11 @@ from msgspec.structs import replace
 from raytx.orchestrator.admin.backup import back_up, copy_deployment
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy import check_process, deploy_check
-from raytx.orchestrator.deploy.app_definitions import definitions_of, stored_definitions
-from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.check import check_process, deploy_check
+from raytx.orchestrator.deploy.check.app_definitions import definitions_of, stored_definitions
+from raytx.orchestrator.deploy.check.check_process import check_deploy
+from raytx.orchestrator.deploy.check.deploy_check import check_app, next_requests
 from raytx.orchestrator.deploy.code_copy import CodeCopier
-from raytx.orchestrator.deploy.deploy_check import check_app, next_requests
 from raytx.orchestrator.deploy.supervisor.deployment import (
     Supervision,
     new_record,

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 
 from raytx.orchestrator.definitions.saga import encode_plain
-from raytx.orchestrator.deploy import deploy_check
-from raytx.orchestrator.deploy.app_definitions import definitions_of
-from raytx.orchestrator.deploy.check_process import check_deploy
+from raytx.orchestrator.deploy.check import deploy_check
+from raytx.orchestrator.deploy.check.app_definitions import definitions_of
+from raytx.orchestrator.deploy.check.check_process import check_deploy
+from raytx.orchestrator.deploy.check.deploy_check import check_app, unfinished_in
 from raytx.orchestrator.deploy.code_copy import CodeCopier
-from raytx.orchestrator.deploy.deploy_check import check_app, unfinished_in
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore

@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from raytx.orchestrator.deploy.check_process import Checker, release_of
-from raytx.orchestrator.deploy.obstacles import ending_soon
+from raytx.orchestrator.deploy.check.check_process import Checker, release_of
+from raytx.orchestrator.deploy.check.obstacles import ending_soon
 from raytx.orchestrator.deploy.reload import check_reload
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked

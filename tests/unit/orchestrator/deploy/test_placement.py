@@ -11,7 +11,7 @@ import ray
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy.app_definitions import definitions_of
+from raytx.orchestrator.deploy.check.app_definitions import definitions_of
 from raytx.orchestrator.deploy.record import actor_names
 from raytx.orchestrator.deploy.supervisor import deployment
 from raytx.orchestrator.deploy.supervisor.ray_head import Head

@@ -4,7 +4,7 @@ import pytest
 from pydantic import BaseModel, Field, create_model
 
 from raytx import App, Event, Flow
-from raytx.orchestrator.deploy.required_fields import (
+from raytx.orchestrator.deploy.check.required_fields import (
     caller_schemas,
     recorded_schemas,
     required_field_warnings,

@@ -303,7 +303,7 @@ async def test_a_slow_operation_does_not_hold_the_others_back_after_an_outage() 
 
 
 async def test_callers_that_are_gone_are_forgotten(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "HOLD_S_MAX", 0.01)
+    monkeypatch.setattr(batching, "LONG_POLL_S", 0.01)
     monkeypatch.setattr(batching, "PEER_IDLE_S", 0.02)
     responder: BatchingServer[Op] = BatchingServer()
     for number in range(5):
@@ -358,7 +358,7 @@ async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(mo
 
 
 async def test_an_operation_is_resent_if_its_result_went_to_an_abandoned_call(monkeypatch) -> None:
-    monkeypatch.setattr(batching, "HOLD_S_MAX", 0.01)
+    monkeypatch.setattr(batching, "LONG_POLL_S", 0.01)
     port, delivered, lost = Port(), [], []
     caller = caller_of(port, delivered, lost)
     caller.send([Op("a")])

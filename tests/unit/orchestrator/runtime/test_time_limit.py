@@ -17,10 +17,10 @@ from itertools import count
 import pytest
 from loguru import logger
 
-from raytx.orchestrator import cpu_limit, interruption
-from raytx.orchestrator.cpu_limit import CpuLimit
+from raytx.orchestrator.app_code import cpu_limit, interruption
+from raytx.orchestrator.app_code.cpu_limit import CpuLimit
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.time_limit import TookTooLongError
 
 SECONDS = 0.01
 
@@ -245,7 +245,7 @@ def test_an_installed_app_is_told_from_the_library_that_decorates_it(limit) -> N
 
 COLLECTS_WHILE_LOOKING = """
 import gc, threading
-from raytx.orchestrator.threads import stack_of
+from raytx.orchestrator.app_code.threads import stack_of
 
 for allocations in range(1, 30):
     gc.collect(0)

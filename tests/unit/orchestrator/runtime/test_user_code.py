@@ -11,9 +11,9 @@ from decimal import Decimal
 import pytest
 from pydantic import BaseModel, SecretBytes, SecretStr
 
-from raytx.orchestrator import user_code
+from raytx.orchestrator.app_code import user_code
+from raytx.orchestrator.app_code.user_code import describe_failure, traceback_end
 from raytx.orchestrator.limits import MESSAGE_CHARS_MAX
-from raytx.orchestrator.user_code import describe_failure, traceback_end
 
 SECRET = "hunter-two"
 

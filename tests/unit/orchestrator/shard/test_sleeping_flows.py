@@ -12,8 +12,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.shard.actor import Shard
-from raytx.orchestrator.shard.held_requests import HeldRequests
 from raytx.orchestrator.shard.tracing import ShardSpans
+from raytx.orchestrator.shard.waiting_submits import WaitingSubmits
 from raytx.orchestrator.telemetry.tracer import Tracer
 from raytx.orchestrator.wire.messages import ClientBatch, OutcomeBatch
 from raytx.orchestrator.wire.records import encode
@@ -52,7 +52,7 @@ async def test_waiting_replies_are_sent_only_to_clients_that_support_them(
 ) -> None:
     bench, shard = FlowBench(reviewed), Shard.__new__(Shard)
     shard._state, shard._core, shard._clients = "serving", bench.core, BatchingServer()
-    shard._held = HeldRequests(
+    shard._held = WaitingSubmits(
         lambda batch: shard._clients.put(batch.client, [bench.answers[bench.submit()]])
     )
     answer = await shard.exchange(encode(ClientBatch(1, "c", [], knows_waiting=knows_waiting)))

@@ -19,7 +19,7 @@ from raytx.orchestrator.storage.log_rows import (
     encode_record,
     load_parked,
 )
-from raytx.orchestrator.storage.owner_lock import HeldError
+from raytx.orchestrator.storage.owner_lock import LockedError
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 from raytx.orchestrator.storage.sqlite.disk import DataFile, RealFiles
 from raytx.orchestrator.storage.sqlite.disk_failure import ReservedSpace
@@ -103,7 +103,7 @@ def refusal(path: Path, files: Odd, **more: Any) -> str:
 
 
 def test_the_error_names_a_lock_holder_that_cannot_be_killed(path: Path) -> None:
-    assert "another process owns it: pid 7" in refusal(path, Odd(lock=HeldError("pid 7")))
+    assert "another process owns it: pid 7" in refusal(path, Odd(lock=LockedError("pid 7")))
 
 
 def test_a_mark_that_cannot_be_opened_is_not_reported_as_lost(path: Path) -> None:

@@ -14,7 +14,7 @@ from raytx.doctor.machine import file_system as check_of_doctor
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.owner_lock import held_elsewhere
+from raytx.orchestrator.storage.owner_lock import locked_elsewhere
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.storage.sqlite import disk, file_system
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
@@ -266,7 +266,7 @@ def test_a_database_that_another_machine_has_open_is_not_read_from_here(
     open_reader(path).close()
     with lock.open("rb") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
-        assert held_elsewhere(lock) == ProcessId("another boot", "pid:[1]", 77, 5)
+        assert locked_elsewhere(lock) == ProcessId("another boot", "pid:[1]", 77, 5)
         with pytest.raises(
             DefiniteError, match=r"E_STORE_REFUSED.*process 77 on another machine has it open"
         ):
@@ -275,7 +275,7 @@ def test_a_database_that_another_machine_has_open_is_not_read_from_here(
     # Reading also works if the owner is on this machine.
     open_reader(path).close()
     owned.close()
-    assert RealFiles().held_elsewhere(tmp_path / "missing.lock") == ""
+    assert RealFiles().locked_elsewhere(tmp_path / "missing.lock") == ""
 
 
 def test_the_preflight_check_reports_the_same_file_system_problems() -> None:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from raytx.orchestrator.storage import owner_lock
-from raytx.orchestrator.storage.owner_lock import HeldError, OwnerLock
+from raytx.orchestrator.storage.owner_lock import LockedError, OwnerLock
 from raytx.orchestrator.storage.processes import end_process, identify
 
 if TYPE_CHECKING:
@@ -78,7 +78,7 @@ def test_a_process_that_released_the_lock_is_not_killed(
     # The new holder an unidentified process yet.
     fcntl.flock(successor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     monkeypatch.setattr(owner_lock, "ACQUIRE_S_MAX", 0.1)
-    with pytest.raises(HeldError, match="an unidentified process"):
+    with pytest.raises(LockedError, match="an unidentified process"):
         OwnerLock(path)
     assert holder.poll() is None
     os.close(successor)

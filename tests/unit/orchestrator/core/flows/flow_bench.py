@@ -10,9 +10,9 @@ from msgspec.structs import replace
 from pydantic import BaseModel
 
 from raytx import Event, Flow, Refused, Saga, SerializableService, Service, State
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, LogEvent, ReplyTo
-from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.storage.memory.journal import Journal

@@ -20,8 +20,8 @@ from raytx import (
     StepFailed,
     WaitTimeout,
 )
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Send, Sleep
-from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, StepAnswer, Woken
 

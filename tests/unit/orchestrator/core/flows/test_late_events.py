@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import Event, WaitTimeout
-from raytx.orchestrator.core.flows.signals import HELD_MS_MAX
+from raytx.orchestrator.core.flows.signals import PENDING_MS_MAX
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import Status
 from unit.orchestrator.core.flows.flow_bench import (
@@ -79,7 +79,7 @@ def test_the_sender_of_a_held_event_is_asked_to_send_it_again() -> None:
     bench = reminding(1)
     bench.wait(DAY_MS)
     first = bench.signal(7)
-    bench.wait(HELD_MS_MAX - 1)
+    bench.wait(PENDING_MS_MAX - 1)
     assert bench.said(first) is None
     bench.wait(1)
     second = bench.signal(7)

@@ -7,7 +7,7 @@ import pytest
 from loguru import logger
 
 from raytx import Event, StepFailed, WaitTimeout
-from raytx.orchestrator.flow_log import flows_muted
+from raytx.orchestrator.app_code.flow_log import flows_muted
 from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import Staged, Woken
 from unit.orchestrator.core.flows.flow_bench import (

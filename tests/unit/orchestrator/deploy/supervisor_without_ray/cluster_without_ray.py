@@ -11,9 +11,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.app_code.import_path import import_path
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.deploy.launch import Supervision
-from raytx.orchestrator.import_path import import_path
 from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import (

@@ -16,8 +16,8 @@ from raytx.actors.runtime.state_migrations import (
 )
 from raytx.actors.runtime.store import value_crc
 from raytx.actors.runtime.store_reader import SnapshotState, StoreReader, checked_items
-from raytx.orchestrator.deploy.obstacles import Obstacle
-from raytx.orchestrator.deploy.unapplied import PendingChanges, pending_changes
+from raytx.orchestrator.deploy.check.obstacles import Obstacle
+from raytx.orchestrator.deploy.check.unapplied import PendingChanges, pending_changes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raytx.orchestrator.shard.held_requests import HeldRequests, Hold
+from raytx.orchestrator.shard.waiting_submits import Freeze, WaitingSubmits
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
@@ -25,22 +25,22 @@ def keys_in(batches: list[ClientBatch]) -> list[str]:
 
 async def test_only_the_held_sagas_wait_and_a_lookup_waits_behind_its_submit() -> None:
     handled: list[ClientBatch] = []
-    requests = HeldRequests(handled.append)
-    requests.hold(Hold(60_000))
+    requests = WaitingSubmits(handled.append)
+    requests.freeze(Freeze(60_000))
     requests.add(batch("pay", "ship"))
     requests.add(batch(looks_up="key-pay"))
     requests.add(batch(looks_up="other"))
     assert keys_in(handled) == ["other"]
-    requests.hold(Hold(60_000, ["pay"]))
+    requests.freeze(Freeze(60_000, ["pay"]))
     assert keys_in(handled) == ["other", "key-ship"]
-    requests.hold(Hold(0, []))
+    requests.freeze(Freeze(0, []))
     assert keys_in(handled) == ["other", "key-ship", "key-pay", "key-pay"]
 
 
 async def test_a_hold_that_is_not_renewed_ends() -> None:
     handled: asyncio.Queue[ClientBatch] = asyncio.Queue()
-    requests = HeldRequests(handled.put_nowait)
-    requests.hold(Hold(1))
+    requests = WaitingSubmits(handled.put_nowait)
+    requests.freeze(Freeze(1))
     requests.add(batch("pay"))
     assert handled.get_nowait().empty
     assert keys_in([await handled.get()]) == ["key-pay"]

@@ -18,8 +18,8 @@ from typing import Any, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from raytx.orchestrator.app_code.import_path import source_file_of
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.import_path import source_file_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.codec import describe
 from raytx.orchestrator.values.redaction import REDACTED, redact
@@ -45,7 +45,7 @@ _VALUES_MAX = 2_000
 # Shorter secrets are not removed, because they would match too much ordinary text.
 _SECRET_CHARS_MIN = 3
 
-_ROOT = Path(__file__).parents[1]
+_ROOT = Path(__file__).parents[2]
 _OWN = f"{_ROOT}/"
 # These raytx packages also contain example apps.
 _WITH_APPS = (f"{_OWN}actors/", f"{_OWN}loadgen/")

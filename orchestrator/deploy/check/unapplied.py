@@ -13,7 +13,7 @@ from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.locking.locks import LockRow, LockSet, Writes
 from raytx.actors.runtime.settled_state import unapplied_votes
 from raytx.actors.runtime.store import lock_of
-from raytx.orchestrator.deploy.obstacles import CHUNK_SIZE, Obstacle
+from raytx.orchestrator.deploy.check.obstacles import CHUNK_SIZE, Obstacle
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import load_stored
 from raytx.orchestrator.storage.place import Place

@@ -19,9 +19,14 @@ from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from raytx.orchestrator.interruption import Force, Interruption, Stack, trace_empty_loop
-from raytx.orchestrator.threads import DEBUGGERS, caller_in_this_thread, module_of, stack_of
-from raytx.orchestrator.time_limit import TimeLimit, TookTooLongError
+from raytx.orchestrator.app_code.interruption import Force, Interruption, Stack, trace_empty_loop
+from raytx.orchestrator.app_code.threads import (
+    DEBUGGERS,
+    caller_in_this_thread,
+    module_of,
+    stack_of,
+)
+from raytx.orchestrator.app_code.time_limit import TimeLimit, TookTooLongError
 
 T = TypeVar("T")
 

@@ -17,9 +17,9 @@ from itertools import takewhile
 from types import CodeType, FrameType
 from typing import Any, Final, NoReturn
 
-from raytx.orchestrator.threads import frames_from, module_of
-from raytx.orchestrator.time_limit import TookTooLongError
-from raytx.orchestrator.user_code import app_line, app_test
+from raytx.orchestrator.app_code.threads import frames_from, module_of
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
+from raytx.orchestrator.app_code.user_code import app_line, app_test
 
 # Code that calls this many of the app's functions without passing a loop is taken for a recursion.
 _CALLS_MAX: Final = 1_000

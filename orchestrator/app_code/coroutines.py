@@ -9,8 +9,8 @@ from typing import Any, NoReturn, TypeVar
 
 import msgspec
 
-from raytx.orchestrator.import_path import source_file_of
-from raytx.orchestrator.time_limit import CALL_S_MAX, TimeLimit, TookTooLongError
+from raytx.orchestrator.app_code.import_path import source_file_of
+from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, TimeLimit, TookTooLongError
 
 T = TypeVar("T")
 

@@ -11,18 +11,18 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.ledger import Row, RowState
 from raytx.actors.runtime.locking.locks import LockRow
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error
 from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
-from raytx.orchestrator.cpu_limit import thread_limit
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
-from raytx.orchestrator.deploy.app_definitions import handler_kind, operation_of
+from raytx.orchestrator.deploy.check.app_definitions import handler_kind, operation_of
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import SagaDefinition
-from raytx.orchestrator.user_code import describe_failure, is_app_error
 from raytx.orchestrator.values.added_fields import extends, without_added
 from raytx.orchestrator.values.codec import (
     Codec,

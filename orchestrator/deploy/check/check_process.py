@@ -23,39 +23,39 @@ from typing import IO, BinaryIO, Final, NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.app_code.import_path import code_path, import_path
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy.app_definitions import (
+from raytx.orchestrator.deploy.check.app_definitions import (
     definitions_of,
     is_unchanged,
     stored_definitions,
 )
-from raytx.orchestrator.deploy.child_process import Child, Reporter, read_result, start_importer
-from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
-from raytx.orchestrator.deploy.deploy_check import (
+from raytx.orchestrator.deploy.check.deploy_check import (
     next_requests,
     obstacles_of,
     open_steps,
     progress_of,
     unfinished_in,
 )
-from raytx.orchestrator.deploy.migration_check import (
+from raytx.orchestrator.deploy.check.migration_check import (
     MigrationTrials,
     applied_migrations,
     migration_obstacles,
     one_way_warnings,
 )
-from raytx.orchestrator.deploy.obstacles import Obstacle, ending_soon, refuse
-from raytx.orchestrator.deploy.record import POLL_S, START_S_MAX
-from raytx.orchestrator.deploy.replay_check import NextRequests
-from raytx.orchestrator.deploy.required_fields import (
+from raytx.orchestrator.deploy.check.obstacles import Obstacle, ending_soon, refuse
+from raytx.orchestrator.deploy.check.replay_check import NextRequests
+from raytx.orchestrator.deploy.check.required_fields import (
     CallerSchemas,
     caller_schemas,
     recorded_schemas,
     required_field_warnings,
 )
+from raytx.orchestrator.deploy.child_process import Child, Reporter, read_result, start_importer
+from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
+from raytx.orchestrator.deploy.record import POLL_S, START_S_MAX
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
-from raytx.orchestrator.import_path import code_path, import_path
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.input_shape import Shape, shape_of
 from raytx.orchestrator.runtime.participant import NOT_ON_A_DIRECTORY, refuse_own_tables

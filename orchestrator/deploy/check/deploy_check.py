@@ -29,9 +29,13 @@ import msgspec
 
 from raytx.actors.runtime.store import decode_lock, lock_of, row_of
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.deploy.app_definitions import is_unchanged, stored_definitions, version_key
-from raytx.orchestrator.deploy.obstacles import CHUNK_SIZE, Obstacle, refuse
-from raytx.orchestrator.deploy.replay_check import (
+from raytx.orchestrator.deploy.check.app_definitions import (
+    is_unchanged,
+    stored_definitions,
+    version_key,
+)
+from raytx.orchestrator.deploy.check.obstacles import CHUNK_SIZE, Obstacle, refuse
+from raytx.orchestrator.deploy.check.replay_check import (
     FlowReplay,
     NextRequests,
     Replay,
@@ -39,7 +43,7 @@ from raytx.orchestrator.deploy.replay_check import (
     saga_or_flow,
     version_refusal,
 )
-from raytx.orchestrator.deploy.unapplied import logged_votes, stranded_commits
+from raytx.orchestrator.deploy.check.unapplied import logged_votes, stranded_commits
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import (

@@ -1,0 +1,1 @@
+"""Checks new code against the stored data before a deploy; begin with `deploy_check`."""

@@ -1,0 +1,64 @@
+"""Keeps clients' submits waiting during a reload, instead of refusing them."""
+
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from raytx.orchestrator.runtime.gate import Gate
+from raytx.orchestrator.wire.messages import ClientBatch
+
+
+class Freeze(msgspec.Struct, frozen=True, array_like=True):
+    """Delays the submits of these sagas for a while, or those of all sagas if `sagas` is None."""
+
+    lease_ms: int
+    sagas: list[str] | None = None
+
+
+class WaitingSubmits:
+    """Passes clients' requests on to `handle`, except those that a `Freeze` keeps back.
+
+    A shard that is replaced drops its waiting requests, and the clients send them to the successor.
+    """
+
+    def __init__(self, handle: Callable[[ClientBatch], None]) -> None:
+        self._handle = handle
+        self._gate = Gate(self._release)
+        self._sagas: list[str] | None = None
+        self._waiting: list[ClientBatch] = []
+        self._keys: set[str] = set()
+
+    def freeze(self, freeze: Freeze) -> None:
+        """Begin, change, renew or end the freeze."""
+        before, self._sagas = self._sagas, freeze.sagas
+        self._gate.close_for(freeze.lease_ms)
+        if freeze.sagas != before:
+            self._release()
+
+    def add(self, batch: ClientBatch) -> None:
+        if not self._gate.is_closed:
+            self._handle(batch)
+            return
+        sagas = self._sagas
+        self._keys.update(one.key for one in batch.submits if sagas is None or one.saga in sagas)
+        # A request about a waiting key must not overtake the submit, or the key would be unknown.
+        passed, waiting = self._part(batch, waits=False), self._part(batch, waits=True)
+        if not waiting.empty:
+            self._waiting.append(waiting)
+        self._handle(passed)
+
+    def _part(self, batch: ClientBatch, *, waits: bool) -> ClientBatch:
+        return replace(
+            batch,
+            submits=[one for one in batch.submits if (one.key in self._keys) is waits],
+            cancels=[one for one in batch.cancels if (one.key in self._keys) is waits],
+            lookups=[one for one in batch.lookups if (one.key in self._keys) is waits],
+            signals=[one for one in batch.signals if (one.key in self._keys) is waits],
+            acts=[] if waits else batch.acts,
+        )
+
+    def _release(self) -> None:
+        waiting, self._waiting, self._keys = self._waiting, [], set()
+        for batch in waiting:
+            self.add(batch)
