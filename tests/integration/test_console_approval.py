@@ -18,7 +18,7 @@ from raytx import OutcomeKind, Settings
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
-from unit.cli.test_operate import run
+from unit.cli.operator_commands import run
 from unit.console import market
 
 pytest.importorskip("playwright.sync_api", reason="this test needs playwright")

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from integration.billing import until
-from integration.test_reload import raytx
+from integration.project_commands import raytx
 
 APP = """
 from pathlib import Path

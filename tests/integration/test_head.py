@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from integration.test_up_down import UP_S_MAX, Raytx
+from integration.lifecycle_commands import UP_S_MAX, Raytx
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
 

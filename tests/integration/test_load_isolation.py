@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from integration.load_command import raytx
 from integration.shop import running
-from integration.test_load_kinds import raytx
 from raytx.checkers.serial_replay import replay_serially
 from raytx.loadgen.checker.report import Invariant
 from raytx.loadgen.checker.stores import open_stores

@@ -2,29 +2,15 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
 
+from integration.load_command import raytx
 from integration.shop import running
 from raytx.loadgen.clients.history import read_history
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.place import driver_processes
 from raytx.loadgen.results.schema import LoadResult
 from raytx.orchestrator.errors import RaytxError
-
-COMMAND = [sys.executable, "-m", "raytx.cli.main"]
-
-
-def raytx(*arguments, timeout_s=150):
-    return subprocess.run(
-        [*COMMAND, *map(str, arguments)],
-        capture_output=True,
-        text=True,
-        timeout=timeout_s,
-        check=False,
-    )
 
 
 def loaded(*arguments):

@@ -9,9 +9,9 @@ import pytest
 from typer.testing import CliRunner
 
 from integration.club_app import often
+from integration.log_polling import found, wait_until
 from integration.shop import running
 from integration.span_tree import spans_of
-from integration.test_versions import found, wait_until
 from raytx import Settings
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at

@@ -5,20 +5,17 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from integration.project_commands import RUN_S_MAX, raytx
 from raytx import DefiniteError, connect
 from raytx.orchestrator.deploy import reload
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 pytestmark = pytest.mark.slow
-
-RUN_S_MAX = 120.0
 APP = """
 import asyncio
 from pathlib import Path
@@ -62,17 +59,6 @@ stamp = Step(name="stamp", service="post", request=letter, compensation="free")
 send = Saga(name="send", version=1, input=Letter, deadline_ms=600_000, steps=[stamp])
 app = App([Post()], [send])
 """
-
-
-def raytx(data: Path, *arguments: str, expect: int = 0) -> dict:
-    command = [sys.executable, "-m", "raytx.cli.main", *arguments, "--data", str(data), "--json"]
-    done = subprocess.run(
-        command, cwd=data.parent, capture_output=True, text=True, timeout=RUN_S_MAX, check=False
-    )
-    assert done.returncode == expect, (
-        f"{arguments}: {done.returncode}\n{done.stdout}\n{done.stderr}"
-    )
-    return json.loads(done.stdout or done.stderr.splitlines()[-1])
 
 
 @pytest.fixture

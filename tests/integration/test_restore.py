@@ -13,7 +13,7 @@ import pytest
 from integration import billing_app
 from integration.billing import Billing, billing, charges, keys, until  # noqa: F401 - a fixture
 from integration.billing_app import Bill, scheduled
-from postgres.test_histories import dump
+from postgres.dumps import dump
 from raytx import Client, DefiniteError, IndefiniteError, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from integration.test_reload import raytx
+from integration.project_commands import raytx
 from raytx import connect
 from stored_data import clinic
 from stored_data.clinic import ANN, BOB, settle
-from stored_data.test_forget import places_of
+from stored_data.erasing import places_of
 
 pytestmark = pytest.mark.slow
 

@@ -20,21 +20,17 @@ from pathlib import Path
 
 import psutil
 import pytest
-from typer.testing import CliRunner
 
+from integration.lifecycle_commands import UP_S_MAX, Raytx
 from raytx.actors.shop import app as shop
-from raytx.cli.main import cli
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
-from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import end_process, is_alive
 from raytx.orchestrator.telemetry.prometheus import TARGETS
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
 
 pytestmark = pytest.mark.slow
-
-UP_S_MAX = 120.0
 BOOKS = {
     "stock": [{"sku": "A1", "quantity": 10_000_000}],
     "accounts": [{"account": "alice", "amount_minor": 10_000_000_000}],
@@ -48,40 +44,6 @@ ORDER = {
     "email": "alice@example.com",
     "address": {"name": "Alice", "street": "1 High Street", "city": "Leeds", "country": "GB"},
 }
-
-
-class Raytx:
-    """Runs the command on one data directory.
-
-    Commands that start or stop processes run as subprocesses. The others run in this process, which
-    is faster.
-    """
-
-    def __init__(self, data: Path) -> None:
-        self.data = data
-        self.directory = DataDirectory(data)
-
-    def __call__(self, *arguments: str, expect: int = 0, given: str | None = None) -> str:
-        command = self.command(*arguments)
-        if arguments[0] in {"up", "down"}:
-            done = subprocess.run(
-                command, capture_output=True, text=True, timeout=UP_S_MAX, check=False
-            )
-            code = done.returncode
-        else:
-            done = CliRunner().invoke(cli, command[command.index(arguments[0]) :], input=given)
-            code = done.exit_code
-        assert code == expect, f"{arguments}: {code}\n{done.stdout}\n{done.stderr}"
-        return done.stdout
-
-    def json(self, *arguments: str, expect: int = 0, given: str | None = None) -> dict:
-        return json.loads(self(*arguments, "--json", expect=expect, given=given))
-
-    def command(self, *arguments: str) -> list[str]:
-        return [sys.executable, "-m", "raytx.cli.main", *arguments, "--data", str(self.data)]
-
-    def up(self) -> dict:
-        return self.json("up", "--no-dashboard")
 
 
 def hostile(address: str) -> dict[str, str]:

@@ -7,10 +7,9 @@ from contextlib import closing
 
 import pytest
 from msgspec.structs import replace
-from typer.testing import CliRunner
 
+from postgres.copy_command import copy
 from raytx.actors.shop import app
-from raytx.cli.main import cli
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.admin.backup import back_up
 from raytx.orchestrator.app_code.import_path import import_path
@@ -23,16 +22,11 @@ from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.messages import Parent
 from raytx.orchestrator.wire.records import AppendRequest, AppendStatus, EpochRecord, TakeRequest
 from release.reading import contents, expected, unpack
-from release.test_formats import lost
+from release.stored_formats import lost
 from unit.actors.shop.shop_in_process import BOOKS, Shop, order
 from unit.console import market
 from unit.console.site import BEGAN_MS, write_log
-from unit.console.test_starts_and_schedules import CHILD, LATER_MS, PARENT, flow, parent_records
-
-
-def copy(source, target, *more):
-    done = CliRunner().invoke(cli, ["copy", str(source), str(target), "--json", *more])
-    return done.exit_code, done.stderr if done.exit_code else done.stdout
+from unit.console.started_records import CHILD, LATER_MS, PARENT, flow, parent_records
 
 
 @pytest.mark.parametrize("name", ["shop_finished", "shop_killed", "bank", "library", "hotel"])

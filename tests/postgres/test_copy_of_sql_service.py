@@ -9,7 +9,7 @@ import pytest
 from typer.testing import CliRunner
 
 from postgres.owners import NOW, PARTITION
-from postgres.test_sql_service import Database, Job, Scripted
+from postgres.scripted_sql_service import Database, Job, Scripted
 from raytx import App, Saga, Step
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at

@@ -7,41 +7,20 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
+from postgres.postgres_log import PostgresLog
 from raytx.actors.runtime.store import Retention
 from raytx.actors.shop import app
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
-from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked, Resolved
+from unit.actors.actor_rig import ActorRig, message
 from unit.actors.shop.shop_in_process import BOOKS, Shop, order
-from unit.actors.test_actor import Rig, message
-from unit.orchestrator.transaction_log.log_bench import DAY, NOW, Log, begun, statuses
+from unit.orchestrator.transaction_log.log_bench import DAY, NOW, begun, statuses
 
 _TABLES = "SELECT count(*) FROM pg_tables WHERE schemaname = current_schema()"
-
-
-class PostgresLog(Log):
-    def open_tables(self, run):
-        return self.path.open_log(run)
-
-    def decided(self, key):
-        txn = self.begin(key)
-        self.append(Decided(txn, Decision.COMMIT, NOW))
-        return txn
-
-    def purge(self, now_ms):
-        """The first call raises the watermark."""
-        self.store.purge(now_ms, 5)
-        while self.store.purge(now_ms, 5):
-            pass
-
-    def keys(self):
-        with closing(LogReader(self.path.read_log())) as reader:
-            assert reader.verify() == []
-            return {one.key for one in reader.find(TransactionQuery(saga="order"))}
 
 
 @pytest.fixture
@@ -177,7 +156,7 @@ def test_a_running_dump_fails_instead_of_missing_retained_rows(log):
 
 async def test_the_watermark_sent_by_a_fenced_shard_is_ignored(postgres_url):
     """After a failover, that watermark may be past transactions that are open again."""
-    rig = Rig(postgres_url)
+    rig = ActorRig(postgres_url)
     try:
         first = replace(message(Kind.PREPARE), epoch=2)
         assert (await rig.one(first)).status is Status.YES

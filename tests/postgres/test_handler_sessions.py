@@ -10,7 +10,7 @@ import pytest
 from psycopg.types.json import set_json_loads
 from psycopg.types.numeric import FloatLoader
 
-from postgres.test_sql_service import ERROR, NO, YES, Database, Done, Scripted
+from postgres.scripted_sql_service import ERROR, NO, YES, Database, Done, Scripted
 from raytx import Refused
 from raytx.testing import SqlServiceBench
 

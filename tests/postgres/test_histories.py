@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import random
-import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from postgres.dumps import dump
 from postgres.owners import PARTITION, Log, Service, Stores, until
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.postgres import histories, tables
 from raytx.orchestrator.storage.tables import StoreUnavailableError, SupersededError
-from raytx.testing.postgres_server import PostgresServer, find_programs, url_of_all
+from raytx.testing.postgres_server import PostgresServer, url_of_all
 from unit.orchestrator.storage.small_disk import fill, mount
 
 
@@ -76,20 +76,6 @@ class Running:
         for kind, owner in ((Log, log), (Service, service)):
             last = owner.turn()
             assert kind.stored(self.stores) == [*self.kept[kind], last]
-
-
-def dump(stores, *tables):
-    """Dump the schema or some of its tables, and return a function that restores the dump."""
-    url, programs = stores.place.url, find_programs()
-    chosen = [f"--table={url.schema}.{one}" for one in tables] or [f"--schema={url.schema}"]
-    script = subprocess.check_output([programs / "pg_dump", *chosen, url.conninfo])
-    drop = f"TABLE {url.schema}.{tables[0]}" if tables else f"SCHEMA {url.schema} CASCADE"
-    return lambda: subprocess.run(
-        [programs / "psql", "-X1", "-v", "ON_ERROR_STOP=1", "-f-", url.conninfo],
-        input=f"DROP {drop};\n".encode() + script,
-        capture_output=True,
-        check=True,
-    )
 
 
 def test_owners_wait_for_a_server_restart_and_lose_nothing(pair, beside):

@@ -4,15 +4,15 @@ from contextlib import closing
 
 import pytest
 
-from postgres.test_days import PostgresLog
+from postgres.postgres_log import PostgresLog
 from raytx.actors.runtime.ledger import finished
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Ended, Parked
-from unit.actors.test_store import command, held, put
+from unit.actors.store_bench import command, held, put
+from unit.orchestrator.transaction_log.clock_machine import Machine
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
-from unit.orchestrator.transaction_log.test_wrong_clock import Machine
 
 # The rows left after each of eight releases. The day is rewritten once, again a day later, and then
 # whenever its rows have halved.

@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 from conformance.flow_log import FlowLog, event
+from postgres.dumps import dump
 from postgres.owners import NOW, PARTITION, Log, Stores
-from postgres.test_histories import dump
-from postgres.test_sql_service import Done, Job, Scripted
+from postgres.scripted_sql_service import Done, Job, Scripted
 from raytx import Call
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.ids import make_id

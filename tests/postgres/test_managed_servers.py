@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from postgres.owners import Log, Stores
-from postgres.test_sql_service import YES, Database, Done, Scripted
+from postgres.scripted_sql_service import YES, Database, Done, Scripted
 from raytx.doctor.database import examine_database
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.testing import SqlServiceBench

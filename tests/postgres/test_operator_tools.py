@@ -4,11 +4,11 @@ import json
 
 from msgspec.structs import replace
 
-from postgres.test_copy import copy
+from postgres.copy_command import copy
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Staged
-from unit.cli.test_operate import run
+from unit.cli.operator_commands import run
 from unit.console import market
 from unit.console.site import BEGAN_MS, begun, transaction_id, write_log
 

@@ -9,7 +9,7 @@ import pytest
 from psycopg.pq import Conninfo
 from typer.testing import CliRunner
 
-from postgres.test_days import PostgresLog
+from postgres.postgres_log import PostgresLog
 from raytx import DefiniteError
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at

@@ -12,7 +12,7 @@ import pytest
 from typer.testing import CliRunner
 
 from postgres.owners import Log, Service, Stores, until
-from postgres.test_sql_service import Scripted
+from postgres.scripted_sql_service import Scripted
 from raytx import DefiniteError, connect
 from raytx.cli.main import cli
 from raytx.doctor.database import examine_database

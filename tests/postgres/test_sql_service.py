@@ -8,166 +8,45 @@ import random
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from decimal import Decimal
 from typing import Any
 
 import psycopg
 import pytest
-from psycopg import Connection
 from psycopg.rows import dict_row
-from pydantic import BaseModel
 
 from postgres.cutting_proxy import TO_CLIENT, TO_SERVER, proxy_before
-from raytx import DefiniteError, FaultSettings, NotYet, Refused, ServiceAudit, SqlService
+from postgres.scripted_sql_service import (
+    ACK,
+    ERROR,
+    NO,
+    NOW_MS,
+    YES,
+    Database,
+    Done,
+    Scripted,
+    work,
+)
+from raytx import DefiniteError, FaultSettings, NotYet, Refused, ServiceAudit
 from raytx.actors.runtime import batch
-from raytx.actors.runtime.batch import Work, run_batch
-from raytx.actors.runtime.fault_injection import FaultyService
-from raytx.actors.runtime.sql_runner import SqlBatchRunner, queries_on, with_connection
-from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
-from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.postgres.app_tables import AppTables
-from raytx.orchestrator.storage.postgres.days import DAY_MS
-from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.values.codec import decode_plain, encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.testing import ServiceBench, SqlServiceBench, check_service
 from raytx.testing.postgres_server import PostgresServer
 from sql_example import FILES, own_tables
 
-NOW_MS = 1_800_000_000_000
-YES, NO, ACK, ERROR = Status.YES, Status.NO, Status.ACK, Status.ERROR
 CUTS = int(os.environ.get("RAYTX_TEST_CUTS", "40"))
 PLACES_OF_CUTS = list(itertools.product([TO_SERVER, TO_CLIENT], [False, True]))
 PRIVATE = "Ada Lovelace"
-# `effects` has no primary key, so that a step that ran twice leaves two rows.
-TABLES = """
-CREATE TABLE effects (number int, part text);
-CREATE TABLE people (name text PRIMARY KEY);
-CREATE TABLE pets (owner text REFERENCES people DEFERRABLE INITIALLY DEFERRED);
-INSERT INTO people VALUES ('Ada Lovelace'), ('Grace')"""
 LOCK = "SELECT FROM people WHERE name = 'Grace' FOR UPDATE"
 DUPLICATE = "INSERT INTO people VALUES ('Ada Lovelace')"
 ORPHAN = "INSERT INTO pets VALUES ('Ada Lovelace jr')"
 DISCONNECT = "SELECT pg_terminate_backend(pg_backend_pid())"
-
-
-class Job(BaseModel):
-    number: int
-
-
-class Done(BaseModel):
-    text: str = ""
-
-
-class Scripted(SqlService):
-    """Each handler writes its effect, then runs the action that the test planned for it."""
-
-    name = "scripted"
-
-    def __init__(self, **limits: Any) -> None:
-        vars(self).update(limits)
-        super().__init__()
-        self.plans: dict[int, str | Callable[[Connection], Any]] = {}
-        self.calls = 0
-
-    def prepare_x(self, db: Connection, request: Job) -> Done | Refused | NotYet:
-        return self._write(db, request, "prepare")
-
-    def commit_x(self, db: Connection, request: Job, result: Done) -> None:
-        self._write(db, request, "commit")
-
-    def rollback_x(self, db: Connection, request: Job, result: Done) -> None:
-        self._write(db, request, "rollback")
-
-    def perform_y(self, db: Connection, request: Job) -> Done | Refused:
-        return self._write(db, request, "perform")
-
-    async def ask_z(self, request: Job) -> str:
-        return "asked"
-
-    def prepare_z(self, db: Connection, request: Job, answer: str) -> Done:
-        return self._write(db, request, answer)
-
-    commit_z, rollback_z = commit_x, rollback_x
-
-    def query_q(self, db: Connection, request: Job) -> Done:
-        return self._follow(db, request)
-
-    def audit(self, db, rows, *, purged=False) -> ServiceAudit:
-        self._follow(db, Job(number=-1))
-        (effects,), steps = db.execute("SELECT count(*) FROM effects").fetchone(), len(list(rows))
-        return ServiceAudit({"steps": steps}, [] if effects == steps else [f"{effects} effects"])
-
-    def _write(self, db: Connection, request: Job, part: str) -> Any:
-        self.calls += 1
-        db.execute("INSERT INTO effects VALUES (%s, %s)", [request.number, part])
-        return self._follow(db, request)
-
-    def _follow(self, db: Connection, request: Job) -> Any:
-        plan = self.plans.get(request.number, "")
-        found = plan(db) if callable(plan) else plan and db.execute(plan)
-        return found if isinstance(found, Done | Refused | NotYet) else Done()
-
-
-def work(number, kind=Kind.PREPARE, operation="x", day=0, **more) -> Work:
-    txn, request = make_id(NOW_MS + day * DAY_MS, 0, 1, number), encode_plain({"number": number})
-    return Work(Command(txn, "step", kind, 1, 1, operation, request), "shard", **more)
-
-
-class Owner:
-    """The resources of one process of the service."""
-
-    def __init__(self, data: str, faults: FaultSettings | None = None, **limits: int) -> None:
-        self.service = Scripted(**limits)
-        self.plans = self.service.plans
-        self.store = Store(AppTables(find_url(data), "service/scripted", "run"))
-        operations = with_connection(self.service.bound)
-        if faults:
-            operations = FaultyService(operations, faults, 1).bound
-        self.runner = SqlBatchRunner(self.service, operations, self.store)
-
-    def run(self, *steps: int | Work, now_ms: int = NOW_MS) -> list[Status | None]:
-        works = [work(one) if isinstance(one, int) else one for one in steps]
-        outcomes = run_batch(self.runner, self.store, works, Retention(), now_ms)
-        self.replies = [outcome.reply for outcome in outcomes]
-        return [reply and reply.status for reply in self.replies]
-
-    def query(self, plan) -> str:
-        self.plans[0] = plan
-        query = queries_on(self.store.tables, self.service)["q"]
-        return decode_plain(query.reply(None, encode_plain({"number": 0})))["text"]
-
-
-class Database(ExitStack):
-    def __init__(self, data: str) -> None:
-        super().__init__()
-        self.data, self.other = self.enter_context(own_tables(data, TABLES))
-        self.place = place_at(self.data)
-        self.place.create_stores(["scripted"])
-
-    def open(self, data: str = "", **options: Any) -> Owner:
-        owner = Owner(data or self.data, **options)
-        self.callback(owner.store.close)
-        return owner
-
-    def effects(self, part: str = "prepare") -> list[int]:
-        rows = self.other.execute("SELECT number FROM effects WHERE part = %s ORDER BY 1", [part])
-        return [number for (number,) in rows]
-
-    def reader(self, service: Scripted | None = None):
-        return closing((service or Scripted()).reader(self.place.read_service("scripted")))
-
-    def audit(self, service: Scripted | None = None) -> ServiceAudit:
-        with self.reader(service) as reader:
-            return reader.audit()
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from release import gallery_orders
 from release.gallery import EVENT_DETAILS, Receipt
 from release.postgres_dumps import restore
 from release.reading import OF_2762885, contents, expected, folder, raytx, unpack
-from release.test_formats import WAIT_S, lost
+from release.stored_formats import WAIT_S, lost
 
 SEEN = {
     "failed_gather": "fallback ann gift",

@@ -19,7 +19,7 @@ from raytx.orchestrator.wire.records import DEFERRED_STAGE
 from raytx.serve import create_app
 from release.postgres_dumps import restore
 from release.reading import OF_315714B, changes, contents, expected, folder, raytx, unpack, wait_until_ended
-from release.test_formats import WAIT_S, lost
+from release.stored_formats import WAIT_S, lost
 
 APP = "release.campsite:app"
 SLEEPERS = {"bob": "bob", "cleo": "cleo", "sleeping child": "dan"}

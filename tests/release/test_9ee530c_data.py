@@ -17,7 +17,7 @@ from release import club
 from release.club import Member, rower, season
 from release.postgres_dumps import restore
 from release.reading import OF_9EE530C, contents, expected, folder, raytx, unpack, wait_until_ended
-from release.test_formats import WAIT_S, lost
+from release.stored_formats import WAIT_S, lost
 
 TICKS = ["season/2026-03-29T01:00:00Z", "season/2026-03-29T11:30:00Z"]
 

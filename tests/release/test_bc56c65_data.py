@@ -29,7 +29,7 @@ from release.reading import (
     unpack,
     wait_until_ended,
 )
-from release.test_formats import WAIT_S, lasting, lost
+from release.stored_formats import WAIT_S, lasting, lost
 
 # The step at which each trip stopped, and the state of that step.
 STOPPED = {

@@ -21,7 +21,7 @@ from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken
-from raytx.testing import Options, Simulator, Workload, explore, tell
+from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import invariants
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.step_checks import StepChecks
@@ -29,14 +29,7 @@ from raytx.testing.simulation.waits import wrong_events
 from raytx.testing.simulation.workload import Signal, sample_bodies
 from seeded.patching import Edit
 from simulation import generated
-
-
-def run_clean(simulator: Simulator, seeds: range) -> None:
-    explored = explore(simulator, seeds)
-    if explored.violation is not None:
-        run = simulator.shrink(explored.violation)
-        pytest.fail(f"seed {run.seed}: {run.options}\n{tell(run.trace)}\n{run.violation}")
-    assert explored.committed > 0
+from simulation.clean_runs import run_clean
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ import pytest
 from raytx import App, DefiniteError, Flow, Tx
 from simulation.club import Entry, ledger
 from simulation.club_cluster import driven
-from simulation.test_schedules import HOUR, NOON, schedule_of
+from simulation.scheduled_apps import HOUR, NOON, schedule_of
 
 
 async def take_long(tx: Tx, _entry: Entry) -> None:

@@ -12,7 +12,7 @@ from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.orchestrator.wire.messages import ActKind
 from simulation.club import Entry, booking
 from simulation.club_cluster import Driven, driven
-from simulation.test_starts import ADA, app_of
+from simulation.starting_apps import ADA, app_of
 
 PARENT, CHILD = (
     next(key for key in map(str, count()) if partition_of_key(key) % 2 == shard) for shard in (0, 1)

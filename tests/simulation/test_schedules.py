@@ -6,28 +6,16 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raytx import App, DefiniteError, Schedule
+from raytx import DefiniteError
 from raytx.orchestrator.shard import scheduler
 from raytx.orchestrator.wire.messages import ActKind, Tick
-from raytx.orchestrator.wire.records import Act, Begun, ScheduleMove, encode
+from raytx.orchestrator.wire.records import Act, Begun
 from raytx.testing import given
 from raytx.testing.simulation.horizon import schedule_states
 from raytx.testing.simulation.starts import missing_ticks
-from simulation.club import Entry, booking, ledger, seats
+from simulation.club import Entry, booking
 from simulation.club_cluster import Driven, driven, in_ms
-
-NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
-LATER = datetime(2040, 1, 1, tzinfo=UTC)
-DAY, HOUR = timedelta(days=1), timedelta(hours=1)
-
-
-def schedule_of(cron: str = "0 2 * * *", name: str = "nightly", **more) -> Schedule:
-    arguments = {"cron": cron, "input": lambda at: Entry(name=at.date().isoformat())} | more
-    return Schedule(name, arguments.pop("saga", booking), **arguments)
-
-
-def app_of(*schedules: Schedule) -> App:
-    return App(services=[ledger, seats], sagas=[booking], schedules=schedules)
+from simulation.scheduled_apps import DAY, HOUR, LATER, NOON, app_of, move, schedule_of
 
 
 def days_started(cluster: Driven) -> list[int]:
@@ -41,12 +29,6 @@ def report_of(cluster: Driven) -> dict:
 def confirm_clock(cluster: Driven) -> None:
     act = Act("", ActKind.RESUME, "ann", "", cluster.wall_ms, schedule="nightly")
     move(cluster, confirmed_ms=cluster.wall_ms, act=act, rewinds=True)
-
-
-def move(cluster: Driven, **fields) -> None:
-    call = cluster.client.call("log", "move_schedule", encode(ScheduleMove("nightly", **fields)))
-    cluster.run_as(cluster.client, cluster.client.loop.run, cluster.client.loop.create_task, call)
-    cluster.run_for()
 
 
 def test_a_daily_schedule_runs_once_a_day_for_a_year_of_mishaps() -> None:

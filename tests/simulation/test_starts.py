@@ -16,19 +16,12 @@ from raytx.testing.simulation.starts import repeated_effects
 from raytx.testing.simulation.waits import wrong_events
 from seeded.patching import Edit
 from simulation import club
+from simulation.clean_runs import run_clean
 from simulation.club import MONTH, Answer, Entry, Membership, answer, booking, ledger, seats
 from simulation.club_cluster import driven, in_ms
-from simulation.test_locks_and_flows import run_clean
+from simulation.starting_apps import ADA, app_of
 
 NEW_YEAR = datetime(2030, 1, 1, tzinfo=UTC)
-ADA = Entry(name="ada")
-
-
-def app_of(function, *others) -> App:
-    parent = Flow(
-        name="parent", input=Entry, run=function, services=[ledger, seats], example=club.example
-    )
-    return App(services=[ledger, seats], sagas=[parent, *others, *club.app.sagas])
 
 
 series = App(services=[ledger, seats], sagas=club.app.sagas)

@@ -11,7 +11,7 @@ from raytx.orchestrator.admin.undone_work import undone_work
 from raytx.orchestrator.wire.records import Act, ActKind
 from simulation.club import Entry
 from simulation.club_cluster import driven
-from simulation.test_schedules import DAY, HOUR, LATER, NOON, app_of, move, schedule_of
+from simulation.scheduled_apps import DAY, HOUR, LATER, NOON, app_of, move, schedule_of
 
 reply = Event("reply", Entry)
 

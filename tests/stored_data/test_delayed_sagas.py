@@ -7,7 +7,7 @@ from datetime import timedelta
 from raytx import App, Flow, Tx, connect
 from stored_data import clinic
 from stored_data.clinic import ANN, Visit, assert_audit_passes, read_log, settle, visit
-from stored_data.test_forget import forget, places_of
+from stored_data.erasing import forget, places_of
 
 RESULTS = {"take": {"text": f"a room for {ANN}"}, "pay": {"text": f"paid by {ANN}"}}
 

@@ -8,7 +8,7 @@ from raytx import App, Event, Flow, Tx, connect
 from raytx.orchestrator.admin.timeline import timeline
 from stored_data import clinic
 from stored_data.clinic import ANN, Note, Visit, assert_audit_passes, settle
-from stored_data.test_forget import forget, places_of
+from stored_data.erasing import forget, places_of
 
 symptom = Event("symptom", Note)
 

@@ -21,15 +21,7 @@ from raytx.orchestrator.values.exported import JsonValues
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import clinic
 from stored_data.clinic import ANN, BOB, ROOMS, Note, Visit, asleep, until, visit
-
-
-def exported(place, target, app=clinic.app, **options) -> dict[str, dict]:
-    made = export(place, app, target, **options)
-    return {
-        name: {one["key"]: one["value"] for one in map(json.loads, lines)}
-        for name, service in made.services.items()
-        for lines in [(target / service.file).read_text().splitlines()]
-    }
+from stored_data.exporting import exported
 
 
 def test_holds_of_sleepers_are_left_out_whether_or_not_the_deployment_runs(data, tmp_path) -> None:

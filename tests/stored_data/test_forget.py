@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
-import subprocess
 import typing
 from contextlib import closing
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -32,25 +30,10 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log import erasures
 from raytx.orchestrator.wire.erasure import REPLACEMENTS
 from raytx.orchestrator.wire.records import Record
-from raytx.testing.postgres_server import find_programs
 from stored_data import clinic
 from stored_data.clinic import ANN, BOB, answered, asleep, assert_audit_passes, settle, until, visit
+from stored_data.erasing import OF_ANN, forget, on_sqlite, places_of
 from unit.serve.api import caller
-
-OF_ANN = TransactionQuery(labels={"patient": ANN})
-on_sqlite = pytest.mark.parametrize("data", ["sqlite"], indirect=True)
-
-
-def places_of(text: str, data: str) -> list[str]:
-    """Return the database files that contain a text, or "dump" if a dump of PostgreSQL does."""
-    if "://" in data:
-        url, _, schema = data.partition("&schema=")
-        command = [str(Path(find_programs(), "pg_dump")), "--schema", schema, url]
-        dump = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-        return ["dump"] if text in dump or text.encode().hex() in dump else []
-    # Another process reads the files, because closing them here would release SQLite's locks.
-    command = ["grep", "-rlF", "--include=*.sqlite*", text, data]
-    return subprocess.run(command, capture_output=True, text=True, check=False).stdout.split()
 
 
 def history(client, email: str) -> None:
@@ -62,11 +45,6 @@ def history(client, email: str) -> None:
     cancelled = asleep(client, email).transaction
     Operator(client).cancel([cancelled], who="desk", reason=f"{email} has called")
     until(lambda: not client.transactions(TransactionQuery(state="open")).answer())
-
-
-def forget(client, selection=OF_ANN, timeout_s: float = 30, **more) -> list[tuple[str, str]]:
-    results = Operator(client, timeout_s).forget(selection, who="dpo", **more)
-    return [(one.done, one.code) for one in results]
 
 
 def test_no_trace_remains_and_keys_keep_their_outcomes(client, data) -> None:

@@ -17,8 +17,8 @@ from raytx.orchestrator.transaction_log import eraser
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import theatre
 from stored_data.clinic import ANN, assert_audit_passes, read_log, settle, until
-from stored_data.test_export import exported
-from stored_data.test_forget import forget, on_sqlite, places_of
+from stored_data.erasing import forget, on_sqlite, places_of
+from stored_data.exporting import exported
 from stored_data.theatre import asleep, lock_rows, pay, run, start, state_of
 
 

@@ -1,12 +1,12 @@
 import pytest
 
 from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
-from unit.actors.locking_rig import Rig
+from unit.actors.locking_rig import LockingRig
 
 
 @pytest.fixture
 def rig():
-    return Rig(MemoryEngine())
+    return LockingRig(MemoryEngine())
 
 
 @pytest.fixture(params=["memory", "sqlite", "postgres"])
@@ -15,7 +15,7 @@ def any_rig(request):
         engine = PostgresEngine(request.getfixturevalue("postgres").url)
     else:
         engine = SqliteEngine() if request.param == "sqlite" else MemoryEngine()
-    made = Rig(engine)
+    made = LockingRig(engine)
     yield made
     made.store.close()
     engine.close()

@@ -7,15 +7,16 @@ from contextlib import closing
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from conformance.engines import MemoryEngine
 from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.state import QueryState
 from raytx.actors.runtime.store import Retention, Store
-from raytx.orchestrator.wire.messages import Reply
+from raytx.orchestrator.wire.messages import Caution, Reply
 from unit.actors.scripted_services import NOW_MS, Vault, brief, commit, prepare, txn
 
 
-class Rig:
+class LockingRig:
     def __init__(self, engine) -> None:
         self.engine, self.service, self.retention = engine, Vault(), Retention()
         self.open()
@@ -63,3 +64,13 @@ class Rig:
         locks = self.runner.locks
         assert (locks.holding, locks.waiting, locks.locked_keys) == (0, 0, 0)
         assert self.store.lock_rows() == []
+
+
+def chained(number: int, *lines: str, **more):
+    return prepare(number, *lines, caution=Caution.NONE, **more)
+
+
+def rig_with(*lines: str) -> LockingRig:
+    rig = LockingRig(MemoryEngine())
+    rig.seed(*lines)
+    return rig

@@ -1,43 +1,30 @@
 """The service actor without Ray: wounds, inquiries about locks, snapshots, and sleeping flows."""
 
+# ruff: noqa: F811 - the tests take imported fixtures
+
 from __future__ import annotations
 
 import asyncio
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from raytx.actors.runtime import actor as actor_module
 from raytx.actors.runtime import inquirer, query_server, views
-from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.process import ServiceProcess
-from raytx.actors.runtime.store import Store
-from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
-from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.runtime.participant import ParticipantSpec
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
-from raytx.orchestrator.wire.messages import (
-    CommandBatch,
-    Committing,
-    Inquiry,
-    Position,
-    QueryBatch,
-    QueryReplyBatch,
-    QueryRequest,
-    ReplyBatch,
+from raytx.orchestrator.wire.messages import Committing, Inquiry, Position
+from unit.actors.isolation_rig import (
+    start,  # noqa: F401 - a fixture
+    until,
 )
-from raytx.orchestrator.wire.records import RedoReply, encode
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,
     Seen,
     Stack,
     Vault,
-    brief,
     commit,
     prepare,
     rollback,
@@ -45,116 +32,11 @@ from unit.actors.scripted_services import (
 )
 
 
-class Rig(ServiceProcess):
-    """An in-memory service process, which also fakes the log and the shards."""
-
-    def __init__(self, service) -> None:
-        super().__init__()
-        self.service, self.journal, self.now_ms, self.skipped_s = (
-            service,
-            Journal("shelf"),
-            NOW_MS,
-            0,
-        )
-        self.log: Position | None = Position(0, "", [])
-        self.decisions, self.sleeping, self.stamp = {}, set(), 0
-        self.routine, self.overdue = [], []
-        self.wall_ms = lambda: self.now_ms
-        self.monotonic_s = lambda: asyncio.get_running_loop().time() + self.skipped_s
-        self.actor = None
-
-    async def start(self, in_doubt_after_ms: int = 60_000) -> Rig:
-        if self.actor is not None:
-            await self.actor.close()
-        settings = make_settings(in_doubt_after_ms=in_doubt_after_ms).pack()
-        self.actor = ServiceActor(
-            ParticipantSpec("shelf", "", "", "t", "run", settings), self, self
-        )
-        await self.actor._opened.wait()
-        return self
-
-    def configure_logging(self, *_) -> None: ...
-
-    def open_quarantine(self, *_) -> None: ...
-
-    def load_service(self, _):
-        return self.service
-
-    def open_store(self, *_):
-        return Store(MemoryServiceTables(self.journal))
-
-    async def redo(self, *_):
-        return RedoReply([], 0, [])
-
-    async def register(self, *_):
-        return ""
-
-    async def position(self):
-        if self.log is None:
-            raise IndefiniteError(ErrorCode.UNREACHABLE, "no log")
-        return self.log
-
-    async def ask(self, inquiries):
-        self.overdue += inquiries
-        return self._answer(inquiries)
-
-    async def ask_holders(self, inquiries):
-        self.routine += inquiries
-        return self._answer(inquiries)
-
-    def _answer(self, inquiries):
-        asked = [inquiry.transaction for inquiry in inquiries]
-        commands = [self.decisions[one] for one in asked if one in self.decisions]
-        asleep = [one for one in asked if one in self.sleeping]
-        return [CommandBatch(1, "", "", commands, stamp=self.stamp, asleep=asleep)]
-
-    async def send(self, *commands, **more):
-        answer = await self.actor.exchange(
-            encode(CommandBatch(1, "s", "a", list(commands), **more))
-        )
-        return list(map(brief, msgspec.msgpack.decode(answer, type=ReplyBatch).replies))
-
-    async def read(self, sequence, *lines, committing=(), history=""):
-        """Return the values that a snapshot sees, or its error code."""
-        reply = await self.reply(Position(sequence, history, list(committing)), *lines)
-        return reply.code or decode_plain(reply.answer)["values"]
-
-    async def reply(self, position, *lines):
-        queries = [QueryRequest(1, "run", encode_plain({"lines": lines}))]
-        answer = await self.actor.query(encode(QueryBatch(1, queries, position)))
-        return msgspec.msgpack.decode(answer, type=QueryReplyBatch).replies[0]
-
-    async def status(self):
-        return msgspec.msgpack.decode(await self.actor.status())
-
-    async def metric(self, name):
-        return (await self.status())["figures"]["metrics"][name][0]["value"]
-
-
-@pytest.fixture
-async def start():
-    made = []
-
-    def make(service, **settings):
-        made.append(Rig(service))
-        return made[-1].start(**settings)
-
-    yield make
-    for rig in made:
-        await rig.actor.close()
-
-
 @pytest.fixture
 def events(monkeypatch):
     found = []
     monkeypatch.setattr(actor_module, "log_event", lambda name, **_: found.append(name))
     return found
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.002)
 
 
 def hold(number: int, name: str, step: str = "s"):

@@ -27,7 +27,7 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.records import encode
 from raytx.testing.benches import ServiceBench
-from unit.actors.test_actor import rig_of, txn  # noqa: F401 - a fixture
+from unit.actors.actor_rig import rig_of, txn  # noqa: F401 - a fixture
 
 ROUNDING = """
 import decimal

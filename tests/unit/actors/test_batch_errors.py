@@ -83,7 +83,7 @@ class Desk(Service):
         return NotYet("later") if request.what == "later" else Done(what=request.what)
 
 
-class Rig:
+class BatchRig:
     def __init__(self, path: Path) -> None:
         create_store(path, "desk")
         self.store = Store(SqliteServiceTables(path, "desk", "run"))
@@ -125,14 +125,14 @@ def work(
 
 
 @pytest.fixture
-def rig(tmp_path: Path) -> Iterator[Rig]:
-    made = Rig(tmp_path / "desk.sqlite")
+def rig(tmp_path: Path) -> Iterator[BatchRig]:
+    made = BatchRig(tmp_path / "desk.sqlite")
     yield made
     made.store.close()
 
 
 @pytest.mark.parametrize("what", ["disk", "damage"])
-def test_a_store_failure_fails_the_batch_and_writes_nothing(rig: Rig, what: str) -> None:
+def test_a_store_failure_fails_the_batch_and_writes_nothing(rig: BatchRig, what: str) -> None:
     with pytest.raises(type(RAISED[what])):
         rig.run(work(P, number=2), work(P, what))
     assert (rig.done, rig.row(1), rig.row(2)) == (None, None, None)
@@ -148,14 +148,14 @@ def test_a_store_failure_fails_the_batch_and_writes_nothing(rig: Rig, what: str)
     ],
 )
 def test_a_handler_that_raises_fails_only_its_own_step_and_writes_nothing(
-    rig: Rig, what: str, code: str, told: str
+    rig: BatchRig, what: str, code: str, told: str
 ) -> None:
     bad, good = rig.run(work(P, what), work(P, number=2))
     assert (bad.status, bad.code, bad.message.partition(" (")[0]) == (Status.ERROR, code, told)
     assert (good.status, rig.done, rig.row(1)) == (Status.YES, ["pen"], None)
 
 
-def test_an_unreadable_perform_is_refused_without_a_row(rig: Rig) -> None:
+def test_an_unreadable_perform_is_refused_without_a_row(rig: BatchRig) -> None:
     command = Command(txn(1), "s", F, 1, 1, "send", encode_plain({"what": 7}))
     (reply,) = rig.run(Work(command, "peer"))
     assert (reply.status, reply.code, rig.row(), rig.done) == (
@@ -167,7 +167,7 @@ def test_an_unreadable_perform_is_refused_without_a_row(rig: Rig) -> None:
     assert "what" in reply.message
 
 
-def test_a_perform_leaves_a_row_only_when_it_is_done(rig: Rig) -> None:
+def test_a_perform_leaves_a_row_only_when_it_is_done(rig: BatchRig) -> None:
     refused, later = rig.one(F, "no"), rig.one(F, "later")
     assert (refused.status, refused.code, refused.message) == (Status.NO, "NO", "not today")
     assert (later.status, later.message) == (Status.NOT_YET, "later")
@@ -183,7 +183,7 @@ def test_a_perform_leaves_a_row_only_when_it_is_done(rig: Rig) -> None:
     assert rig.done == ["pen"]
 
 
-def test_each_result_of_a_prepare_handler_maps_to_the_right_reply(rig: Rig) -> None:
+def test_each_result_of_a_prepare_handler_maps_to_the_right_reply(rig: BatchRig) -> None:
     later, refused = rig.one(P, "later"), rig.one(P, "no")
     assert (later.status, later.message) == (Status.NOT_YET, "later")
     assert (refused.status, refused.code, refused.message, rig.row().state) == (
@@ -201,7 +201,7 @@ def test_each_result_of_a_prepare_handler_maps_to_the_right_reply(rig: Rig) -> N
     ("kind", "operation", "status"), [(P, "book", Status.YES), (F, "call", Status.ACK)]
 )
 def test_the_external_call_runs_before_the_handler(
-    rig: Rig, kind: Kind, operation: str, status: Status
+    rig: BatchRig, kind: Kind, operation: str, status: Status
 ) -> None:
     assert rig.one(kind, operation=operation) is None
     assert (rig.row() and rig.row().state, rig.done) == (
@@ -214,7 +214,7 @@ def test_the_external_call_runs_before_the_handler(
     assert rig.one(kind, operation=operation).status is status
 
 
-def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: Rig) -> None:
+def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: BatchRig) -> None:
     assert rig.one(P).status is Status.YES
     rig.runner = BatchRunner("desk", {}, rig.store)
     refused = rig.one(P, number=2)
@@ -238,7 +238,7 @@ def test_a_removed_operation_is_refused_at_prepare_and_an_error_afterwards(rig: 
 
 @pytest.mark.parametrize(("kind", "operation"), [(P, "send"), (F, "hold")])
 def test_an_operation_of_the_wrong_kind_counts_as_unknown(
-    rig: Rig, kind: Kind, operation: str
+    rig: BatchRig, kind: Kind, operation: str
 ) -> None:
     reply = rig.one(kind, operation=operation)
     assert reply.status is (Status.NO if kind is P else Status.ERROR)
@@ -246,7 +246,7 @@ def test_an_operation_of_the_wrong_kind_counts_as_unknown(
     assert rig.done is None
 
 
-def test_commit_and_rollback_get_request_and_vote_from_the_row(rig: Rig) -> None:
+def test_commit_and_rollback_get_request_and_vote_from_the_row(rig: BatchRig) -> None:
     rig.run(work(P, number=1), work(P, "cup", number=2))
     commit, rollback = rig.run(work(C, number=1), work(R, number=2))
     assert (commit.status, commit.result, rollback.status, rollback.result) == (
@@ -262,7 +262,7 @@ def test_commit_and_rollback_get_request_and_vote_from_the_row(rig: Rig) -> None
     assert (rig.row(1).prepared_ms, rig.row(1).finished_ms) == (NOW_MS, NOW_MS)
 
 
-def test_one_batch_can_prepare_and_finish_a_step(rig: Rig) -> None:
+def test_one_batch_can_prepare_and_finish_a_step(rig: BatchRig) -> None:
     replies = rig.run(work(P), work(C), work(C), work(P))
     assert [r.status for r in replies] == [Status.YES, Status.ACK, Status.ACK, Status.YES]
     assert rig.row().state is RowState.COMMITTED
@@ -270,7 +270,7 @@ def test_one_batch_can_prepare_and_finish_a_step(rig: Rig) -> None:
     assert (rollback.status, late.status, late.code) == (Status.ACK, Status.NO, "E_LATE_PREPARE")
 
 
-def test_the_highest_epoch_in_a_batch_applies_to_the_whole_batch(rig: Rig) -> None:
+def test_the_highest_epoch_in_a_batch_applies_to_the_whole_batch(rig: BatchRig) -> None:
     both = rig.run(work(P, number=1, epoch=1), work(P, number=2, epoch=2))
     replies = {reply.transaction: (reply.status, reply.code) for reply in both}
     assert replies == {txn(1): (Status.FENCED, "E_FENCED"), txn(2): (Status.YES, "")}
@@ -278,7 +278,7 @@ def test_the_highest_epoch_in_a_batch_applies_to_the_whole_batch(rig: Rig) -> No
     assert rig.one(P, number=3, epoch=1).status is Status.FENCED
 
 
-def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: Rig) -> None:
+def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: BatchRig) -> None:
     command = Command("not an id", "s", P, 1, 9, "hold", b"")
     (reply,) = rig.run(Work(command, "peer"))
     assert (reply.status, reply.code, rig.store.epochs()) == (
@@ -289,7 +289,7 @@ def test_an_invalid_id_is_a_violation_and_does_not_raise_the_epoch(rig: Rig) -> 
     assert "id is invalid" in reply.message
 
 
-def test_a_batch_that_only_raises_the_epoch_is_durable(rig: Rig) -> None:
+def test_a_batch_that_only_raises_the_epoch_is_durable(rig: BatchRig) -> None:
     assert rig.one(C, epoch=4).status is Status.VIOLATION
     assert rig.store.epochs() == {7: 4}
     sequence = rig.store.tables.database.sequence
@@ -298,7 +298,7 @@ def test_a_batch_that_only_raises_the_epoch_is_durable(rig: Rig) -> None:
     assert rig.store.tables.database.sequence == sequence
 
 
-def test_an_epoch_is_stored_by_the_next_batch_if_its_first_write_failed(rig: Rig) -> None:
+def test_an_epoch_is_stored_by_the_next_batch_if_its_first_write_failed(rig: BatchRig) -> None:
     with pytest.raises(StoreError):
         rig.run(work(P, "disk", epoch=3))
     rig.runner.reload()
@@ -307,7 +307,7 @@ def test_an_epoch_is_stored_by_the_next_batch_if_its_first_write_failed(rig: Rig
     assert rig.store.epochs() == {7: 3}
 
 
-def test_a_running_batch_reports_its_progress(rig: Rig) -> None:
+def test_a_running_batch_reports_its_progress(rig: BatchRig) -> None:
     seen: list[int] = []
 
     class Watched(Desk):
@@ -323,7 +323,7 @@ def test_a_running_batch_reports_its_progress(rig: Rig) -> None:
     assert (seen[3:], rig.runner.handled) == ([0], 1)
 
 
-def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: Rig) -> None:
+def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: BatchRig) -> None:
     rig.run(work(P, number=1), work(P, number=2))
     replies = rig.run(
         work(P, number=3),
@@ -345,7 +345,7 @@ def test_on_a_full_disk_new_steps_are_refused_and_open_ones_finish(rig: Rig) -> 
     assert (rig.row(3), rig.row(4), rig.row(5).state) == (None, None, RowState.ROLLED_BACK)
 
 
-def test_a_result_of_the_wrong_type_is_a_service_error(rig: Rig) -> None:
+def test_a_result_of_the_wrong_type_is_a_service_error(rig: BatchRig) -> None:
     class Wrong(Desk):
         def _do(self, state: State, request: Order) -> Done | Refused | NotYet:
             return Order(what="x")  # type: ignore[return-value]
@@ -360,7 +360,7 @@ def test_a_result_of_the_wrong_type_is_a_service_error(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("request_", [b"\xc1", b"\xa1\xff"])
-def test_a_request_that_is_not_msgpack_is_refused_durably(rig: Rig, request_: bytes) -> None:
+def test_a_request_that_is_not_msgpack_is_refused_durably(rig: BatchRig, request_: bytes) -> None:
     (reply,) = rig.run(Work(Command(txn(1), "s", P, 1, 1, "hold", request_), "peer"))
     assert (reply.status, reply.code, rig.row().state) == (
         Status.NO,
@@ -370,7 +370,7 @@ def test_a_request_that_is_not_msgpack_is_refused_durably(rig: Rig, request_: by
     assert "not msgpack" in reply.message
 
 
-def test_a_cached_request_is_used_only_for_its_own_row(rig: Rig) -> None:
+def test_a_cached_request_is_used_only_for_its_own_row(rig: BatchRig) -> None:
     """If the row has been rewritten, its own request is decoded instead of the cached one."""
     rig.one(P)
     row = rig.row()

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.orchestrator.wire.messages import Status, first_execution
+from unit.actors.locking_rig import chained, rig_with
 from unit.actors.scripted_services import brief, commit, prepare, rollback, txn
-from unit.actors.test_chains import chained, rig_with
 
 
 def test_a_voided_entry_without_steps_does_not_become_a_waiter() -> None:

@@ -8,7 +8,6 @@ from itertools import count, cycle, islice
 import pytest
 from msgspec.structs import replace
 
-from conformance.engines import MemoryEngine
 from raytx.actors.runtime import batch
 from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.locking.changes import decided_writes
@@ -16,7 +15,7 @@ from raytx.actors.runtime.locking.locks import CHAIN_MAX
 from raytx.actors.runtime.locking.runner import SLICE_MS
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.messages import Caution, Committing, Status, first_execution
-from unit.actors.locking_rig import Rig
+from unit.actors.locking_rig import chained, rig_with
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,
@@ -29,18 +28,8 @@ from unit.actors.scripted_services import (
 )
 
 
-def chained(number: int, *lines: str, **more):
-    return prepare(number, *lines, caution=Caution.NONE, **more)
-
-
 def conditions(reply) -> set[int]:
     return {int(transaction[-10:], 16) for transaction, _ in reply.after}
-
-
-def rig_with(*lines: str) -> Rig:
-    rig = Rig(MemoryEngine())
-    rig.seed(*lines)
-    return rig
 
 
 def test_a_step_runs_on_pending_writes_and_its_vote_names_the_last_writer() -> None:

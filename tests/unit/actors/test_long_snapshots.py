@@ -12,22 +12,22 @@ from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Position, QueryBatch, QueryReplyBatch, QueryRequest
 from raytx.orchestrator.wire.records import encode
+from unit.actors.isolation_rig import IsolationRig, start, until
 from unit.actors.scripted_services import Script, Seen, Vault, commit, prepare
-from unit.actors.test_actor_isolation import Rig, start, until
 
 __all__ = ["start"]
 
 BEFORE = [{"a": 1, "b": 1}]
 
 
-async def ask(rig: Rig, count: int, sequence: int = 1) -> list:
+async def ask(rig: IsolationRig, count: int, sequence: int = 1) -> list:
     queries = [QueryRequest(n, "run", encode_plain({"lines": ["scan"]})) for n in range(count)]
     answer = await rig.actor.query(encode(QueryBatch(1, queries, Position(sequence, "", []))))
     replies = msgspec.msgpack.decode(answer, type=QueryReplyBatch).replies
     return [one.code or decode_plain(one.answer)["values"] for one in replies]
 
 
-async def write(rig: Rig, number: int, *lines: str) -> None:
+async def write(rig: IsolationRig, number: int, *lines: str) -> None:
     """Commit at position `number`, and let the undo log forget all earlier positions."""
     await rig.send(prepare(number, *lines), stamp=number)
     rig.now_ms += views.UNDO_MS + 1
@@ -35,7 +35,7 @@ async def write(rig: Rig, number: int, *lines: str) -> None:
 
 
 @pytest.fixture
-async def rig(start, monkeypatch) -> Rig:
+async def rig(start, monkeypatch) -> IsolationRig:
     monkeypatch.setattr(query_server, "PART_QUERIES_MAX", 2)
     monkeypatch.setattr(query_server, "PART_S_MAX", 3_600)
     made = await start(Vault())
@@ -45,7 +45,7 @@ async def rig(start, monkeypatch) -> Rig:
 
 
 async def test_later_parts_of_a_snapshot_see_the_same_state_after_the_undo_log_advances(
-    rig: Rig,
+    rig: IsolationRig,
 ) -> None:
     assert await ask(rig, 4) == [BEFORE, BEFORE, ErrorCode.NOT_READY, ErrorCode.NOT_READY]
     await write(rig, 2, "put a 2", "del b", "put c 2")
@@ -54,7 +54,7 @@ async def test_later_parts_of_a_snapshot_see_the_same_state_after_the_undo_log_a
     assert await ask(rig, 1, sequence=3) == [[{"a": 3, "c": 2}]]
 
 
-async def test_the_view_of_a_disconnected_client_is_dropped(rig: Rig, monkeypatch) -> None:
+async def test_the_view_of_a_disconnected_client_is_dropped(rig: IsolationRig, monkeypatch) -> None:
     monkeypatch.setattr(query_server, "VIEW_KEPT_S", 0)
     await ask(rig, 4)
     await write(rig, 2, "put a 2")
@@ -62,20 +62,22 @@ async def test_the_view_of_a_disconnected_client_is_dropped(rig: Rig, monkeypatc
     assert await ask(rig, 4) == [ErrorCode.EXPIRED] * 4
 
 
-async def test_a_kept_view_expires_when_batches_no_longer_update_it(rig: Rig) -> None:
+async def test_a_kept_view_expires_when_batches_no_longer_update_it(rig: IsolationRig) -> None:
     await ask(rig, 4)
     rig.skipped_s, rig.log = views.UNDO_IDLE_S + 1, Position(2, "", [])
     await write(rig, 2, "put a 2")
     assert await ask(rig, 2) == [ErrorCode.EXPIRED] * 2
 
 
-async def test_a_snapshot_part_ends_at_its_time_limit(rig: Rig, monkeypatch) -> None:
+async def test_a_snapshot_part_ends_at_its_time_limit(rig: IsolationRig, monkeypatch) -> None:
     monkeypatch.setattr(query_server, "TURN_S", 0)
     monkeypatch.setattr(query_server, "PART_S_MAX", 0)
     assert await ask(rig, 2) == [BEFORE, ErrorCode.NOT_READY]
 
 
-async def test_other_queries_are_interleaved_with_a_long_snapshot(rig: Rig, monkeypatch) -> None:
+async def test_other_queries_are_interleaved_with_a_long_snapshot(
+    rig: IsolationRig, monkeypatch
+) -> None:
     monkeypatch.setattr(query_server, "TURN_S", 0)
     monkeypatch.setattr(query_server, "PART_QUERIES_MAX", 50)
     long, short = (asyncio.create_task(ask(rig, count)) for count in (50, 1))

@@ -36,7 +36,7 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.records import encode
 from raytx.testing.benches import ServiceBench
-from unit.actors.test_actor import OneLoop, Owner, txn
+from unit.actors.actor_rig import OneLoop, Owner, txn
 
 
 class Owned(BaseModel):

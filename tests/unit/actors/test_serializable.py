@@ -20,7 +20,7 @@ from raytx.orchestrator.limits import LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
 from raytx.orchestrator.storage.tables import ServiceChanges, StoreFullError
 from raytx.orchestrator.wire.messages import Caution, Committing, Inquiry, Position, first_execution
 from raytx.testing.benches import ServiceBench
-from unit.actors.locking_rig import Rig
+from unit.actors.locking_rig import LockingRig
 from unit.actors.scripted_services import (
     NOW_MS,
     Stack,
@@ -347,7 +347,7 @@ def test_an_oversized_step_is_refused_without_affecting_other_steps(rig) -> None
 
 def test_a_damaged_lock_row_is_refused_and_audited() -> None:
     with closing(SqliteEngine()) as engine:
-        rig = Rig(engine)
+        rig = LockingRig(engine)
         rig.send(prepare(1, "put a 1"))
         tables = rig.store.tables
         (row,) = tables.lock_rows()

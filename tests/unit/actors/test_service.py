@@ -3,7 +3,6 @@
 from typing import Any
 
 import pytest
-from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import BatchRunner, Work
 from raytx.actors.runtime.state import BatchState, OperationState
@@ -20,64 +19,12 @@ from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status
 from raytx.testing.benches import ServiceBench
+from unit.actors.vault import Held, Hold, Vault
 
 P, C, R, F = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
 
 
-class Hold(BaseModel):
-    amount: int
-
-
-class Held(BaseModel):
-    left: int
-
-
-class Vault(Service):
-    """Holds an amount at prepare and takes it at commit."""
-
-    name = "vault"
-
-    def prepare_hold(self, state: State, request: Hold) -> Held | Refused | NotYet:
-        state["tried"] = state.get("tried", 0) + 1
-        if request.amount == 13:
-            raise RuntimeError("the card number is 4111111111111111")
-        if request.amount == 0:
-            return NotYet("later")
-        free = state.get("balance", 100) - state.get("held", 0)
-        if request.amount > free:
-            return Refused("SHORT", f"{request.amount - free} short")
-        state["held"] = state.get("held", 0) + request.amount
-        return Held(left=free - request.amount)
-
-    def commit_hold(self, state: State, request: Hold, result: Held) -> None:
-        assert result.left >= 0
-        state["held"] -= request.amount
-        state["balance"] = state.get("balance", 100) - request.amount
-
-    def rollback_hold(self, state: State, request: Hold, result: Held) -> None:
-        assert result.left >= 0
-        state["held"] -= request.amount
-
-    def perform_tell(self, state: State, request: Hold) -> Held | Refused | NotYet:
-        if request.amount < 0:
-            return Refused("NOBODY", "nobody to tell")
-        state["told"] = state.get("told", 0) + 1
-        return Held(left=request.amount)
-
-    async def ask_slow(self, request: Hold) -> int:
-        return request.amount * 2
-
-    def prepare_slow(self, state: State, request: Hold, answer: int) -> Held:
-        assert answer == request.amount * 2
-        state["answer"] = answer
-        return Held(left=answer)
-
-    def commit_slow(self, state: State, request: Hold, result: Held) -> None: ...
-
-    def rollback_slow(self, state: State, request: Hold, result: Held) -> None: ...
-
-
-class Rig:
+class ServiceRig:
     def __init__(self, path):
         self.path = path
         service = Vault()
@@ -106,7 +53,7 @@ class Rig:
 
 @pytest.fixture
 def rig(tmp_path):
-    made = Rig(tmp_path / "vault.sqlite")
+    made = ServiceRig(tmp_path / "vault.sqlite")
     yield made
     made.store.close()
 

@@ -1,57 +1,30 @@
 """A service's database: what it stores, refuses and purges."""
 
+# ruff: noqa: F811 - the tests take imported fixtures
+
 import sqlite3
 
 import msgspec
 import pytest
 
 from raytx.actors.runtime.cache import LruCache, RecentIds
-from raytx.actors.runtime.ledger import RowState, finished, prepared, tombstone
+from raytx.actors.runtime.ledger import RowState, finished, tombstone
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.store_reader import StoreReader
-from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import ServiceAudit, StepState
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
-from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX, SqliteServiceTables
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind
-
-
-def txn(number):
-    return make_id(number, 1, 1, number)
-
-
-def command(number, kind=Kind.PREPARE):
-    return Command(txn(number), "pay", kind, 1, 1, "hold", encode_plain({"n": number}))
-
-
-def held(number):
-    return prepared(command(number), encode_plain({"ok": True}), 5)
-
-
-@pytest.fixture
-def path(tmp_path):
-    path = tmp_path / "vault.sqlite"
-    create_store(path, "vault")
-    return path
-
-
-@pytest.fixture
-def store(path):
-    opened = Store(SqliteServiceTables(path, "vault", "run"))
-    yield opened
-    opened.close()
-
-
-def put(store, rows, values=None, epochs=None, retention=None):
-    store.begin()
-    rows = {(row.transaction, row.step): row for row in rows}
-    if retention is not None:
-        store.retain(retention)
-    store.write(rows, store.load(rows), values or {}, epochs or {})
-    store.commit(rows, values or {})
+from raytx.orchestrator.wire.messages import Kind
+from unit.actors.store_bench import (
+    command,
+    held,
+    path,  # noqa: F401 - a fixture
+    purging,
+    put,
+    store,  # noqa: F401 - a fixture
+    txn,
+)
 
 
 def tamper(path, sql):
@@ -400,16 +373,6 @@ def test_purge_is_bounded_per_batch_and_terminates(store):
         left.append(rows)
     assert left[0] == count - PURGE_ROWS_MAX
     assert left[-1] == 0
-
-
-def purging(store, retention, batches=1):
-    """Run empty batches."""
-    for _ in range(batches):
-        store.begin()
-        store.retain(retention)
-        store.write({}, {}, {}, {})
-        store.commit({}, {})
-    return {txn for (txn,) in store.tables.database.connection.execute("SELECT txn FROM ledger")}
 
 
 def test_a_row_that_was_open_during_a_purge_is_purged_once_it_finishes(store):

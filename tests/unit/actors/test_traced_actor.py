@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.trace_context import span_id_of
-from unit.actors.test_actor import message, purse, rig_of, txn
+from unit.actors.actor_rig import message, purse, rig_of, txn
 
 # Re-export the fixture.
 __all__ = ["rig_of"]

@@ -15,7 +15,7 @@ from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.messages import Caution, Committing, Position, first_execution
-from unit.actors.locking_rig import Rig
+from unit.actors.locking_rig import LockingRig
 from unit.actors.scripted_services import commit, prepare, rollback, txn
 
 
@@ -25,7 +25,7 @@ def first(command, **changes):
 
 @pytest.fixture
 def rig():
-    return Rig(MemoryEngine())
+    return LockingRig(MemoryEngine())
 
 
 def lose_power(rig):
@@ -117,7 +117,7 @@ def test_an_entry_stays_stored_when_the_next_shard_runs_it_again(rig):
 
 
 async def test_an_erasure_waits_for_a_carried_vote_whose_rollback_would_store_it():
-    rig, writer = Rig(engine := SqliteEngine()), Writer("test", pytest.fail)
+    rig, writer = LockingRig(engine := SqliteEngine()), Writer("test", pytest.fail)
     with closing(engine), closing(rig.store), closing(writer):
         rig.send(prepare(1, "put a 1", caution=Caution.NONE))
         erasing = partial(erase, rig.store, rig.runner, writer, EraseRequest([txn(1)]))

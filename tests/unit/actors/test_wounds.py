@@ -11,8 +11,8 @@ from msgspec.structs import replace
 from raytx.actors.runtime.batch import Work, run_batch
 from raytx.actors.runtime.locking.wounds import WoundSender
 from raytx.orchestrator.wire.messages import Inquiry
+from unit.actors.locking_rig import chained, rig_with
 from unit.actors.scripted_services import NOW_MS, commit, prepare, rollback, txn
-from unit.actors.test_chains import chained, rig_with
 
 
 def about(number: int, key: str, *, wound: bool) -> Inquiry:

@@ -1,3 +1,5 @@
+# ruff: noqa: F811 - the tests take imported fixtures
+
 from __future__ import annotations
 
 import importlib.util
@@ -8,20 +10,11 @@ import pytest
 from typer.testing import CliRunner
 
 from built_commands import build_cli
-from raytx.actors.shop import app as shop
 from raytx.cli import web
 from raytx.console.security import AccessToken
-from raytx.orchestrator.storage.data_directory import DataDirectory
+from unit.cli.empty_deployment import data  # noqa: F401 - a fixture
 
 SERVED = {}
-
-
-@pytest.fixture(scope="module")
-def data(tmp_path_factory):
-    directory = DataDirectory(tmp_path_factory.mktemp("command") / "data")
-    directory.prepare()
-    directory.create_stores(shop.by_service)
-    return directory.path
 
 
 @pytest.fixture

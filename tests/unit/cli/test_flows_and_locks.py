@@ -25,7 +25,7 @@ from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.transaction_log.reader import LogReader
-from unit.cli.test_operate import Client, outcome, run
+from unit.cli.operator_commands import Client, outcome, run
 from unit.console import market
 from unit.console.market import (
     AWAKE,

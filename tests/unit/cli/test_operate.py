@@ -6,18 +6,14 @@ import json
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
-from typer.testing import CliRunner
 
-from built_commands import build_cli
-from raytx.actors.shop import app as shop
 from raytx.cli.operate import default_operator, exit_code
 from raytx.orchestrator.admin.operator import ActionStatus, Operator
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
+from raytx.orchestrator.client.handle import OutcomeKind
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -36,9 +32,7 @@ from raytx.orchestrator.wire.records import (
     Parked,
     TakeRequest,
 )
-
-NOW_MS = 1_763_836_800_000
-UNDECIDED, PARKED = make_id(NOW_MS, 7, 1, 1), make_id(NOW_MS + 1, 7, 1, 2)
+from unit.cli.operator_commands import NOW_MS, PARKED, UNDECIDED, Client, outcome, run
 
 
 @pytest.fixture
@@ -64,37 +58,6 @@ def data(tmp_path: Path) -> Path:
         )
         store.pause(Act("", ActKind.PAUSE, "bob", "repairs", NOW_MS, service="payment"), NOW_MS)
     return directory.path
-
-
-def run(*arguments: object) -> Any:
-    return CliRunner().invoke(build_cli("actors.orders:app"), [str(one) for one in arguments])
-
-
-class Client:
-    """A fake client with only the methods that `Operator` uses, and scripted answers."""
-
-    def __init__(self, data: Path, *answers: Outcome | Exception) -> None:
-        record = SimpleNamespace(services=list(shop.by_service), input_shapes={})
-        self.deployment = SimpleNamespace(data_dir=data, app=shop, record=record)
-        self.acts: list[tuple[Any, ...]] = []
-        self.abandoned: list[Handle] = []
-        self._answers = list(answers)
-
-    def act(
-        self, kind: ActKind, transaction: str, *, who: str, reason: str, step: str = ""
-    ) -> Handle:
-        self.acts.append((kind, transaction, who, reason, step))
-        handle = Handle("", 1, lambda one: one)
-        answer = self._answers.pop(0)
-        handle.settle(*((answer, None) if isinstance(answer, Outcome) else (None, answer)))
-        return handle
-
-    def abandon(self, handle: Handle) -> None:
-        self.abandoned.append(handle)
-
-
-def outcome(kind: OutcomeKind, message: str = "") -> Outcome:
-    return Outcome(PARKED, "", kind, message=message)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from built_commands import build_cli
 from raytx.cli import web
 from raytx.orchestrator.client import client as client_module
 from raytx.serve import app as app_module
-from unit.cli.test_console import data  # noqa: F401 - a fixture
+from unit.cli.empty_deployment import data  # noqa: F401 - a fixture
 
 TOKEN = "t" * 40
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"

@@ -27,6 +27,7 @@ from unit.console.market import (
     WITH_ITEM,
     lock_wait,
 )
+from unit.console.page_text import read, send, text_of
 from unit.console.site import (
     BEGAN_MS,
     HOSTILE,
@@ -58,25 +59,6 @@ def site(directory):
     ]
     found.link.attach(status_of("service-wallet", lock_waits=waits))
     return found
-
-
-def text_of(page: str) -> str:
-    return " ".join(html.unescape(re.sub(r"<[^>]+>", " ", page)).split())
-
-
-def read(site, address: str) -> str:
-    answer = site.browser().get(address)
-    assert answer.status_code == 200, answer.text
-    return answer.text
-
-
-def send(site, transaction: str, event: str, fields: dict[str, str], **form: str):
-    browser, address = site.browser(), f"/transactions/{transaction}/events/{event}"
-    page = browser.get(address).text
-    hidden = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', page))
-    return browser.post(
-        address, data=hidden | form | {f"field.{name}": text for name, text in fields.items()}
-    )
 
 
 @pytest.mark.parametrize(

@@ -1,48 +1,16 @@
 """The console and the audit on a log with started transactions, received events and schedules."""
 
 import pytest
-from pydantic import SecretStr
 
 from raytx.console.security import Access
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.wire.messages import FlowWait, Parent
-from raytx.orchestrator.wire.records import (
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    FlowEnd,
-    LoggedStep,
-    Signalled,
-    Staged,
-    encode,
-)
-from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep
+from raytx.orchestrator.wire.records import Ended, Staged
 from unit.console import market
-from unit.console.site import BEGAN_MS, HOSTILE, ConsoleSite, status_of, transaction_id, write_log
-from unit.console.test_flows_and_locks import read, send, text_of
-
-PARENT, CHILD, RECEIVER = map(transaction_id, range(3))
-INPUT = encode_plain({"order_id": "next", "card": SecretStr("canary")})
-LATER_MS = BEGAN_MS + 10**12
-
-
-def flow(txn: str, key: str, **fields) -> Begun:
-    return Begun(
-        txn, key, b"f", "checkout", 1, INPUT, BEGAN_MS, LATER_MS, 1, is_flow=True, **fields
-    )
-
-
-def parent_records(key: str = HOSTILE) -> list:
-    request = encode(StartStep(key, "checkout", INPUT, LATER_MS))
-    end = FlowEnd(performs=[LoggedStep("start", OWN_SERVICE, "start", request=request)])
-    return [
-        flow(PARENT, "parent"),
-        Signalled(PARENT, "approval", "", encode_plain({}), "", BEGAN_MS),
-        Decided(PARENT, Decision.COMMIT, BEGAN_MS, commits=[], flow=end),
-    ]
+from unit.console.page_text import read, send, text_of
+from unit.console.site import BEGAN_MS, HOSTILE, ConsoleSite, status_of, write_log
+from unit.console.started_records import CHILD, LATER_MS, PARENT, RECEIVER, flow, parent_records
 
 
 @pytest.fixture

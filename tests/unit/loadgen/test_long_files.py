@@ -15,7 +15,7 @@ import pytest
 from raytx.loadgen.clients.arrivals import Arrivals, read_arrivals
 from raytx.loadgen.load_plan import LoadPlan, prepare
 from raytx.loadgen.workloads.online_retail_csv import ORDERS_AHEAD, read_trace
-from unit.loadgen.test_trace_forms import HEADER, save, text, typed
+from unit.loadgen.order_files import HEADER, save, text, typed
 from unit.loadgen.workbook_file import write_workbook
 
 LINES, WANTED = 3, 50

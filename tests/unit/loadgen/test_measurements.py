@@ -19,7 +19,7 @@ from raytx.loadgen.load import describe
 from raytx.loadgen.workloads.baskets import Basket, Line
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, ShopWorkload
 from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
-from unit.loadgen.test_closed_loop import ImmediateClient
+from unit.loadgen.immediate_client import ImmediateClient
 
 COMMITTED = Outcome("t", "k", OutcomeKind.COMMITTED)
 LATENCIES = (900, 1_000, 1_500, 5_000, 44_000, 1_000_000)

@@ -9,7 +9,6 @@ import lzma
 import os
 import threading
 import zipfile
-from datetime import datetime
 
 import pytest
 
@@ -18,50 +17,8 @@ from raytx.loadgen.tables.table import TableFormat
 from raytx.loadgen.workloads.baskets import Line
 from raytx.loadgen.workloads.online_retail_csv import UNKNOWN_COUNTRY, Skipped, read_trace
 from raytx.orchestrator.errors import DefiniteError
+from unit.loadgen.order_files import HEADER, ROWS, save, text, typed
 from unit.loadgen.workbook_file import write_workbook
-
-HEADER = [
-    "InvoiceNo",
-    "StockCode",
-    "Description",
-    "Quantity",
-    "InvoiceDate",
-    "UnitPrice",
-    "CustomerID",
-    "Country",
-]
-ROWS = [
-    ["700001", "10002", "INFLATABLE GLOBE", "48", "2011-03-13 09:05:00", "0.85", "14001", "France"],
-    [
-        "700001",
-        "21791A",
-        "GAME, FOUR PLAYERS",
-        "24",
-        "2011-03-13 09:05:00",
-        "1250.25",
-        "14001",
-        "France",
-    ],
-    ["700002", "22326", "LUNCH BOX", "1200", "2011-03-14 10:10:00", "4.95", "", "Norway"],
-    [
-        "C700003",
-        "10002",
-        "INFLATABLE GLOBE",
-        "-6",
-        "2011-03-15 11:00:00",
-        "0.85",
-        "14001",
-        "France",
-    ],
-    ["700004", "22326", "LUNCH BOX", "1200", "2011-03-16 12:00:00", "4.95", "14002", "Norway"],
-]
-
-
-def text(rows=ROWS, header=HEADER, separator=",", end="\n", quote=None):
-    def cell(value):
-        return f'"{value}"' if separator in value or quote else value
-
-    return end.join(separator.join(map(cell, row)) for row in [header, *rows]) + end
 
 
 def column(index, change, rows=ROWS):
@@ -72,12 +29,6 @@ def found(path, **options):
     trace = read_trace(path, **options)
     orders = [(one.invoice, one.customer, one.country, one.lines) for one in trace.baskets]
     return orders, trace.credit_notes, trace.skipped
-
-
-def save(tmp_path, content, name="orders.csv"):
-    path = tmp_path / name
-    path.write_bytes(content if isinstance(content, bytes) else content.encode())
-    return path
 
 
 @pytest.fixture
@@ -254,16 +205,6 @@ def test_a_missing_value_is_not_read_as_a_customer_country_or_number(tmp_path, e
 
 def test_the_country_code_na_is_not_a_missing_value(tmp_path):
     assert read_trace(save(tmp_path, text(column(7, lambda _: "NA")))).baskets[0].country == "NA"
-
-
-def typed(row):
-    numbers = [
-        float(row[3]),
-        datetime.fromisoformat(row[4]),
-        float(row[5]),
-        float(row[6]) if row[6] else None,
-    ]
-    return [row[0] if row[0][0] == "C" else int(row[0]), row[1], row[2], *numbers, row[7]]
 
 
 def test_a_workbook_gives_the_same_orders_as_a_text_file(tmp_path, expected):

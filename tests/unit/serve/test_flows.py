@@ -1,5 +1,7 @@
 """Flows, events, queries and snapshots over HTTP, with a real client of a simulated cluster."""
 
+# ruff: noqa: F811 - the tests take imported fixtures
+
 from __future__ import annotations
 
 import asyncio
@@ -9,26 +11,17 @@ from typing import Any
 import pytest
 from openapi_spec_validator import validate
 
-from unit.orchestrator.client.market import Market, open_market
+from unit.orchestrator.client.market import Market
 from unit.serve.api import caller
-
-PLACE, TRANSFER = "/v1/sagas/place/transactions", "/v1/sagas/transfer/transactions"
-BY_KEY = "/v1/transactions/events/approval?key=k"
-BALANCE = "/v1/services/north/queries/balance"
-YES, KEY = {"isApproved": True}, {"Idempotency-Key": "k"}
-
-
-@pytest.fixture
-async def market() -> AsyncIterator[Market]:
-    async def pass_time() -> None:
-        while True:
-            found.run(5)
-            await asyncio.sleep(0)
-
-    with open_market() as found:
-        clock = asyncio.create_task(pass_time())
-        yield found
-        clock.cancel()
+from unit.serve.served_market import (
+    BALANCE,
+    BY_KEY,
+    KEY,
+    PLACE,
+    TRANSFER,
+    YES,
+    market,  # noqa: F401 - a fixture
+)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from raytx.serve.tokens import read_tokens
 from raytx.serve.webhooks import _signers
 from unit.orchestrator.client.market import app
 from unit.serve.api import ID, caller
-from unit.serve.test_flows import BALANCE, BY_KEY, KEY, PLACE, TRANSFER, YES, market  # noqa: F401
+from unit.serve.served_market import BALANCE, BY_KEY, KEY, PLACE, TRANSFER, YES, market  # noqa: F401
 
 SECRET, NEWER, ADMIN = "s" * 32, "n" * 32, "a" * 32
 

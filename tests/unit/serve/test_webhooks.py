@@ -1,5 +1,7 @@
 """Outcomes reach the configured URL, even across receiver failures and restarts."""
 
+# ruff: noqa: F811 - the tests take imported fixtures
+
 from __future__ import annotations
 
 import asyncio
@@ -7,7 +9,6 @@ import json
 
 import msgspec
 import pytest
-from aiohttp import web
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
@@ -32,8 +33,10 @@ from raytx.serve.webhooks import Webhooks
 from unit.console.site import BEGAN_MS, begun, transaction_id
 from unit.serve import till
 from unit.serve.api import FakeClient
-
-SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
+from unit.serve.webhook_receiver import (
+    SECRET,
+    receiver,  # noqa: F401 - a fixture
+)
 
 
 @pytest.fixture(autouse=True)
@@ -73,53 +76,11 @@ class Log:
         self._store.close()
 
 
-class Receiver:
-    """A webhook receiver that responds with the given statuses, and then with 204."""
-
-    def __init__(self):
-        self.got, self.statuses, self.transports = [], [], set()
-        self.headers = {"Location": "/elsewhere"}
-        # Requests to /outcomes/slow wait for this event.
-        self.released = asyncio.Event()
-
-    async def answer(self, request):
-        self.transports.add(request.transport)
-        body = await request.read()
-        if request.path.endswith("/slow"):
-            await self.released.wait()
-        self.got.append((request.path, dict(request.headers), body))
-        status = self.statuses.pop(0) if self.statuses else 204
-        return web.Response(status=status, headers=self.headers)
-
-    def transactions(self):
-        return [json.loads(body)["data"]["transaction"] for _, _, body in self.got]
-
-    async def wait_for(self, count):
-        async with asyncio.timeout(10):
-            while len(self.got) < count:
-                await asyncio.sleep(0.002)
-
-
 @pytest.fixture
 def log(tmp_path):
     found = Log(tmp_path / "data")
     yield found
     found.close()
-
-
-@pytest.fixture
-async def receiver():
-    found = Receiver()
-    application = web.Application()
-    application.router.add_route("*", "/{path:.*}", found.answer)
-    runner = web.AppRunner(application)
-    await runner.setup()
-    site = web.TCPSite(runner, "127.0.0.1", 0)
-    await site.start()
-    found.url = f"http://127.0.0.1:{runner.addresses[0][1]}/outcomes"
-    yield found
-    found.released.set()
-    await runner.cleanup()
 
 
 class Client(FakeClient):

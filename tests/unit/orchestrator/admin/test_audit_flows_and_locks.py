@@ -25,7 +25,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
-from unit.orchestrator.admin.test_audit import BEGAN_MS, FakeLedger, FakeLog, History, found, id_of
+from unit.orchestrator.admin.fake_stores import BEGAN_MS, FakeLedger, FakeLog, History, found, id_of
 
 EXECUTION = 7
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.orchestrator.wire.records import Decision, Resolved
-from unit.orchestrator.admin.test_audit import BEGAN_MS, FakeLog, History, id_of
+from unit.orchestrator.admin.fake_stores import BEGAN_MS, FakeLog, History, id_of
 
 
 def assert_resolved(history: History, number: int, step: str, decision: Decision) -> None:

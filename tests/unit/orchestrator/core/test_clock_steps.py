@@ -19,7 +19,7 @@ from unit.orchestrator.core.coordinator_bench import (
     commands,
     stored_transaction,
 )
-from unit.orchestrator.telemetry.test_watchdog import Log
+from unit.orchestrator.telemetry.recorded_log import Log
 
 DAY_MS = 86_400_000
 STEPS = pytest.mark.parametrize("step_ms", [-30 * DAY_MS, 30 * DAY_MS])

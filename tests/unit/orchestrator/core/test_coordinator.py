@@ -6,12 +6,11 @@ from itertools import pairwise
 
 import msgspec
 import pytest
-from pydantic import BaseModel, StrictInt
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
-from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
+from raytx.orchestrator.definitions.saga import Step, encode_plain
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.ids import (
@@ -34,35 +33,12 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
+from unit.orchestrator.core.bare_coordinator import WAITER, core_of, saga, submit
 from unit.orchestrator.core.coordinator_bench import opened
-
-WAITER = ReplyTo("client", 1)
-
-
-class Input(BaseModel):
-    amount: StrictInt = 1
 
 
 def _boom(_: object) -> str:
     raise RuntimeError("boom")
-
-
-def saga(**more) -> Saga:
-    more.setdefault(
-        "steps", [Step(name="a", service="s", request=lambda ctx: {}, compensation="undo")]
-    )
-    return Saga(name="sample", input=Input, **more)
-
-
-def core_of(definition: Saga | None = None, **more) -> Coordinator:
-    definition = definition or saga()
-    core = Coordinator(
-        {(definition.name, definition.version): definition},
-        open_max=more.pop("open_max", 10),
-        **more,
-    )
-    core.take_partitions(dict.fromkeys(range(256), 1), [], 1_000)
-    return core
 
 
 def refusal(core: Coordinator, effects: Effects):
@@ -75,16 +51,6 @@ def refusal(core: Coordinator, effects: Effects):
         effects = core.loaded(lookup, None, 1_000)
     ((_, outcome),) = effects.outcomes
     return outcome
-
-
-def submit(core: Coordinator, **more) -> Effects:
-    request = SubmitRequest(
-        **(
-            {"number": 1, "key": "k", "saga": "sample", "input": encode_plain({}), "duration_ms": 0}
-            | more
-        )
-    )
-    return core.submit([(WAITER, request)], 1_000)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
 from raytx.orchestrator.wire.records import AppendResult, AppendStatus
-from unit.orchestrator.core.test_coordinator import core_of, submit
+from unit.orchestrator.core.bare_coordinator import core_of, submit
 
 FULL = AppendResult(AppendStatus.FULL)
 OTHER = ReplyTo("other", 2)

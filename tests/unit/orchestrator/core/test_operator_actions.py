@@ -5,11 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import RollbackOrder, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.messages import ActKind, ActRequest, Kind, Status
+from raytx.orchestrator.wire.messages import ActKind, Kind, Status
 from raytx.orchestrator.wire.records import Act, AppendStatus, Decision, Pause, Pauses, Resolved
 from unit.orchestrator.core.coordinator_bench import (
     NOW_MS,
@@ -23,23 +22,9 @@ from unit.orchestrator.core.coordinator_bench import (
     step,
     stored_transaction,
 )
+from unit.orchestrator.core.operator_requests import act
 
 IMPATIENT = RetryPolicy(backoff_ms=10, backoff_ms_max=10, attempts_max=1)
-OPERATOR = ReplyTo("operator", 9)
-
-
-def act(
-    bench: CoreBench,
-    kind: ActKind,
-    transaction: str,
-    step: str = "",
-    *,
-    who: str = "ann",
-    reason: str = "why",
-) -> Effects:
-    return bench.core.act(
-        OPERATOR, ActRequest(9, kind, transaction, who, reason, NOW_MS, step), bench.now_ms
-    )
 
 
 def parked(*steps: str, decision: Decision = Decision.ABORT) -> tuple[CoreBench, str]:

@@ -13,7 +13,7 @@ from unit.orchestrator.core.coordinator_bench import (
     step,
     stored_transaction,
 )
-from unit.orchestrator.core.test_operator_actions import act
+from unit.orchestrator.core.operator_requests import act
 
 
 @pytest.mark.parametrize("decision", Decision)

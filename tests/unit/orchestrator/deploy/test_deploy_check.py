@@ -1,115 +1,44 @@
 """Tests which code changes a start accepts while transactions are open."""
 
+# ruff: noqa: F811 - the tests take imported fixtures
+
 from __future__ import annotations
 
-import sys
-import uuid
 from contextlib import closing
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import pytest
-from msgspec.structs import replace
 
 from raytx.orchestrator.admin.backup import back_up, copy_deployment
-from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.check import check_process, deploy_check
 from raytx.orchestrator.deploy.check.app_definitions import definitions_of, stored_definitions
 from raytx.orchestrator.deploy.check.check_process import check_deploy
-from raytx.orchestrator.deploy.check.deploy_check import check_app, next_requests
+from raytx.orchestrator.deploy.check.deploy_check import check_app
 from raytx.orchestrator.deploy.code_copy import CodeCopier
-from raytx.orchestrator.deploy.supervisor.deployment import (
-    Supervision,
-    new_record,
-    start_deployment,
-)
+from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import stopped
 from raytx.orchestrator.wire.records import Decision, Ended, Parked, Resolved
 from release.reading import DIRECTORIES, unpack
-from release.test_formats import APPS
-from unit.actors.shop.shop_in_process import Shop
+from release.stored_formats import APPS
+from unit.orchestrator.deploy.hostel_releases import (
+    APP,
+    DEARER,
+    FEE,
+    NEW_VERSION,
+    RENAMED,
+    REQUIRED_IN_INPUT,
+    SOURCE,
+    WITH_FEE,
+    Edit,
+    Hostel,
+    hostel,  # noqa: F401 - a fixture
+)
 
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-SOURCE = Path(__file__).with_name("hostel.py").read_text()
-APP = "edited_hostel:app"
-Edit = tuple[str, str]
-
-RENAMED = ('"pay"', '"debit"')
 NO_APPROVAL = (("[pay, approve, confirm]", "[pay, confirm]"), ('["review"]', "[]"))
-DEARER = ("50 *", "60 *")
-NEW_VERSION = ("version=1", "version=2")
 REQUIRED_IN_RESULT = ("    charged: int\n", "    charged: int\n    number: int\n")
-REQUIRED_IN_INPUT = ("    guest: str\n", "    guest: str\n    room: int\n")
 OTHER_TEXT = ("Welcome", "Goodbye")
-FEE = 'Step(name="fee", service="till", operation="charge", request=charge, compensation="refund")'
-WITH_FEE = ("[pay, approve,", f"[pay, {FEE}, approve,")
-
-
-class Hostel:
-    """The app's file, and the data on which it has run."""
-
-    def __init__(self, folder: Path, data: Path | str) -> None:
-        self.folder, self.place, self.source = folder, place_at(data), SOURCE
-        self.deployed = App([], [])
-
-    def load(self, *edits: Edit) -> App:
-        source = self.source
-        for old, new in edits:
-            assert old in source
-            source = source.replace(old, new)
-        (self.folder / "edited_hostel.py").write_text(source)
-        sys.modules.pop("edited_hostel", None)
-        return load_app(APP)
-
-    def run(self, *guests: str, edits: tuple[Edit, ...] = (), lost: str = "") -> list[str]:
-        """Deploy the app, submit stays and return their ids; commands for `lost` are dropped."""
-        app = self.deployed = self.load(*edits)
-        with closing(Shop(self.place.data, app, uuid.uuid4().hex)) as shop:
-            record = new_record(self.place, "log", app, APP, Settings(), supervision=Supervision())
-            self.place.write_record(
-                replace(stopped(record), definitions=definitions_of(app, APP, ""))
-            )
-            for guest in guests:
-                shop.submit(guest, "stay", {"guest": guest}, until=lost)
-        with closing(self.place.read_log()) as log:
-            by_key = dict(log.rows("SELECT key, txn FROM transactions"))
-        return [by_key[guest] for guest in guests]
-
-    def append(self, *records) -> None:
-        with closing(Shop(self.place.path, self.load(), uuid.uuid4().hex)) as shop:
-            effects = Effects()
-            effects.records.extend(records)
-            shop._append(effects)
-
-    def forget_definitions(self, code: str = "") -> None:
-        self.place.write_record(replace(self.place.record(), definitions=None, code=code))
-
-    def check(self, *edits: Edit) -> None:
-        app = self.load(*edits)
-        previous = list(next_requests(self.place, self.deployed))
-        check_app(self.place, app, definitions_of(app, APP, ""), previous)
-
-    def refusal(self, *edits: Edit) -> str:
-        with pytest.raises(DefiniteError) as caught:
-            self.check(*edits)
-        assert caught.value.code == ErrorCode.CONFIG
-        return caught.value.message
-
-
-@pytest.fixture
-def hostel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hostel]:
-    (folder := tmp_path / "project").mkdir()
-    monkeypatch.syspath_prepend(folder)
-    monkeypatch.setattr(sys, "dont_write_bytecode", True)
-    monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
-    yield Hostel(folder, tmp_path / "data")
-    sys.modules.pop("edited_hostel", None)
 
 
 ASKS = (

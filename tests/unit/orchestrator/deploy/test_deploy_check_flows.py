@@ -37,7 +37,7 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep
 from unit.actors.shop.shop_in_process import RETENTION_MS, START_MS
-from unit.orchestrator.deploy.test_deploy_check import (
+from unit.orchestrator.deploy.hostel_releases import (
     APP,
     DEARER,
     NEW_VERSION,

@@ -18,8 +18,8 @@ from raytx.orchestrator.deploy.start_stop import bring_down
 from raytx.orchestrator.deploy.supervisor import __main__ as supervisor
 from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, identify
+from unit.orchestrator.deploy.forked_workers import server, start_worker  # noqa: F401 - a fixture
 from unit.orchestrator.deploy.small_deployment import SmallDeployment, in_a_process
-from unit.orchestrator.deploy.test_fork_server import server, start_worker  # noqa: F401 - a fixture
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ from raytx.orchestrator.deploy.check.obstacles import ending_soon
 from raytx.orchestrator.deploy.reload import check_reload
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked
-from unit.orchestrator.deploy.test_deploy_check import APP, DEARER, RENAMED, WITH_FEE, Hostel
-from unit.orchestrator.deploy.test_deploy_check import hostel as hostel  # noqa: PLC0414 - a fixture
+from unit.orchestrator.deploy.hostel_releases import APP, DEARER, RENAMED, WITH_FEE, Hostel
+from unit.orchestrator.deploy.hostel_releases import hostel as hostel  # noqa: PLC0414 - a fixture
 
 FAILING_MIGRATION = ('name = "till"', 'name = "till"\n    state_migrations = [lambda k, v: 1 / 0]')
 WRITES = ("        return Receipt.model", "        state['k'] = 1\n        return Receipt.model")

@@ -32,10 +32,10 @@ from raytx.orchestrator.wire.messages import ClientBatch, Command, Kind, Status,
 from raytx.orchestrator.wire.records import Decided, encode
 from raytx.testing import check_app
 from raytx.testing.run_all import CheckPlan, run_all
-from unit.actors.test_actor import Rig
+from unit.actors.actor_rig import ActorRig
 from unit.console.site import begun, transaction_id, write_log
 from unit.orchestrator.core.coordinator_bench import CoreBench
-from unit.orchestrator.telemetry.test_watchdog import Log
+from unit.orchestrator.telemetry.recorded_log import Log
 
 
 class Order(BaseModel):
@@ -289,7 +289,7 @@ def functions_in(traceback):
 async def failing_reply(app_path, data, operation, kinds):
     """Send messages of the first transaction to the service's actor; return the last reply."""
     write_log(DataDirectory(data), [begun(0, "sample")])
-    rig = Rig(data, app_path, ServiceProcess)
+    rig = ActorRig(data, app_path, ServiceProcess)
     try:
         for kind in kinds:
             request = encode_plain(Order()) if kind in (Kind.PREPARE, Kind.PERFORM) else b""

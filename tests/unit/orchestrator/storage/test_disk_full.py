@@ -10,13 +10,12 @@ import pytest
 
 from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
 from raytx.actors.runtime.store import Retention
-from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.sqlite.disk_failure import REFILL_EVERY_MS, is_full
 from raytx.orchestrator.storage.tables import StoreError, StoreFullError
 from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import CancelledKey, Ended
 from raytx.testing.disk.simulated_disk import SimulatedDisk
-from unit.actors.test_service import Vault
+from unit.actors.vault import Vault
 from unit.orchestrator.storage.disk_bench import (
     LOG,
     RESERVED,
@@ -27,6 +26,7 @@ from unit.orchestrator.storage.disk_bench import (
     open_store,
     read_store,
 )
+from unit.orchestrator.storage.vault_commands import ACK, FULL, hold
 from unit.orchestrator.transaction_log.log_bench import COMMIT, NOW, begun, decided, sole, statuses
 
 BIG = b"x" * 20_000
@@ -195,19 +195,6 @@ class Service:
             if self.run(hold(number)) == [FULL]:
                 return
         pytest.fail("the disk never filled")
-
-
-FULL = (Status.NO, "E_DISK_FULL")
-ACK = (Status.ACK, "")
-
-
-def hold(number: int, kind: Kind = Kind.PREPARE, operation: str = "hold", amount: int = 0) -> Work:
-    request = (
-        b"" if kind in (Kind.COMMIT, Kind.ROLLBACK) else encode_plain({"amount": amount or -1})
-    )
-    return Work(
-        msgspec.structs.replace(command(number, kind), operation=operation, request=request), "peer"
-    )
 
 
 def test_a_service_on_a_full_disk_refuses_prepares_and_finishes_its_open_steps() -> None:

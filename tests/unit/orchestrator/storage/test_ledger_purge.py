@@ -6,7 +6,7 @@ from raytx.actors.runtime.ledger import finished, tombstone
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX
 from raytx.orchestrator.wire.messages import Kind
-from unit.actors.test_store import command, held, path, purging, put, store, txn  # noqa: F401 - fixtures
+from unit.actors.store_bench import command, held, path, purging, put, store, txn  # noqa: F401 - fixtures
 
 
 def test_old_rows_that_finish_in_every_batch_do_not_starve_the_purge(store):  # noqa: F811

@@ -15,10 +15,10 @@ from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import Ended
-from unit.actors.test_service import Vault
+from unit.actors.vault import Vault
 from unit.orchestrator.storage.disk_bench import Shard
 from unit.orchestrator.storage.small_disk import fill, mount
-from unit.orchestrator.storage.test_disk_full import ACK, FULL, hold
+from unit.orchestrator.storage.vault_commands import ACK, FULL, hold
 from unit.orchestrator.transaction_log.log_bench import COMMIT, DAY, NOW, begun, decided, statuses
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ class Clock:
         return self.now_s
 
 
-class Rig:
+class WriterRig:
     """A writer whose jobs take as long as the test says."""
 
     def __init__(self, clock: Clock) -> None:
@@ -70,27 +70,27 @@ class Rig:
 
 
 @pytest.fixture
-async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
+async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[WriterRig]:
     clock = Clock()
     monkeypatch.setattr(writer_module, "time", clock)
-    rig = Rig(clock)
+    rig = WriterRig(clock)
     yield rig
     rig.writer.close()
 
 
-async def test_a_short_job_runs_on_the_loop_after_quick_jobs(rig: Rig) -> None:
+async def test_a_short_job_runs_on_the_loop_after_quick_jobs(rig: WriterRig) -> None:
     await rig.trusted()
     assert await rig.short() == threading.get_ident() == rig.writer.thread
 
 
-async def test_a_job_that_is_not_short_always_runs_in_the_thread(rig: Rig) -> None:
+async def test_a_job_that_is_not_short_always_runs_in_the_thread(rig: WriterRig) -> None:
     await rig.trusted()
     where = await rig.writer.result(partial(rig.job, "long"))
     assert where == rig.writer.thread != threading.get_ident()
 
 
 async def test_after_a_slow_job_later_jobs_run_in_the_thread_until_they_are_quick_again(
-    rig: Rig,
+    rig: WriterRig,
 ) -> None:
     await rig.trusted()
     assert await rig.short(took_s=writer_module.QUICK_S * 1.01) == threading.get_ident()
@@ -98,7 +98,7 @@ async def test_after_a_slow_job_later_jobs_run_in_the_thread_until_they_are_quic
     assert await rig.short() == threading.get_ident()
 
 
-async def test_a_slow_job_in_the_thread_also_keeps_later_jobs_off_the_loop(rig: Rig) -> None:
+async def test_a_slow_job_in_the_thread_also_keeps_later_jobs_off_the_loop(rig: WriterRig) -> None:
     await rig.trusted()
     await rig.writer.result(partial(rig.job, "long", 1.0))
     assert await rig.short() != threading.get_ident()
@@ -112,7 +112,7 @@ async def test_slow_syncs_keep_no_unsynced_job_off_the_loop_but_a_slow_handler_d
     assert await rig.short(syncs=False) != threading.get_ident()
 
 
-async def test_jobs_keep_their_order_and_never_overlap(rig: Rig) -> None:
+async def test_jobs_keep_their_order_and_never_overlap(rig: WriterRig) -> None:
     await rig.trusted()
     gate, done = threading.Event(), []
     run: Callable[..., None] = rig.writer.run
@@ -130,7 +130,7 @@ async def test_jobs_keep_their_order_and_never_overlap(rig: Rig) -> None:
     assert [where == threading.get_ident() for where in done] == [False, True, False, True, True]
 
 
-async def test_a_job_on_the_loop_starts_after_the_call_that_queued_it(rig: Rig) -> None:
+async def test_a_job_on_the_loop_starts_after_the_call_that_queued_it(rig: WriterRig) -> None:
     await rig.trusted()
     rig.writer.run(partial(rig.job, "later"), lambda _: None, short=True)
     assert rig.ran == []
@@ -139,7 +139,9 @@ async def test_a_job_on_the_loop_starts_after_the_call_that_queued_it(rig: Rig) 
 
 
 @pytest.mark.parametrize("trusted", [True, False])
-async def test_a_failed_job_is_reported_and_the_next_one_runs(rig: Rig, trusted: bool) -> None:
+async def test_a_failed_job_is_reported_and_the_next_one_runs(
+    rig: WriterRig, trusted: bool
+) -> None:
     if trusted:
         await rig.trusted()
     where = []
@@ -157,7 +159,7 @@ async def test_a_failed_job_is_reported_and_the_next_one_runs(rig: Rig, trusted:
 
 @pytest.mark.parametrize("trusted", [True, False])
 async def test_a_failure_in_the_done_callback_is_reported_and_the_next_job_runs(
-    rig: Rig, trusted: bool
+    rig: WriterRig, trusted: bool
 ) -> None:
     if trusted:
         await rig.trusted()
@@ -171,7 +173,7 @@ async def test_a_failure_in_the_done_callback_is_reported_and_the_next_job_runs(
     assert rig.ran == ["answered wrongly", "next"]
 
 
-async def test_a_job_that_has_not_started_at_close_does_not_run(rig: Rig) -> None:
+async def test_a_job_that_has_not_started_at_close_does_not_run(rig: WriterRig) -> None:
     await rig.trusted()
     rig.writer.run(partial(rig.job, "pending on the loop"), lambda _: None, short=True)
     rig.writer.run(partial(rig.job, "waits"), lambda _: None)
@@ -182,7 +184,7 @@ async def test_a_job_that_has_not_started_at_close_does_not_run(rig: Rig) -> Non
     assert rig.ran == []
 
 
-async def test_closing_waits_for_the_job_in_the_thread(rig: Rig) -> None:
+async def test_closing_waits_for_the_job_in_the_thread(rig: WriterRig) -> None:
     gate = threading.Event()
     rig.writer.run(partial(rig.job, "under way", gate=gate), lambda _: None)
     threading.Timer(0.05, gate.set).start()

@@ -40,17 +40,8 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import (
-    AppendReply,
-    AppendRequest,
-    AppendResult,
-    AppendStatus,
-    Decided,
-    RedoReply,
-    TakeReply,
-    TakeRequest,
-    encode,
-)
+from raytx.orchestrator.wire.records import AppendRequest, RedoReply, TakeRequest, encode
+from unit.orchestrator.telemetry.recorded_log import Log
 
 STUCK_MS = 60_000
 PAUSE_S = STUCK_MS / 1_000 / CHECKS
@@ -77,7 +68,7 @@ def ends(monkeypatch: pytest.MonkeyPatch) -> Ends:
     return made
 
 
-class Rig:
+class WatchdogRig:
     """A watchdog that checks when the test says so."""
 
     def __init__(self) -> None:
@@ -95,7 +86,7 @@ class Rig:
 
 
 async def test_a_job_without_progress_exits_the_process_and_names_its_line() -> None:
-    rig = Rig()
+    rig = WatchdogRig()
     with rig.jobs:
         await rig.check(CHECKS)
         assert not rig.ends.reported
@@ -106,7 +97,7 @@ async def test_a_job_without_progress_exits_the_process_and_names_its_line() -> 
 
 
 async def test_many_jobs_and_idle_time_do_not_trigger_the_watchdog() -> None:
-    rig = Rig()
+    rig = WatchdogRig()
     for _ in range(5):
         with rig.jobs:
             await rig.check(CHECKS)
@@ -122,7 +113,7 @@ async def test_a_job_that_raises_counts_as_finished() -> None:
 
 
 async def test_a_stalled_job_on_the_event_loop_is_named() -> None:
-    rig = Rig()
+    rig = WatchdogRig()
 
     def check() -> None:
         """Check without letting the event loop run."""
@@ -143,7 +134,7 @@ async def test_a_stalled_job_on_the_event_loop_is_named() -> None:
 
 async def test_time_in_which_the_process_was_stopped_does_not_count() -> None:
     """A long SIGSTOP, a suspended machine or many short stops all make a check run late."""
-    rig = Rig()
+    rig = WatchdogRig()
     with rig.jobs:
         await rig.check(CHECKS)
         await rig.check(pause_s=3_600)
@@ -347,30 +338,6 @@ async def test_the_log_exits_if_its_disk_never_answers(
     log._writer.close()
     log._readers.shutdown()
     occurred("stuck_process")
-
-
-class Log:
-    """Stores whatever a shard appends."""
-
-    def __init__(self) -> None:
-        self.appended: list[str] = []
-
-    async def take(self, request: TakeRequest) -> TakeReply:
-        return TakeReply(1, [1] * len(request.partitions), [], 0, 0)
-
-    async def load(self, keys: list[str], transactions: list[str]) -> list:
-        return []
-
-    async def append(self, request: AppendRequest) -> AppendReply:
-        self.appended += [type(item.record).__name__ for item in request.records]
-        records = [item.record for item in request.records]
-        return AppendReply(
-            1,
-            [
-                AppendResult(AppendStatus.STORED, record if isinstance(record, Decided) else None)
-                for record in records
-            ],
-        )
 
 
 async def test_a_shard_exits_if_its_request_builder_never_returns(

@@ -9,7 +9,7 @@ from raytx.orchestrator.values.json_documents import json_form
 from raytx.orchestrator.values.plain import decode_plain, encode_in_order
 from raytx.orchestrator.values.schemas import is_plain_in_json
 from raytx.serve.documents import encode
-from unit.orchestrator.values.test_any_model_type import SEEDS, Nothing, Trip, example
+from unit.orchestrator.values.generated_values import SEEDS, Nothing, Trip, example
 
 
 def answer_as_json(model, value):

@@ -1,0 +1,18 @@
+"""Runs `raytx load` as a process."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+COMMAND = [sys.executable, "-m", "raytx.cli.main"]
+
+
+def raytx(*arguments, timeout_s=150):
+    return subprocess.run(
+        [*COMMAND, *map(str, arguments)],
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        check=False,
+    )

@@ -1,0 +1,56 @@
+"""A service's store on SQLite, and rows for it."""
+
+import pytest
+
+from raytx.actors.runtime.ledger import prepared
+from raytx.actors.runtime.store import Store
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.storage.sqlite.schema import create_store
+from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Command, Kind
+
+
+def txn(number):
+    return make_id(number, 1, 1, number)
+
+
+def command(number, kind=Kind.PREPARE):
+    return Command(txn(number), "pay", kind, 1, 1, "hold", encode_plain({"n": number}))
+
+
+def held(number):
+    return prepared(command(number), encode_plain({"ok": True}), 5)
+
+
+@pytest.fixture
+def path(tmp_path):
+    path = tmp_path / "vault.sqlite"
+    create_store(path, "vault")
+    return path
+
+
+@pytest.fixture
+def store(path):
+    opened = Store(SqliteServiceTables(path, "vault", "run"))
+    yield opened
+    opened.close()
+
+
+def put(store, rows, values=None, epochs=None, retention=None):
+    store.begin()
+    rows = {(row.transaction, row.step): row for row in rows}
+    if retention is not None:
+        store.retain(retention)
+    store.write(rows, store.load(rows), values or {}, epochs or {})
+    store.commit(rows, values or {})
+
+
+def purging(store, retention, batches=1):
+    """Run empty batches."""
+    for _ in range(batches):
+        store.begin()
+        store.retain(retention)
+        store.write({}, {}, {}, {})
+        store.commit({}, {})
+    return {txn for (txn,) in store.tables.database.connection.execute("SELECT txn FROM ledger")}

@@ -1,0 +1,36 @@
+"""The log records of a flow that starts other transactions."""
+
+from pydantic import SecretStr
+
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decided,
+    Decision,
+    FlowEnd,
+    LoggedStep,
+    Signalled,
+    encode,
+)
+from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep
+from unit.console.site import BEGAN_MS, HOSTILE, transaction_id
+
+PARENT, CHILD, RECEIVER = map(transaction_id, range(3))
+INPUT = encode_plain({"order_id": "next", "card": SecretStr("canary")})
+LATER_MS = BEGAN_MS + 10**12
+
+
+def flow(txn: str, key: str, **fields) -> Begun:
+    return Begun(
+        txn, key, b"f", "checkout", 1, INPUT, BEGAN_MS, LATER_MS, 1, is_flow=True, **fields
+    )
+
+
+def parent_records(key: str = HOSTILE) -> list:
+    request = encode(StartStep(key, "checkout", INPUT, LATER_MS))
+    end = FlowEnd(performs=[LoggedStep("start", OWN_SERVICE, "start", request=request)])
+    return [
+        flow(PARENT, "parent"),
+        Signalled(PARENT, "approval", "", encode_plain({}), "", BEGAN_MS),
+        Decided(PARENT, Decision.COMMIT, BEGAN_MS, commits=[], flow=end),
+    ]

@@ -1,0 +1,23 @@
+"""Sends an operator's action to a coordinator."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.wire.messages import ActKind, ActRequest
+from unit.orchestrator.core.coordinator_bench import NOW_MS, CoreBench
+
+OPERATOR = ReplyTo("operator", 9)
+
+
+def act(
+    bench: CoreBench,
+    kind: ActKind,
+    transaction: str,
+    step: str = "",
+    *,
+    who: str = "ann",
+    reason: str = "why",
+) -> Effects:
+    return bench.core.act(
+        OPERATOR, ActRequest(9, kind, transaction, who, reason, NOW_MS, step), bench.now_ms
+    )

@@ -1,0 +1,37 @@
+"""An event log that keeps its events for the test."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.wire.records import (
+    AppendReply,
+    AppendRequest,
+    AppendResult,
+    AppendStatus,
+    Decided,
+    TakeReply,
+    TakeRequest,
+)
+
+
+class Log:
+    """Stores whatever a shard appends."""
+
+    def __init__(self) -> None:
+        self.appended: list[str] = []
+
+    async def take(self, request: TakeRequest) -> TakeReply:
+        return TakeReply(1, [1] * len(request.partitions), [], 0, 0)
+
+    async def load(self, keys: list[str], transactions: list[str]) -> list:
+        return []
+
+    async def append(self, request: AppendRequest) -> AppendReply:
+        self.appended += [type(item.record).__name__ for item in request.records]
+        records = [item.record for item in request.records]
+        return AppendReply(
+            1,
+            [
+                AppendResult(AppendStatus.STORED, record if isinstance(record, Decided) else None)
+                for record in records
+            ],
+        )
