@@ -1,6 +1,6 @@
 """Check that every row of the failure catalogue has occurred, and show where.
 
-    pytest --marks marks.jsonl
+    pytest tests --marks marks.jsonl
     raytx chaos --zombies 2 --json > zombies.json
     python tests/chaos/catalogue.py --marks marks.jsonl --chaos zombies.json
         [--seeds 1500] [--pairs 20] [--workers 1]
@@ -67,6 +67,12 @@ class Occurrences:
                 raise ValueError(f"{path}:{number} is no line of marks") from None
             self.add(by, counts)
 
+    def write(self, path: Path) -> None:
+        """Append the counts to a file that `read` accepts."""
+        for row, runs in self.by_row.items():
+            for by, times in runs.items():
+                Marks({row: times}).to_file(path, by)
+
     def missing(self, rows: Iterable[str] | None = None) -> list[str]:
         """Return the rows that never occurred and have no documented reason for that.
 
@@ -104,6 +110,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
             occurrences.add(f"sweep of {name}", swept.marks.counts)
         for name, explored in done.explored.items():
             occurrences.add(f"{explored.schedules:,} schedules of {name}", explored.marks.counts)
+    if asked.save:
+        occurrences.write(asked.save)
+        if held:
+            return 0
     Console(file=sys.stdout, width=150).print(_table(occurrences))
     return _verdict(occurrences, held=held, short=asked.short)
 
@@ -142,6 +152,9 @@ def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument(
         "--pairs", type=int, default=20, help="pairs of crashes for each way to end"
+    )
+    parser.add_argument(
+        "--save", type=Path, help="write the marks to this file for a later run, instead of judging"
     )
     parser.add_argument("--workers", type=int, default=1)
     return parser.parse_args(arguments)

@@ -23,23 +23,6 @@ def test_a_seeded_bug_is_caught(bug: Bug) -> None:
         assert simulator(bug.workload).run(caught.seed, caught.options).violation is None
 
 
-@pytest.mark.parametrize(
-    ("workload", "seed"),
-    [
-        # The log answers an append twice, before and after it forgets the key.
-        ("order", 3692),
-        # An append is retried, followed by a parked step and its resolution.
-        ("trip", 961),
-        # An outcome is reported without the result of a step that crashed its shard and was parked.
-        ("trip", 6040),
-        # A provider answers a prepare after the rollback has begun.
-        ("purchase", 4039),
-    ],
-)
-def test_schedules_that_once_raised_a_false_alarm_pass(workload: str, seed: int) -> None:
-    assert simulator(workload).run(seed).violation is None
-
-
 def test_outcomes_that_a_client_missed_before_a_calm_phase_raise_no_alarm() -> None:
     for seed in range(6):
         options = Options(repeat=1.0, double=0.4, late=0.2, late_ms=4_000, reloads=1, calm=4)

@@ -21,11 +21,9 @@ from raytx.actors.shop import app as shop
 from raytx.cli.main import cli
 from raytx.orchestrator.core.fencing import UnknownTransactions
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.wire.messages import Kind, OutcomeStatus
-from raytx.orchestrator.wire.records import TransactionState
+from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Options, Simulator, Workload, explore, sweep, tell
 from raytx.testing.run_all import CheckPlan, run_all
-from raytx.testing.simulation import schedule
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.schedule import settle
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -51,32 +49,6 @@ def test_random_schedules_keep_every_guarantee(app: App, saga: str) -> None:
     assert explored.schedules > 0.8 * SEEDS
     assert min(explored.committed, explored.aborted) > 0.2 * SEEDS
     assert len(explored.traces) == SEEDS
-
-
-def test_a_doubled_submit_may_commit_after_its_first_copy_was_rejected(monkeypatch) -> None:
-    findings, committed_keys = schedule.findings, []
-
-    def observed(cluster):
-        yield from findings(cluster)
-        answered = {
-            one.key for one in cluster.answers if one.outcome.status is not OutcomeStatus.REJECTED
-        }
-        for key in {one.key for one in cluster.answers} - answered:
-            stored = cluster.log.contents.by_key(key)
-            if stored and stored.state is TransactionState.COMMITTED:
-                committed_keys.append(key)
-
-    monkeypatch.setattr(schedule, "findings", observed)
-    simulator = Simulator(Workload(shop, "place_order"))
-    options = Options(
-        transactions=6, spread_ms=600, phase_ms=300, double=0.4, delay_ms=300, disk_full_ms=300
-    )
-    # The first seed only shortens the search.
-    for seed in (132, *range(3_000)):
-        assert simulator.run(seed, options).violation is None
-        if committed_keys:
-            return
-    pytest.fail("no key committed whose callers were all rejected")
 
 
 def test_a_saga_with_one_step_gets_valid_schedules() -> None:

@@ -21,8 +21,9 @@ TESTS = Path(__file__).resolve().parents[2]
 def rows_of_tests() -> set[str]:
     """Every catalogue row that some test claims to cause."""
     found = set()
-    for path in TESTS.rglob("test_*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+    texts = (path.read_text() for path in TESTS.rglob("test_*.py"))
+    for text in (text for text in texts if "occurred(" in text):
+        for node in ast.walk(ast.parse(text)):
             if (
                 isinstance(node, ast.Call)
                 and isinstance(node.func, ast.Name)
@@ -100,6 +101,15 @@ def test_a_row_that_never_occurred_fails_the_command(
     Marks({row: 1 for row in ROWS if row != "42"}).to_file(path, "all but one")
     assert command.main(["--seeds", "0", "--marks", str(path)]) == 1
     assert "never occurred: 42" in capsys.readouterr().out
+
+
+def test_saved_marks_are_judged_by_a_later_run(tmp_path: Path) -> None:
+    first, saved, second = (tmp_path / name for name in ("first", "saved", "second"))
+    Marks({row: 1 for row in ROWS if row != "42"}).to_file(first, "all but one")
+    Marks({"42": 1}).to_file(second, "the last one")
+    assert command.main(["--seeds=0", f"--marks={first}", f"--save={saved}"]) == 0
+    assert command.main(["--seeds=0", f"--marks={saved}"]) == 1
+    assert command.main(["--seeds=0", f"--marks={saved}", f"--marks={second}"]) == 0
 
 
 def test_failures_of_chaos_runs_are_skipped_only_on_request(

@@ -1,0 +1,107 @@
+"""Rare but correct situations, in which the simulator's checks must find nothing.
+
+Each test searches for its situation, so a change of timing cannot leave it testing nothing.
+"""
+
+from collections.abc import Callable
+from unittest.mock import patch
+
+import pytest
+
+from raytx.orchestrator.wire.messages import Kind, OutcomeStatus, Status
+from raytx.orchestrator.wire.records import TransactionState
+from raytx.testing import Options
+from raytx.testing.simulation import schedule
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.service import SimulatedService
+from seeded.catch import simulator
+
+SEEDS_MAX = 3_000
+
+
+def pass_until(
+    has_occurred: Callable[[SimulatedCluster], bool],
+    workload: str,
+    options: Options,
+    *,
+    first: int = 0,
+) -> None:
+    """Require schedules to pass, up to the first one in which the situation has occurred."""
+    findings, occurred = schedule.findings, []
+
+    def observed(cluster):
+        yield from findings(cluster)
+        occurred.append(has_occurred(cluster))
+
+    with patch.object(schedule, "findings", observed):
+        for seed in range(first, first + SEEDS_MAX):
+            assert simulator(workload).run(seed, options).violation is None, seed
+            if any(occurred):
+                return
+    pytest.fail(f"the situation occurred in none of {SEEDS_MAX} schedules")
+
+
+def has_doubled_append(cluster: SimulatedCluster) -> bool:
+    return any(message.method == "append" for message in cluster.doubled)
+
+
+def test_a_doubled_submit_may_commit_after_its_first_copy_was_rejected() -> None:
+    def has_occurred(cluster):
+        answers = cluster.answers
+        accepted = {one.key for one in answers if one.outcome.status is not OutcomeStatus.REJECTED}
+        stored = map(cluster.log.contents.by_key, {one.key for one in answers} - accepted)
+        return any(one and one.state is TransactionState.COMMITTED for one in stored)
+
+    options = Options(
+        transactions=6, spread_ms=600, phase_ms=300, double=0.4, delay_ms=300, disk_full_ms=300
+    )
+    # The first seed only shortens the search.
+    pass_until(has_occurred, "order", options, first=132)
+
+
+def test_a_forgotten_key_may_begin_another_transaction_while_appends_are_doubled() -> None:
+    def has_occurred(cluster):
+        keys = [one.begun.key for one in cluster.ended.values()]
+        return has_doubled_append(cluster) and len(set(keys)) < len(keys)
+
+    options = Options(
+        transactions=3, repeat=1.0, double=0.4, late=0.2, late_ms=4_000, retention_ms=1_000
+    )
+    pass_until(has_occurred, "order", options)
+
+
+def test_a_parked_step_may_be_resolved_while_appends_are_doubled() -> None:
+    def has_occurred(cluster):
+        return has_doubled_append(cluster) and any(one.resolved for one in cluster.ended.values())
+
+    options = Options(
+        transactions=4, transient=0.3, attempts_max=1, acts=4, resolve=1.0, double=0.4
+    )
+    pass_until(has_occurred, "trip", options)
+
+
+def test_an_outcome_may_lack_the_result_of_a_parked_step() -> None:
+    def has_occurred(cluster):
+        return any(
+            (outcome.transaction, outcome.status) == (transaction, OutcomeStatus.COMMITTED)
+            and step not in {one.step for one in outcome.results}
+            for transaction, step in cluster.parked
+            for outcome in (answer.outcome for answer in cluster.answers)
+        )
+
+    options = Options(transactions=4, transient=0.3, attempts_max=1, kills=2)
+    pass_until(has_occurred, "trip", options)
+
+
+def test_a_provider_may_answer_a_prepare_after_the_rollback_has_begun() -> None:
+    replied, late_votes = SimulatedService._replied, []
+
+    def observed(service, sender, reply):
+        step = reply.transaction, reply.step
+        if reply.status is Status.YES and (service.role, *step) in service.cluster.outside.held:
+            late_votes.append((*step, Kind.ROLLBACK) in sender.unanswered)
+        return replied(service, sender, reply)
+
+    options = Options(transactions=6, cancel=0.8, decline=0.2, slow_disk_ms=200, delay_ms=30)
+    with patch.object(SimulatedService, "_replied", observed):
+        pass_until(lambda _: any(late_votes), "purchase", options)
