@@ -167,7 +167,7 @@ class Coordinator:
             quarantine_after=quarantine_after,
         )
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
-        self._flows = FlowDriver(protocol, self._chosen)
+        self._flows = FlowDriver(protocol, self._chosen, external)
         self._drivers = Drivers(SagaDriver(protocol, deployed), self._flows)
         self._recovery = Recovery(
             *shared, protocol, sagas, drivers=self._drivers, external=external

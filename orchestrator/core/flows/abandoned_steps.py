@@ -12,6 +12,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep, logged_answers
+from raytx.orchestrator.core.flows.run import Commit, Fail, Next
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
@@ -28,6 +29,19 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
         latest = max(map(_stage_of, steps), default=0)
         steps = [progress for progress in steps if _stage_of(progress) == latest]
     return [progress for progress in steps if progress.phase < Phase.FINISHING]
+
+
+def given_up_by(following: Next, flow: FlowProgress) -> list[StagedStep]:
+    """Return the steps that a new stage or COMMIT abandons, unless their handlers refused them."""
+    if isinstance(following, Commit):
+        finished, answers = {*following.commits, *flow.records.abandoned()}, following.end.answers
+        names = {step.name for step in flow.logged_steps()} - finished
+    elif isinstance(following, Fail) or not (following.record and following.record.abandoned):
+        return []
+    else:
+        names, answers = set(following.record.abandoned), following.record.answers
+    names -= {one.step for one in answers if one.code and not one.code.startswith("E_")}
+    return [step for step in flow.logged_steps() if step.name in names]
 
 
 def note_reply(flow: FlowProgress, progress: StepProgress) -> None:

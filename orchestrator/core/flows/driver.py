@@ -9,7 +9,7 @@ leave the transaction; at each service, a resume then stands for all of them.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import cast
 
@@ -68,16 +68,21 @@ class FlowDriver(Driver[Transaction]):
     """Passes the steps that flows request to the commit protocol.
 
     A flow's records name its steps and contain its results, so it can be finished without its code.
-    `newest` has the sagas that a flow may start.
+    `newest` has the sagas that a flow may start, and `external` the operations that call providers.
     """
 
     logs_steps = True
 
-    def __init__(self, protocol: TwoPhaseCommit, newest: Mapping[str, Saga]) -> None:
+    def __init__(
+        self,
+        protocol: TwoPhaseCommit,
+        newest: Mapping[str, Saga],
+        external: Collection[tuple[str, str]],
+    ) -> None:
         self._call, self._delivery = protocol.call, protocol.delivery
         self._prepares, self._decisions = protocol.prepares, protocol.decisions
         self._executions, self._protocol = protocol.executions, protocol
-        self._newest = newest
+        self._newest, self._external = newest, external
         # The flows whose latest transaction was frozen. Their next transaction runs alone.
         self._freezing: set[str] = set()
 
@@ -415,7 +420,10 @@ class FlowDriver(Driver[Transaction]):
 
     def _obey(self, txn: Transaction, following: Next) -> None:
         flow = _flow_of(txn)
-        if isinstance(following, Commit):
+        if txn.decision_may_be_lost and (name := self._voided_step(txn, following)):
+            detail = f"; the retry would have rolled back step {name!r}"
+            self._protocol.parking.park_lost_decision(txn, detail)
+        elif isinstance(following, Commit):
             self._commit(txn, following)
         elif isinstance(following, Fail):
             self._fail(txn, following)
@@ -430,6 +438,12 @@ class FlowDriver(Driver[Transaction]):
         else:
             flow.staging = following.steps
             self._log_stage(txn, following.record)
+
+    def _voided_step(self, txn: Transaction, following: Next) -> str:
+        """Name a step that would be rolled back at a provider, where it may have committed."""
+        steps = abandoned_steps.given_up_by(following, _flow_of(txn))
+        external = (one.name for one in steps if (one.service, one.operation) in self._external)
+        return next(external, "")
 
     def _sleep(self, txn: Transaction, record: Staged) -> None:
         flow = _flow_of(txn)

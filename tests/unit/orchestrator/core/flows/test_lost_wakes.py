@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 
+from raytx import StepError
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.messages import ActKind, Inquiry, Kind
-from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, approval, take
+from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, approval, ship, take
 
 PARKED = [("", "E_FAILOVER")]
 
@@ -34,7 +36,7 @@ async def delayed_and_approved(tx, _) -> None:
 
 def after_lost_commit(flow, wake) -> FlowBench:
     """The flow has woken and committed, but on the new primary it is still asleep."""
-    bench = FlowBench(flow)
+    bench = FlowBench(flow, external={("stock", "take")})
     bench.submit()
     standby = Journal("log", bench.log.tables._journal.entries)
     wake(bench)
@@ -132,3 +134,40 @@ def test_an_operator_can_cancel_a_retried_flow_while_it_sleeps() -> None:
     bench = retried_and_asleep_again()
     bench.act(ActKind.CANCEL)
     assert (bench.steps(Kind.ROLLBACK), bench.marks()) == (["pay"], [])
+
+
+@pytest.mark.parametrize("has_fallback", [False, True])
+@pytest.mark.parametrize("trouble", ["timeout", "refused sibling"])
+def test_a_retried_flow_gives_up_no_step_that_may_be_captured(trouble, has_fallback) -> None:
+    async def flow(tx, _) -> None:
+        answer = await tx.wait(approval)
+        try:
+            await tx.gather(take(tx, name="pay", timeout=timedelta(seconds=2)), ship(tx, answer.n))
+        except StepError:
+            if has_fallback:
+                await take(tx, name="other_card")
+
+    bench = after_lost_commit(flow, FlowBench.signal)
+    bench.silent = {"pay"} if trouble == "timeout" else set()
+    bench.signal(1 if trouble == "timeout" else -1)
+    bench.act(ActKind.RETRY)
+    bench.tick(5_000)
+    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    bench.silent.clear()
+    bench.act(ActKind.RETRY if trouble == "timeout" else ActKind.RESOLVE)
+    assert bench.stored().ended_ms
+    assert all(one.resolved for one in bench.sent if one.kind is Kind.ROLLBACK)
+    assert "other_card" not in bench.steps(Kind.PREPARE)
+
+
+def test_a_retried_flow_gives_up_refused_and_local_steps() -> None:
+    async def flow(tx, _) -> None:
+        await tx.wait(approval)
+        with suppress(StepError):
+            await tx.gather(take(tx, -1), ship(tx))
+        await take(tx, name="pay")
+
+    bench = after_lost_commit(flow, FlowBench.signal)
+    bench.signal()
+    bench.act(ActKind.RETRY)
+    assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
