@@ -10,7 +10,7 @@ have turned out to differ.
 
 import zlib
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import MISSING, fields
@@ -49,7 +49,7 @@ def extends(codec: Codec, new: bytes, old: bytes) -> bool:
     with suppress(Exception):
         forms = without_added(codec, new, old), decode_plain(old)
         reduced, stored = (without_offsets(encode_plain(form)) for form in forms)
-        return reduced == stored and same_members(new, old)
+        return reduced == stored and same_members(new, old) and _gains_members(codec, new, old)
     return False
 
 
@@ -139,16 +139,29 @@ def _items(collection: Any, count: int) -> Collection[Any]:
     return [None] * count
 
 
+def _gains_members(codec: Codec, new: bytes, old: bytes) -> bool:
+    """Whether today's model writes the new value's members for the old value too.
+
+    If it does not, those members tell the values apart, as with two classes of a union.
+    """
+    value = codec.decode(new)
+    forms = records_with(value, to_plain(value), to_plain(codec.decode(old)))
+    return all(own.keys() <= other.keys() for _, (own, other) in forms if own and other is not None)
+
+
 def _is_spare(record: Any, plain: dict[Any, Any], key: Any) -> bool:
     kind: type = type(record)
     if (name := _names(kind).get(key)) is not None:
         field = _fields(kind)[name]
         if field.is_required():
             return False
-        # A factory may return another value each time, and a validator may change a default.
-        if isinstance(record, BaseModel) and name not in record.model_fields_set:
+        value, default = getattr(record, name), _default(record, field)
+        # A factory may return another value each time, and a validator may change a default. But a
+        # mutable default also counts as unset after it was changed in place.
+        is_unset = isinstance(record, BaseModel) and name not in record.model_fields_set
+        if is_unset and (isinstance(value, Hashable) or default != _default(record, field)):
             return True
-        if getattr(record, name) == _default(record, field):
+        if value == default:
             return True
     with suppress(Exception):
         if name is None and key in (written := to_plain(record)):

@@ -19,6 +19,7 @@ from pydantic import (
     field_serializer,
     field_validator,
     model_serializer,
+    model_validator,
 )
 from pydantic.alias_generators import to_camel
 
@@ -151,3 +152,37 @@ def test_a_wide_model_may_gain_many_fields(added, has_marks) -> None:
     )
     marks = marks_of(old) if has_marks else b""
     assert verdicts(new, payload_of(new()), payload_of(old()), marks) == {True}
+
+
+def test_another_member_of_a_union_is_a_change() -> None:
+    approve, reject = create_model("Approve", by=str), create_model("Reject", by=str, why=(str, ""))
+    model = create_model("Verdict", choice=approve | reject)
+    old, new = (payload_of(model(choice=one(by="ann"))) for one in (approve, reject))
+    assert verdicts(model, new, old, marks_of(model)) == {False}
+
+
+def test_a_member_that_a_serializer_writes_for_some_values_is_a_change() -> None:
+    class Payment(BaseModel):
+        amount: int
+
+        @model_serializer(mode="wrap")
+        def signed(self, write: Any) -> Any:
+            return {"amount": -self.amount, "refund": True} if self.amount < 0 else write(self)
+
+        @model_validator(mode="before")
+        @classmethod
+        def unsigned(cls, data: Any) -> Any:
+            return {"amount": -data["amount"]} if data.get("refund") else data
+
+    old, new = (payload_of(Payment(amount=one)) for one in (5, -5))
+    assert not extends(codec_of(Payment), new, old)
+
+
+@pytest.mark.parametrize("kind", ["set", "model"])
+def test_a_default_that_was_changed_in_place_is_a_change(kind) -> None:
+    value = create_model("Plain", __base__=Plain, added=FIELDS[kind][0])()
+    if kind == "set":
+        value.added.add("express")
+    else:
+        value.added.total_minor = 9
+    assert verdicts(type(value), payload_of(value), payload_of(Plain())) == {False}
