@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION
 
-# Stripe, among others, may forget an idempotency key after this time.
-KEYS_KEPT_MS: Final = 24 * 3_600_000
+# Stripe, among others, may forget an idempotency key after a day. The last hour is left for the
+# operator to follow the advice.
+KEYS_KEPT_MS: Final = 23 * 3_600_000
 
 
 class AdvisedCommand(msgspec.Struct, frozen=True):
@@ -37,7 +38,7 @@ class Exposure(NamedTuple):
     transaction: str
     step: str
     has_same_keys: bool
-    # How long ago the work may have run; 0 if it cannot have run.
+    # How old its keys may be when a retry sends them again; 0 if it cannot have run.
     age_ms: int
     is_asleep: bool
     # Whether an operator's retry has already failed to commit it.

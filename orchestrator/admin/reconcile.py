@@ -136,13 +136,20 @@ class _Finder:
         saga = begun.saga, begun.version
         services = [service] if step else providers.by_saga.get(saga, [])
         due_ms = stored.decided.at_ms if stored.decided else self._loss.earliest_ms(stored)
+        if begun.due_ms and due_ms >= self._loss.at_ms > 0 and not begun.doubted_sagas:
+            # This date assumes that the lost run had the same delays. If a provider has served the
+            # work, the assumption was wrong.
+            served_ms = self._loss.losses[-1].kept_ms
+        else:
+            served_ms = due_ms
         # A flow without external steps only starts others, which are checked in their turn.
-        is_harmless = due_ms >= self._loss.at_ms > 0 or (saga in providers.by_saga and not services)
+        is_local = saga in providers.by_saga and not services
+        is_harmless = is_local or served_ms >= self._loss.at_ms > 0
         exposure = Exposure(
             begun.transaction,
             step,
-            is_harmless or self._has_same_keys(stored),
-            0 if is_harmless else self._now_ms - due_ms,
+            is_harmless or self._has_same_keys(stored, served_ms),
+            0 if is_harmless else max(self._now_ms, _timer_ms(stored)) - served_ms,
             stored.sleeper is not None,
             stored.checked_loss_ms >= self._loss.at_ms > 0,
             self._open_calls.get(begun.transaction, []),
@@ -157,11 +164,12 @@ class _Finder:
             loss_advice.if_not_served(exposure),
         )
 
-    def _has_same_keys(self, stored: StoredTransaction) -> bool:
+    def _has_same_keys(self, stored: StoredTransaction, served_ms: int) -> bool:
         begun = stored.begun
         if not begun.due_ms or stored.decided is not None:
             return True
-        is_derived = begun.identity != begun.transaction and begun.due_ms >= self._log.other_keys_ms
+        began_ms = min(begun.due_ms, served_ms)
+        is_derived = begun.identity != begun.transaction and began_ms >= self._log.other_keys_ms
         return is_derived and (begun.saga, begun.version) not in self._providers.with_own_keys
 
 
@@ -176,6 +184,12 @@ def _open_calls(place: Place, providers: _Providers) -> dict[str, list[OpenCall]
                     call = OpenCall(step, (service, operation) not in providers.with_keys)
                     found.setdefault(txn, []).append(call)
     return found
+
+
+def _timer_ms(stored: StoredTransaction) -> int:
+    """Return when a sleeper wakes if no event can wake it earlier, and otherwise 0."""
+    wait = stored.sleeper.wait if stored.sleeper else None
+    return wait.until_ms if wait and not wait.event else 0
 
 
 def _order(work: DoubtfulWork) -> tuple[int, str, str]:

@@ -88,7 +88,13 @@ class LastLoss(NamedTuple):
         return None
 
     def earliest_ms(self, stored: StoredTransaction) -> int:
-        """Return how early the lost run of a transaction may have passed all its waits so far."""
+        """Return how early a lost run of a transaction may have passed all its waits so far."""
+        for loss in self.losses:
+            if (at_ms := self._earliest_before(loss.at_ms, stored)) < loss.at_ms:
+                return at_ms
+        return self._earliest_before(self.at_ms, stored)
+
+    def _earliest_before(self, loss_ms: int, stored: StoredTransaction) -> int:
         begun, flow = stored.begun, stored.flow or FlowRecords()
         woken_ms = {one.stage: one.at_ms for one in flow.wakes}
         at_ms, delays_ms = begun.due_ms or max(begun.began_ms, begun.start_ms), 0
@@ -96,13 +102,13 @@ class LastLoss(NamedTuple):
         for stage in flow.stages[begun.start_ms > 0 :]:
             if (wait := stage.wait) is None:
                 continue
-            if wait.since_ms < self.at_ms and not begun.due_ms:
+            if wait.since_ms < loss_ms and not begun.due_ms:
                 # The lost run had this very wait.
                 at_ms = max(wait.since_ms, 0 if wait.event else wait.until_ms)
             elif not wait.event:
                 delays_ms += max(wait.until_ms - wait.since_ms, 0)
             else:
-                since_ms = max(wait.since_ms, self.at_ms + RESENT_EVENTS_MS)
+                since_ms = max(wait.since_ms, loss_ms + RESENT_EVENTS_MS)
                 delays_ms += max(woken_ms.get(stage.number, 0) - since_ms, 0)
         kept_ms = min((one.kept_ms for one in self.losses if at_ms < one.at_ms), default=0)
         return max(at_ms, kept_ms) + delays_ms

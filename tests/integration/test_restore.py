@@ -12,9 +12,9 @@ import pytest
 
 from integration import billing_app
 from integration.billing import Billing, billing, charges, keys, until  # noqa: F401 - a fixture
-from integration.billing_app import Bill, scheduled
+from integration.billing_app import DAY, Bill, scheduled
 from postgres.dumps import dump
-from raytx import Client, DefiniteError, IndefiniteError, connect
+from raytx import App, Client, DefiniteError, Flow, IndefiniteError, Tx, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
 
@@ -25,6 +25,11 @@ ANN = Bill(what="ann")
 
 def parked(client: Client) -> list[str]:
     return keys(client, parked=True, code="E_FAILOVER")
+
+
+def app_with(run) -> App:
+    flow = Flow(name="run", input=Bill, run=run, services=[])
+    return App(services=[billing_app.cards], sagas=[flow, billing_app.fee])
 
 
 def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) -> None:
@@ -105,6 +110,61 @@ def test_a_delayed_start_is_parked_unless_an_operator_has_checked_it(billing: Bi
         billing.ask("retry", "fee/1")
         until(charges, ["1/1", "5/5"])
     assert any(key.startswith(found["parked"][0]["provider_key"]) for key in billing_app.charged)
+
+
+def test_a_served_sleeper_is_not_retried_if_its_keys_expire_before_it_wakes(billing) -> None:
+    async def run(tx: Tx, bill: Bill) -> None:
+        await tx.sleep(DAY)
+        tx.start("fee", bill, key="fee", at=tx.now + DAY)
+
+    app = app_with(run)
+    with billing.start(app) as client:
+        client.submit("run", ANN).waiting().answer(60)
+    billing.restore(billing.back_up())
+    billing.days_ahead = 2.1
+    with billing.start(app) as client:
+        until(lambda: keys(client, sleeping=True), ["fee"])
+        (fee,) = billing.ask("reconcile")["sleeping"]
+    assert fee["if_served"]["command"].startswith("raytx resolve")
+
+
+def test_a_child_that_was_served_before_its_estimated_time_is_not_retried(billing) -> None:
+    async def run(tx: Tx, bill: Bill) -> None:
+        began = tx.now
+        await tx.sleep(DAY)
+        billing_day = next(at for at in (began + 2 * DAY, began + 9 * DAY) if at > tx.now)
+        tx.start("fee", bill, key="fee", at=billing_day)
+
+    app = app_with(run)
+    with billing.start(app) as client:
+        client.submit("run", ANN).waiting().answer(60)
+    billing.restore(billing.back_up())
+    billing.days_ahead = 3
+    with billing.start(app) as client:
+        until(lambda: keys(client, sleeping=True), ["fee"])
+        (fee,) = billing.ask("reconcile")["sleeping"]
+    assert fee["if_served"]["command"].startswith("raytx resolve")
+
+
+def test_a_second_restore_keeps_the_doubts_of_the_first(billing: Billing) -> None:
+    async def run(tx: Tx, bill: Bill) -> None:
+        await tx.sleep(DAY)
+        await tx.sleep(DAY)
+        tx.start("fee", bill, key="fee")
+
+    app = app_with(run)
+    with billing.start(app) as client:
+        client.submit("run", ANN, key="run").waiting().answer(60)
+    billing.restore(billing.back_up())
+    billing.days_ahead = 3
+    with billing.start(app) as client:
+        client.lookup(key="run").waiting().answer(60)
+    billing.restore(billing.back_up())
+    with billing.start(app) as client:
+        billing.ask("retry", "run")
+        billing.days_ahead = 4.1
+        until(lambda: bool(parked(client) or charges()), True)
+        assert (parked(client), charges()) == (["fee"], [])
 
 
 def test_steps_after_an_earlier_commit_wait_for_an_operator(billing: Billing) -> None:
