@@ -67,3 +67,11 @@ def test_lost_commits_are_compared_and_not_simply_submitted_again() -> None:
     advice = describe_loss(Loss(BEGAN_MS, BEGAN_MS - 5, turns=1, decisions=1, is_counted=True))
     assert "look up their keys and compare with external systems first" in advice.do
     assert not SECOND_SUBMIT.search(advice.do)
+
+
+@pytest.mark.parametrize("code", ["E_FAILOVER", "MAILBOX_FULL"])
+def test_an_action_on_work_that_may_be_served_names_reconcile(directory, code) -> None:
+    site = ConsoleSite(directory, Access())
+    site.link.attach()
+    page = site.browser().get(f"/acts/new?act=retry&id={transaction_id(CODES.index(code))}")
+    assert ("raytx reconcile" in page.text) == (code == "E_FAILOVER")
