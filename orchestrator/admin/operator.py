@@ -418,7 +418,7 @@ class Operator:
         selected = self.select(selection)
         # After a loss of commits, the retry of a sleeper records that an operator has checked it.
         is_check = kind is ActKind.RETRY and bool(self._place.losses())
-        refusal = partial(_refusal, kind, is_check=is_check)
+        refusal = partial(_refusal, kind, step, is_check=is_check)
         if dry_run:
             return [refusal(one) or one.result(ActionStatus.DRY_RUN) for one in selected]
         send = partial(self._client.act, kind, who=who, reason=reason, step=step)
@@ -578,10 +578,15 @@ def _expected_status(selected: Selected) -> ForgetStatus:
     return ForgetStatus.STORED if selected.state in ("committed", "aborted") else ForgetStatus.OPEN
 
 
-def _refusal(kind: ActKind, selected: Selected, *, is_check: bool) -> ActionResult | None:
+def _refusal(
+    kind: ActKind, step: str, selected: Selected, *, is_check: bool
+) -> ActionResult | None:
     """Refuse to retry or resolve a sleeping flow, because it has no step in progress."""
     if not selected.sleeping or kind is ActKind.CANCEL or is_check:
         return None
+    if kind is ActKind.RESOLVE and step == WHOLE_TRANSACTION:
+        why = "the flow is sleeping: resolve it once it has woken and is parked with E_FAILOVER"
+        return selected.result(ActionStatus.REFUSED, ErrorCode.NOT_RESOLVABLE, why)
     code = ErrorCode.NOT_RESOLVABLE if kind is ActKind.RESOLVE else ErrorCode.INVALID_INPUT
     message = (
         f"the flow is sleeping, so it has no step to {kind.name.lower()}: send its event with "

@@ -80,8 +80,7 @@ class _Providers:
             for name, operation in one.bound.items()
         }
         self.local = {name for name, one in operations.items() if not one.asks}
-        self.with_keys = {name for name, one in operations.items() if one.is_async}
-        asking = {name for name, one in operations.items() if one.ask is not None}
+        self.asking = {name for name, one in operations.items() if one.ask is not None}
         self.by_saga: dict[tuple[str, int], list[str]] = {}
         self.after_abort: dict[tuple[str, int], list[str]] = {}
         # An `ask_x` gets no `Call`, so its keys may be made from the transaction's id.
@@ -91,7 +90,7 @@ class _Providers:
             names = {one[0] for one, performs in used.items() if performs or one not in self.local}
             self.by_saga[key] = sorted(names - {OWN_SERVICE})
             self.after_abort[key] = [step.name for step in saga.abort_performs]
-            if not asking.isdisjoint(used):
+            if not self.asking.isdisjoint(used):
                 self.with_own_keys.add(key)
 
 
@@ -181,7 +180,7 @@ def _open_calls(place: Place, providers: _Providers) -> dict[str, list[OpenCall]
             query = f"SELECT txn, step, operation FROM {store.prefix}ledger"  # noqa: S608 - constants
             for txn, step, operation in store.stream(f"{query} WHERE state IN {OPEN_STATES}"):
                 if (service, operation) not in providers.local:
-                    call = OpenCall(step, (service, operation) not in providers.with_keys)
+                    call = OpenCall(step, (service, operation) in providers.asking)
                     found.setdefault(txn, []).append(call)
     return found
 

@@ -22,9 +22,9 @@ _UNKNOWN = "an unknown service"
 _SLEEPERS_SHOWN = 20
 _ADVICE = """\
 1. Get each provider's records for the lost window, and compare them first.
-2. For each item, run the one command that applies. Work is served if the provider has captured or
-   delivered anything for it. It is cancelled if somebody cancelled it in the lost window, if the
-   provider has voided it, or if your retry was refused.
+2. For each item, run the first command that applies. Work is served if the provider has captured or
+   delivered anything for it. Other work is cancelled if somebody cancelled it in the lost window,
+   if the provider has voided it, or if your retry cannot commit it.
 3. If the provider has served an item under other keys than those shown, do not retry it. Run
    `raytx resolve ID --reason served`, and enter its other effects by hand.
 4. Run `raytx reconcile` again, because a retried transaction may start others that are parked.

@@ -27,8 +27,8 @@ def parked(client: Client) -> list[str]:
     return keys(client, parked=True, code="E_FAILOVER")
 
 
-def app_with(run) -> App:
-    flow = Flow(name="run", input=Bill, run=run, services=[])
+def app_with(run, *services) -> App:
+    flow = Flow(name="run", input=Bill, run=run, services=services)
     return App(services=[billing_app.cards], sagas=[flow, billing_app.fee])
 
 
@@ -103,6 +103,8 @@ def test_a_delayed_start_is_parked_unless_an_operator_has_checked_it(billing: Bi
     with billing.start() as client:
         until(lambda: parked(client), ["fee/1"])
         billing.ask("retry", "fee/5")
+        refusal = billing.run("resolve", "fee/4", "--reason", "served", "--json").stdout
+        assert "once it has woken" in refusal
         found = billing.ask("reconcile")
         assert [one["key"] for one in found["sleeping"]] == ["fee/4"]
         billing.days_ahead = 6
@@ -144,6 +146,22 @@ def test_a_child_that_was_served_before_its_estimated_time_is_not_retried(billin
         until(lambda: keys(client, sleeping=True), ["fee"])
         (fee,) = billing.ask("reconcile")["sleeping"]
     assert fee["if_served"]["command"].startswith("raytx resolve")
+
+
+def test_served_work_is_resolved_even_if_its_app_cannot_be_imported(billing: Billing) -> None:
+    async def run(tx: Tx, bill: Bill) -> None:
+        await tx.step(billing_app.cards.prepare_charge, bill)
+        await tx.sleep(DAY)
+
+    app = app_with(run, billing_app.cards)
+    with billing.start(app) as client:
+        client.submit("run", ANN, key="run").waiting().answer(60)
+    billing.restore(billing.back_up())
+    billing.days_ahead = 3
+    with billing.start(app) as client:
+        until(lambda: parked(client), ["run"])
+        (work,) = billing.ask("reconcile")["parked"]
+    assert work["if_served"]["command"].startswith("raytx resolve")
 
 
 def test_a_second_restore_keeps_the_doubts_of_the_first(billing: Billing) -> None:
