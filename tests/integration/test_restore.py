@@ -21,6 +21,8 @@ from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
 # ruff: noqa: F811 - the tests take the fixture
 
 ANN = Bill(what="ann")
+# A restore on PostgreSQL uses `raytx copy`, which cannot import an app that a test has defined.
+ON_SQLITE = pytest.mark.parametrize("billing", ["sqlite"], indirect=True)
 
 
 def parked(client: Client) -> list[str]:
@@ -114,6 +116,7 @@ def test_a_delayed_start_is_parked_unless_an_operator_has_checked_it(billing: Bi
     assert any(key.startswith(found["parked"][0]["provider_key"]) for key in billing_app.charged)
 
 
+@ON_SQLITE
 def test_a_served_sleeper_is_not_retried_if_its_keys_expire_before_it_wakes(billing) -> None:
     async def run(tx: Tx, bill: Bill) -> None:
         await tx.sleep(DAY)
@@ -130,6 +133,7 @@ def test_a_served_sleeper_is_not_retried_if_its_keys_expire_before_it_wakes(bill
     assert fee["if_served"]["command"].startswith("raytx resolve")
 
 
+@ON_SQLITE
 def test_a_child_that_was_served_before_its_estimated_time_is_not_retried(billing) -> None:
     async def run(tx: Tx, bill: Bill) -> None:
         began = tx.now
@@ -148,6 +152,7 @@ def test_a_child_that_was_served_before_its_estimated_time_is_not_retried(billin
     assert fee["if_served"]["command"].startswith("raytx resolve")
 
 
+@ON_SQLITE
 def test_served_work_is_resolved_even_if_its_app_cannot_be_imported(billing: Billing) -> None:
     async def run(tx: Tx, bill: Bill) -> None:
         await tx.step(billing_app.cards.prepare_charge, bill)
@@ -164,6 +169,7 @@ def test_served_work_is_resolved_even_if_its_app_cannot_be_imported(billing: Bil
     assert work["if_served"]["command"].startswith("raytx resolve")
 
 
+@ON_SQLITE
 def test_a_second_restore_keeps_the_doubts_of_the_first(billing: Billing) -> None:
     async def run(tx: Tx, bill: Bill) -> None:
         await tx.sleep(DAY)
