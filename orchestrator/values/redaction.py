@@ -34,10 +34,12 @@ _REPORTED_END = ", input_type="
 _REPORTED = re.compile(rf"input_value=.*?(?={_REPORTED_END})", re.DOTALL)
 # A quick filter. Text that does not match this pattern cannot match any other pattern here.
 _SUSPECT = re.compile(r"(?i)tok_|\d{4}|[=:]|bearer|basic")
-# Digits inside a transaction id (32 lower-case hexadecimal digits) are not a card number.
+# Digits inside a transaction id (32 lower-case hexadecimal digits) are not a card number. Neither
+# is a position of the change feed, whose 16 digits begin with zeros.
 _CARD = re.compile(
+    r"(?P<position>\b000\d{13}-[0-9a-f]{1,32}\b)|"
     r"(?<![0-9a-f])"
-    r"(?:\d{13,19}|\d{4}([ -])\d{4}\1\d{4}\1\d{1,7}|\d{4}([ -])\d{6}\2\d{5})"
+    r"(?:\d{13,19}|\d{4}([ -])\d{4}\2\d{4}\2\d{1,7}|\d{4}([ -])\d{6}\3\d{5})"
     r"(?![0-9a-f])"
 )
 
@@ -89,4 +91,5 @@ def _redact_text(text: str) -> str:
     head, end, tail = text.rpartition(_REPORTED_END)
     text = _REPORTED.sub(f"input_value={REDACTED}", head + end) + tail
     text = _BEARER.sub(rf"\1 {REDACTED}", CARD_TOKEN.sub(REDACTED, text))
-    return _CARD.sub(REDACTED, _ASSIGNED.sub(rf"\g<1>{REDACTED}", text))
+    text = _ASSIGNED.sub(rf"\g<1>{REDACTED}", text)
+    return _CARD.sub(lambda found: found["position"] or REDACTED, text)
