@@ -82,6 +82,15 @@ def refuse_other_app(folder: AppFolder, before: DeployedCode | None, new: Deploy
         )
 
 
+def switched_link(record: DeploymentRecord, code: DeployedCode) -> str:
+    """Return the path through which `code` was deployed, if it now leads to another folder."""
+    module = record.app.partition(":")[0]
+    was = _first_with(code.folders, module, code)
+    named = _first_with(_remembered(record, code), module)
+    is_switched = was and named and os.path.realpath(named) not in (named, was)
+    return named if is_switched else ""
+
+
 def _remembered(record: DeploymentRecord, code: DeployedCode | None) -> list[str]:
     """Return the import path of the last deploy. Earlier releases did not store `search_path`."""
     if code is not None and code.working_dir:

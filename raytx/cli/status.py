@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Sequence
 from importlib.resources import files
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -22,6 +23,7 @@ from raytx.orchestrator.admin.waits import (
     lock_wait_lines,
     lock_waiters,
 )
+from raytx.orchestrator.deploy.app_folder import switched_link
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.deploy.code_copy import read_code
 from raytx.orchestrator.storage.engines import place_at
@@ -65,6 +67,8 @@ def status(
             is_rolled_back=is_rolled_back,
         ),
     ]
+    if code and observed.deploying is None and (link := switched_link(record, code)):
+        advice.append(_link_advice(link, in_process=record.in_process))
     version = None if observed.unreadable else data_version(place)
     result: dict[str, Any] = {
         "version": version and version.raytx,
@@ -124,6 +128,13 @@ def code_advice(
     what = f"changed since it was deployed: {changed[0]}{more}; the deployed code keeps running"
     how = "restarting the program" if in_process else "`raytx reload`"
     return [Advice(Severity.WARN, what, f"{how} deploys the new code")]
+
+
+def _link_advice(link: str, *, in_process: bool) -> Advice:
+    what = f"{link} now leads to {Path(link).resolve()}, which is not the running release's folder"
+    how = "restart of the program" if in_process else "`raytx reload` or `raytx up`"
+    do = f"the next {how} deploys that folder; to keep the running release, switch the link back"
+    return Advice(Severity.WARN, what, do)
 
 
 def advice_text(advice: Sequence[Advice]) -> RenderableType:

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import App, DefiniteError
-from raytx.orchestrator.deploy.app_folder import choose_folder, refuse_other_app
+from raytx.orchestrator.deploy.app_folder import choose_folder, refuse_other_app, switched_link
 from raytx.orchestrator.deploy.code_copy import copy_code, read_code
 
 RECORD = SimpleNamespace(app="shop:app", on_cluster=False, app_path=[])
@@ -105,3 +105,11 @@ def test_the_libraries_of_a_release_move_with_it(server) -> None:
     server.code = replace(server.code, search_path=paths("1", "1/vendor", "shared"))
     server.enter("2")
     assert server.choose().entries == paths("2", "2/vendor", "shared")
+
+
+def test_a_link_that_was_switched_since_the_deploy_is_reported(server) -> None:
+    assert switched_link(RECORD, server.code) == ""
+    server.link("2")
+    assert switched_link(RECORD, server.code) == str(server.root / "current")
+    server.deploy("current")
+    assert switched_link(RECORD, server.code) == ""
