@@ -405,9 +405,10 @@ def _logged_locks(log: LogReader, transaction: str) -> list[tuple[str, LockedSte
 
 def _notes_on_losses(view: Timeline, losses: Iterable[Loss]) -> list[str]:
     """Name each failover or restore that may have lost a part of this transaction."""
+    advice = "" if view.ended_ms else "; run `raytx reconcile` before you retry or cancel it"
     return [
         f"a failover or restore at {iso(loss.at_ms)} may have lost what this transaction did after "
-        f"{iso(loss.kept_ms)}, such as an event or a decision (docs/how-to/failover.md)"
+        f"{iso(loss.kept_ms)}, such as an event or a decision (docs/how-to/failover.md){advice}"
         for loss in losses
         if view.began_ms <= loss.kept_ms and not 0 < view.ended_ms <= loss.kept_ms
     ]

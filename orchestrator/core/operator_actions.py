@@ -151,7 +151,8 @@ class OperatorActions:
                 self._recovery.join(txn, [Subscriber(caller, None) for caller in callers])
         else:
             count = self._retry(txn)
-            self._report(callers, txn.id, count, f"{count} messages were sent again")
+            sent = "1 message was" if count == 1 else f"{count} messages were"
+            self._report(callers, txn.id, count, f"{sent} sent again")
 
     def hand_over(self, partitions: Collection[int]) -> None:
         """Ask callers to resend their actions, because another shard owns these partitions."""
