@@ -500,10 +500,6 @@ class AppendBatch:
             return UNKNOWN if self._ended_decision(record.transaction) is None else REFUSED
         if record.kind is ActKind.RETRY:
             record = replace(record, loss_ms=self._loss.at_ms)
-            stored = self._stored.get(record.transaction)
-            # The only effect of a sleeper's retry is to end its need for a check.
-            if stored and stored.sleeper and not self._loss.needs_check(stored):
-                return STORED
         if record not in self._acts:
             self._store_parking(transaction, record)
             self._store_act(record)

@@ -21,7 +21,8 @@ from raytx.orchestrator.values.redaction import redact
 _UNKNOWN = "an unknown service"
 _SLEEPERS_SHOWN = 20
 _ADVICE = """\
-1. Get each provider's records for the lost window, and compare them first.
+1. Get each provider's records for the lost window, and compare them first, by customer and amount
+   as well as by key.
 2. For each item, run the first command that applies. Work is served if the provider has captured or
    delivered anything for it. Other work is cancelled if somebody cancelled it in the lost window,
    if the provider has voided it, or if your retry cannot commit it.

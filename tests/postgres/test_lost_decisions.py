@@ -89,8 +89,12 @@ def test_a_wake_is_flagged_if_it_may_predate_a_loss_of_commits(postgres_url):
         # The second reply is the retry of a lost reply.
         for _ in range(2):
             woken = log.append(*(Woken(txn, 0, later_ms) for txn in ids.values()))
-            found = [name for name, one in zip(ids, woken, strict=True) if one.stored.predates_loss]
-            assert found == ["event before", "no event", "timer before"]
+            # Any of them may have been cancelled, but only some may have gone on.
+            assert all(one.stored.predates_loss for one in woken)
+            found = [
+                name for name, one in zip(ids, woken, strict=True) if one.stored.retried_after_loss
+            ]
+            assert found == [name for name in waits if name != "timer after"]
 
 
 def test_a_service_names_the_operations_that_call_other_systems():

@@ -365,6 +365,8 @@ KEPT = {
     *("transaction", "key", "fingerprint", "saga", "traceparent", "outline", "commits", "code"),
     *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
     *("any_of", "schedule", "target", "relies_on", "lane", "undone"),
+    # These are derived from keys, and from the names of sagas and fields.
+    *("identity", "doubted_sagas", "marks"),
     # The log removes carried votes from a decision before it stores the record.
     "rows",
 }
