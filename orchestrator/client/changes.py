@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
-from itertools import islice
 from typing import Any, Final, Self
 
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, unreachable_error
@@ -211,12 +210,6 @@ def _reading() -> Iterator[None]:
         raise IndefiniteError(
             ErrorCode.UNREACHABLE, f"the transaction log cannot be read: {error}"
         ) from error
-
-
-def pages_of(feed: Changes) -> Iterator[list[Change]]:
-    """Yield the changes that were read together. The feed's position is then behind all of them."""
-    for first in feed:
-        yield [first, *islice(feed, len(feed._commits))]  # noqa: SLF001 - pages are not public
 
 
 def commit_of(change: Change) -> FeedCommit:

@@ -11,22 +11,20 @@ import signal
 import socket
 import ssl
 import sys
-import time
 import webbrowser
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from raytx.cli import succession
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_path, option
 from raytx.orchestrator.admin.deployed import existing
 from raytx.orchestrator.deploy.code_copy import prefer_deployed_code
 from raytx.orchestrator.deploy.loopback import is_loopback
-from raytx.orchestrator.errors import IndefiniteError, config_error
+from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
@@ -34,7 +32,6 @@ from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFile
 if TYPE_CHECKING:
     from raytx.console.charts import Point
     from raytx.console.security import Access
-    from raytx.orchestrator.client.client import Client
 
 CONSOLE_PORT_DEFAULT = 8300
 CONSOLE_CONNECTIONS_MAX = 100
@@ -45,8 +42,6 @@ CONSOLE_PACKAGES = ("itsdangerous", "jinja2", "starlette", "uvicorn")
 API_PORT_DEFAULT = 8400
 API_CONNECTIONS_MAX = 10_000
 API_SHUTDOWN_S_MAX = 15
-# How long requests may still wait for their outcomes before the server restarts after a deploy.
-API_RESTART_GRACE_S = 2
 TOKEN_VARIABLE = "RAYTX_TOKEN"  # noqa: S105 - a name
 SECRET_VARIABLE = "RAYTX_WEBHOOK_SECRET"  # noqa: S105 - a name
 # The packages that the `serve` extra installs.
@@ -151,14 +146,14 @@ def console(
     check_packages("console", CONSOLE_PACKAGES)
     place = existing(data)
     check_certificate(certificate, private_key)
-    from raytx.console.succession import Inheritance, ReleaseWatch  # noqa: PLC0415 - an extra
+    from raytx.console import succession  # noqa: PLC0415 - only this command needs it
 
-    before = succession.inherited(Inheritance)
+    before = succession.inherited()
     with (
-        _listener(host, port, before.listener if before else None) as listener,
+        socket.socket(fileno=before.listener) if before else listen(host, port) as listener,
         # The server closes its socket, but connections must still be queued for a successor.
         listener.dup() as served,
-        closing(ReleaseWatch(place)) as watch,
+        closing(succession.ReleaseWatch(place)) as watch,
     ):
         server = WebServer(host, served, certificate, private_key)
         login, new_token = login or new_token, new_token and not before
@@ -173,8 +168,9 @@ def console(
         path, points = app_path(place, app, str(context.obj)), before.points if before else []
         points = _run_console(place, path, access, server, points, until=watch.changed.is_set)
         if watch.changed.is_set():
-            state = Inheritance(listener.fileno(), access.secret, access.ended_s, points)
-            succession.pass_on(state, state.listener)
+            succession.pass_on(
+                succession.Inheritance(listener.fileno(), access.secret, access.ended_s, points)
+            )
 
 
 def _access(
@@ -278,76 +274,31 @@ def serve(
     urls = _by_saga("--webhook", "URLs", webhook or [])
     secret = _webhook_secret(webhook_secret_file or [])
     # Import these lazily, because the extra's packages and Ray's client take a second to load.
+    from raytx.orchestrator.client.client import connect  # noqa: PLC0415
     from raytx.serve.app import create_app  # noqa: PLC0415
     from raytx.serve.tokens import read_tokens  # noqa: PLC0415
 
     place, limited = place_at(data), None if tokens is None else read_tokens(tokens)
-    before = succession.inherited(int)
-    with _listener(host, port, before) as listener, listener.dup() as served:
-        path = app_path(place, app, str(context.obj))
-        client, models = _connect(place, path, address, is_successor=before is not None)
-        with client:
-            api = create_app(
-                client,
-                token=token,
-                allowed_hosts=allow_host or [],
-                webhooks=urls,
-                webhook_secret=secret,
-                allowed_origins=allow_origin or [],
-                path_prefix=path_prefix,
-                tokens=limited,
-            )
-            if succession.is_trial():
-                return
-            with models.in_background() as restart:
-                server = WebServer(host, served, certificate, private_key)
-                _run_api(api, place, server, path_prefix, restart.is_set)
-        if restart.is_set():
-            succession.pass_on(listener.fileno(), listener.fileno())
-
-
-def _listener(host: str, port: int, inherited: int | None) -> socket.socket:
-    if inherited is not None:
-        os.set_inheritable(inherited, False)
-        return socket.socket(fileno=inherited)
-    return socket.socket() if succession.is_trial() else listen(host, port)
-
-
-def _connect(
-    place: Place, app: str, address: str | None, *, is_successor: bool
-) -> tuple[Client, succession.ModelWatch]:
-    from raytx.orchestrator.client.client import connect  # noqa: PLC0415 - slow to load
-
-    models = None
-    if is_successor or place.running():
-        models = succession.ModelWatch(place, is_client=True)
+    if place.running():
         prefer_deployed_code(place)
-    if is_successor:
-        client = _rejoin(place, app)
-    elif succession.is_trial():
-        client = connect(place.path, app=app, start=False)
-    else:
-        client = connect(place.path, app=app, address=address)
-    return client, models or succession.ModelWatch(place, is_client=True)
+    with (
+        listen(host, port) as listener,
+        connect(place.path, app=app_path(place, app, str(context.obj)), address=address) as client,
+    ):
+        api = create_app(
+            client,
+            token=token,
+            allowed_hosts=allow_host or [],
+            webhooks=urls,
+            webhook_secret=secret,
+            allowed_origins=allow_origin or [],
+            path_prefix=path_prefix,
+            tokens=limited,
+        )
+        _run_api(api, place, WebServer(host, listener, certificate, private_key), path_prefix)
 
 
-def _rejoin(place: Place, app: str) -> Client:
-    """Wait for the deployment, because a restart of the server must not undo a `raytx down`."""
-    from raytx.orchestrator.client.client import connect  # noqa: PLC0415 - slow to load
-
-    while True:
-        with suppress(IndefiniteError):
-            return connect(place.path, app=app, start=False)
-        time.sleep(succession.LOOK_S)
-
-
-def _run_api(
-    api: Any, place: Place, server: WebServer, path_prefix: str, restarts: Callable[[], bool]
-) -> None:
-    def end_waits() -> None:
-        grace_s = API_RESTART_GRACE_S if restarts() else 0
-        asyncio.get_running_loop().call_later(grace_s, api.state.end_waits)
-
+def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> None:
     typer.echo(
         f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (press Ctrl-C to stop)"
     )
@@ -359,8 +310,7 @@ def _run_api(
         server,
         connections_max=API_CONNECTIONS_MAX,
         shutdown_s_max=API_SHUTDOWN_S_MAX,
-        before_shutdown=end_waits,
-        until=restarts,
+        before_shutdown=api.state.end_waits,
         lifespan=True,
         outgoing_max=api.state.webhook_sockets,
     )

@@ -1,19 +1,26 @@
-"""When the console restarts to follow a deploy, and what it passes on.
+"""Lets the console follow a deploy, by executing its own command again.
 
-The new console inherits the listening socket, the sessions and the charts, so a browser notices
-only a short delay.
+Python cannot reliably import another release of an app into the same process. The new console
+inherits the listening socket, the sessions and the charts, so a browser notices only a short delay.
 """
 
+import os
+import sys
+import tempfile
 import threading
 from contextlib import suppress
+from typing import NoReturn
 
 import msgspec
 
 from raytx.console.charts import Point
+from raytx.orchestrator.app_code.import_path import leave_deleted_folder
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import Place
 
 LOOK_S = 0.2
+# The environment variable with the descriptor of the file that contains the `Inheritance`.
+_INHERITANCE = "RAYTX_CONSOLE_FD"
 
 
 class Inheritance(msgspec.Struct, frozen=True):
@@ -48,3 +55,24 @@ class ReleaseWatch:
         record = self._place.record()
         served = record.definitions if record else None
         return (served.app, served.code, served.source) if served else ()
+
+
+def inherited() -> Inheritance | None:
+    """Return what the previous console of this process has passed on, if there was one."""
+    if not (descriptor := os.environ.pop(_INHERITANCE, "")):
+        return None
+    with os.fdopen(int(descriptor), "rb") as file:
+        found = msgspec.msgpack.decode(file.read(), type=Inheritance)
+    os.set_inheritable(found.listener, False)
+    return found
+
+
+def pass_on(inheritance: Inheritance) -> NoReturn:
+    with tempfile.TemporaryFile() as file:
+        file.write(msgspec.msgpack.encode(inheritance))
+        file.seek(0)
+        for descriptor in (file.fileno(), inheritance.listener):
+            os.set_inheritable(descriptor, True)
+        leave_deleted_folder()
+        environment = os.environ | {_INHERITANCE: str(file.fileno())}
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - itself
