@@ -1,5 +1,5 @@
 # Each target needs: pip install -e '.[test,lint]'
-.PHONY: format lint types test test-slow docs pins
+.PHONY: format lint types test test-all docs pins
 
 format:
 	ruff check --fix --exit-zero --quiet .
@@ -15,8 +15,8 @@ types:
 test:
 	pytest
 
-test-slow:
-	pytest -m slow
+test-all:
+	pytest tests
 
 docs:
 	python docs/generate.py

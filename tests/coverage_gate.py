@@ -30,12 +30,13 @@ COVERED = (
         for name in ("database", "disk_full", "high_water_mark", "migrations")
     ),
 )
+TIERS = ("unit", "system", "cpu")
 FOLDERS = ("actors", "orchestrator")
 SLOW = "hundred_thousand or do_not_need_a_stopped"
 
 
 def main() -> int:
-    tests = [str(ROOT / "tests" / "unit" / folder) for folder in FOLDERS]
+    tests = [str(ROOT / "tests" / tier / folder) for tier in TIERS for folder in FOLDERS]
     tests.append(str(ROOT / "tests" / "conformance"))
     with tempfile.TemporaryDirectory() as scratch:
         # Use the tracer that counts branches on every Python version.
@@ -53,6 +54,8 @@ def main() -> int:
                 "pytest",
                 "-p",
                 "no:cacheprovider",
+                "-m",
+                "not slow",
                 "-k",
                 f"not ({SLOW})",
                 *tests,

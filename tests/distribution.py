@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-# There are more processes than the two cores, because many tests wait for disks and timers. The
-# slow tests get fewer processes, since each process starts a Ray head.
-PROCESSES, SLOW_PROCESSES = 4, 3
+# Every process collects all tests, so the quick tier gets only one for each of two cores. A whole
+# run gets more, because many of its tests wait for disks and timers.
+QUICK_PROCESSES, PROCESSES = 2, 3
 WAITING = frozenset({"integration", "release"})
 # The longest files start first, so that no core is idle at the end.
 LONGEST = ("test_cluster", "test_up_down", "test_reload", "test_kills", "test_chaos", "test_load")
@@ -22,25 +22,33 @@ WAITING_SHARE = 0.6
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Return the number of processes; 0 runs the tests in this one."""
-    everything = [Path(one) for one in config.args] == [
-        Path(one) for one in config.getini("testpaths")
-    ]
-    if not everything:
-        return 0
-    return PROCESSES if config.getoption("markexpr") == "not slow" else SLOW_PROCESSES
+    paths = [Path(one).resolve() for one in config.args]
+    if paths == [(config.rootpath / one).resolve() for one in config.getini("testpaths")]:
+        return QUICK_PROCESSES
+    return PROCESSES if paths == [Path(__file__).resolve().parent] else 0
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Put the slow tests last, because they leave their process connected to a Ray head."""
+    slow = [item for item in items if is_slow(item)]
+    items[:] = [*grouped([item for item in items if not is_slow(item)]), *grouped(slow)]
+
+
+def is_slow(item: pytest.Item) -> bool:
+    return item.get_closest_marker("slow") is not None
+
+
+def grouped(items: list[pytest.Item]) -> list[pytest.Item]:
     """Assign each test to a single-process group, and interleave waiting groups with the rest."""
     groups: dict[str, list[pytest.Item]] = {}
     for item in items:
         groups.setdefault(group_of(item), []).append(item)
     for name, members in groups.items():
         for item in members:
-            item.add_marker(pytest.mark.xdist_group(name))
+            item.add_marker(pytest.mark.xdist_group(f"{name} slow" if is_slow(item) else name))
     waiting = sorted((one for one in groups.values() if waits(one[0])), key=place)
     computing = [members for members in groups.values() if not waits(members[0])]
-    items[:] = itertools.chain.from_iterable(mixed(waiting, computing))
+    return list(itertools.chain.from_iterable(mixed(waiting, computing)))
 
 
 def place(members: list[pytest.Item]) -> int:
@@ -50,14 +58,14 @@ def place(members: list[pytest.Item]) -> int:
 
 
 def group_of(item: pytest.Item) -> str:
-    """Group tests by file, to share fixtures; a waiting test that shares none is its own group."""
+    """Group tests by file, to share fixtures; a long test that shares none is its own group."""
     file, _, _ = item.nodeid.partition("::")
-    shares = any(
+    shares = "shop" in item.fixturenames or any(
         fixture.scope == "module"
         for fixtures in item._fixtureinfo.name2fixturedefs.values()
         for fixture in fixtures
     )
-    return item.nodeid if waits(item) and not shares else file
+    return item.nodeid if (waits(item) or is_slow(item)) and not shares else file
 
 
 def waits(item: pytest.Item) -> bool:

@@ -51,5 +51,5 @@ jobs:
       - run: pip install -e '.[test]' --constraint .ci/constraints.txt
       - run: raytx demo --in-process
       - run: >-
-          pytest -m "" -k "not postgresql" tests/unit/orchestrator/deploy/in_process
-          tests/unit/test_other_systems.py tests/unit/test_pytest_plugin.py
+          pytest -k "not postgresql" tests/system/orchestrator/deploy/in_process
+          tests/system/orchestrator/storage/test_system_without_linux.py tests/system/test_pytest_plugin.py

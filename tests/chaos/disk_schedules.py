@@ -42,7 +42,7 @@ def stories() -> list[tuple[Story, list[State]]]:
     """The scripts with their states after every step.
 
     They reserve no disk space, so that a full disk is an error like the others; reserved space is
-    tested by `unit/storage/test_disk_full.py`.
+    tested by `test_disk_failure_full.py`.
     """
     found = [make(seed, STEPS, 0) for seed in range(STORIES) for make in (log_story, store_story)]
     return [(story, states_of(story)) for story in found]

@@ -60,18 +60,28 @@ def shop_of(head: None, tmp_path: Path) -> Iterator[Callable[..., Shop]]:
         shop.close()
 
 
-@pytest.fixture(scope="module")
-def shop(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[Shop]:
-    """Open one stocked shop for all tests of a file, with the file's SETTINGS if it has any.
+@pytest.fixture
+def shop(request: pytest.FixtureRequest) -> Shop:
+    """A stocked shop that the tests of a file share, with the file's SETTINGS if it has any.
 
-    The shop runs on Ray if one of the file's slow tests is selected, and otherwise in this process.
+    The shop of slow tests runs on Ray, and that of the others in this process.
     """
-    selected = (item for item in request.session.items if item.path == request.path)
-    if on_ray := any(item.get_closest_marker("slow") for item in selected):
-        request.getfixturevalue("head")
-    settings = getattr(request.module, "SETTINGS", Settings())
-    opened = open_shop(tmp_path_factory.mktemp("shop") / "data", settings, in_process=not on_ray)
+    on_ray = request.node.get_closest_marker("slow")
+    return request.getfixturevalue("shop_on_ray" if on_ray else "shop_in_process")
+
+
+@pytest.fixture(scope="module")
+def shop_on_ray(request: pytest.FixtureRequest, head: None) -> Iterator[Shop]:
+    yield from _shared_shop(request, in_process=False)
+
+
+@pytest.fixture(scope="module")
+def shop_in_process(request: pytest.FixtureRequest) -> Iterator[Shop]:
+    yield from _shared_shop(request, in_process=True)
+
+
+def _shared_shop(request: pytest.FixtureRequest, *, in_process: bool) -> Iterator[Shop]:
+    data = request.getfixturevalue("tmp_path_factory").mktemp("shop") / "data"
+    opened = open_shop(data, getattr(request.module, "SETTINGS", Settings()), in_process=in_process)
     yield opened
     opened.close()

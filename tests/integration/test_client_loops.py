@@ -2,7 +2,7 @@
 
 import pytest
 
-from unit.orchestrator.deploy.in_process.inn import run_script
+from system.orchestrator.deploy.in_process.inn import run_script
 
 PROGRAM = """
 import asyncio, raytx, raytx.testing

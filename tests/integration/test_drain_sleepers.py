@@ -23,7 +23,7 @@ def sleepers(place: DataDirectory) -> int:
 @pytest.mark.slow
 def test_a_drain_leaves_sleepers_asleep(tmp_path: Path) -> None:
     place = DataDirectory(tmp_path / "data")
-    with connect(place.path, app="unit.orchestrator.deploy.hostel_flow:app") as client:
+    with connect(place.path, app="system.orchestrator.deploy.check.hostel_flow:app") as client:
         client.submit("stay", {"guest": "waits"})
         assert client.submit("stay", {"guest": "ends"}).outcome(30).committed
         end_s = time.monotonic() + 30

@@ -1,4 +1,4 @@
-"""`raytx load` and `raytx demo` as a user runs them: processes of their own, on real Ray."""
+"""`raytx load` as a user runs it: processes of its own, on real Ray."""
 
 from __future__ import annotations
 
@@ -15,12 +15,6 @@ from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator import Settings
 
 COMMAND = [sys.executable, "-m", "raytx.cli.main"]
-# Runs `raytx demo` with fewer orders, because the default 2,000 take half a minute.
-DEMO = """
-from raytx.loadgen import cli, demo
-demo.ORDERS = 400
-cli.main()
-"""
 HEADER = "InvoiceNo,StockCode,Description,Quantity,InvoiceDate,UnitPrice,CustomerID,Country\n"
 
 
@@ -141,28 +135,3 @@ def test_a_broken_trace_places_no_orders(tmp_path):
     assert "row 1" in ended.stderr
     assert "column Quantity" in ended.stderr
     assert not data.exists()
-
-
-@pytest.mark.slow
-def test_the_demo_kills_a_shard_and_passes_its_audit(tmp_path):
-    ended = subprocess.run(
-        [sys.executable, "-c", DEMO, "demo", "--data", tmp_path / "data"],
-        capture_output=True,
-        text=True,
-        timeout=150,
-        check=False,
-    )
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    for text in (
-        "kill -9",
-        "after the kill",
-        "audit ok",
-        "out of stock",
-        "400 placed in",
-        "£0.00 on hold",
-        "no caller got a wrong outcome",
-    ):
-        assert text in " ".join(ended.stdout.split())
-    assert "_minor" not in ended.stdout
-    # Ray reports the killed actor on stderr, so stdout contains only the result.
-    assert "raylet" not in ended.stdout

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from unit.orchestrator.deploy.small_deployment import SmallDeployment
+from system.orchestrator.deploy.small_deployment import SmallDeployment
 
 APP = """
 from pydantic import BaseModel

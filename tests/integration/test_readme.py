@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from integration.user_programs import RUN_S_MAX, run
 from manual import EXAMPLES, OUTPUTS, ROOT, TEXT, blocks, patched, write_examples
 from raytx import Operator, RefusedForNowError, connect
 
-RUN_S_MAX = 150
 RAYTX = ("-m", "raytx.cli.main")
 # The server and the other examples share the deployment that this program starts
 TRIPS = """
@@ -51,25 +48,6 @@ asyncio.run(main())
 """
 
 
-def run(where: Path, *arguments: str, fails: bool = False) -> list[str]:
-    environment = {
-        name: value
-        for name, value in os.environ.items()
-        if not name.startswith(("RAY_", "PYTHONPATH"))
-    }
-    ended = subprocess.run(
-        [sys.executable, *arguments],
-        cwd=where,
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=RUN_S_MAX,
-        check=False,
-    )
-    assert bool(ended.returncode) == fails, ended.stdout + ended.stderr
-    return (ended.stderr if fails else ended.stdout).splitlines()
-
-
 def steady(line: str) -> str:
     """Strip the ids, times and padding that vary between runs from a line of output."""
     return " ".join(re.sub(r"[0-9a-f]{32}|\S+Z\b|[\d.,]+ m?s\b", "*", line).split())
@@ -78,14 +56,6 @@ def steady(line: str) -> str:
 def test_the_manual_shows_the_output_of_its_scripts() -> None:
     assert OUTPUTS.keys() == {"trip", "travel", "order", "freeze"}
     assert all(OUTPUTS.values())
-
-
-@pytest.mark.slow
-def test_the_readme_example_prints_the_same_output_twice(tmp_path: Path) -> None:
-    """The script imports agency.py and booking.py."""
-    write_examples(tmp_path)
-    assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
-    assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
 
 
 @pytest.mark.slow

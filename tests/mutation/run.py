@@ -26,18 +26,23 @@ from mutation.forks import Test, first_failure, measure  # noqa: E402
 from mutation.mutants import Mutant, mutants_of  # noqa: E402
 
 MUTATED = ("orchestrator/core", "actors/runtime/ledger.py", "actors/runtime/locking")
-# Tests that start other processes would run the unchanged code there.
-TESTS = (
-    "tests/simulation",
-    "tests/unit/actors",
+# The parts of the quick tier that run this code. Tests that start other processes would run the
+# unchanged code there.
+QUICK_TESTS = (
+    "tests/smoke/test_generated.py",
+    "tests/unit/actors/runtime",
+    "tests/unit/actors/test_service.py",
+    "tests/unit/orchestrator/client",
     "tests/unit/orchestrator/core",
     "tests/unit/orchestrator/shard",
-    "tests/unit/orchestrator/client/test_flows.py",
-    "tests/unit/orchestrator/client/test_overload.py",
-    "tests/unit/orchestrator/client/test_snapshots.py",
-    "tests/unit/orchestrator/runtime/test_errors_lead_to_the_line.py",
-    "tests/unit/orchestrator/telemetry/test_metrics_shard.py",
     "tests/unit/orchestrator/telemetry/test_metrics_shipped.py",
+)
+OTHER_TESTS = (
+    "tests/cpu/actors",
+    "tests/cpu/orchestrator/core",
+    "tests/simulation",
+    "tests/system/actors",
+    "tests/system/orchestrator/app_code/test_user_code_error_lines.py",
 )
 
 
@@ -48,6 +53,7 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.randrange(10**9))
     parser.add_argument("--seconds", type=float, default=60, help="test time for each mutant")
     parser.add_argument("--only", default="", help="mutants whose description contains this")
+    parser.add_argument("--quick", action="store_true", help="use only tests of the quick tier")
     arguments = parser.parse_args()
     os.chdir(ROOT)
     paths = []
@@ -55,11 +61,14 @@ def main() -> int:
         if not path.exists():
             parser.error(f"{path} does not exist: name a file or folder relative to {ROOT}")
         paths += sorted(path.rglob("*.py")) if path.is_dir() else [path]
-    mutants = [one for path in paths for one in mutants_of(path) if arguments.only in str(one)]
+    mutants = [one for path in paths for one in mutants_of(path)]
+    if arguments.only:
+        mutants = [one for one in mutants if arguments.only in str(one)]
     drawn = random.Random(arguments.seed).sample(mutants, min(arguments.mutants, len(mutants)))
     print(f"seed {arguments.seed}: {len(drawn)} of {len(mutants)} mutants", flush=True)
-    options = ["-n0", "--tb=no", "-qq"]
-    return pytest.main([*options, *TESTS], [Trial(paths, drawn, arguments.seconds)])
+    options = ["-n0", "--tb=no", "-qq", "-m", "not slow"]
+    tests = QUICK_TESTS if arguments.quick else QUICK_TESTS + OTHER_TESTS
+    return pytest.main([*options, *tests], [Trial(paths, drawn, arguments.seconds)])
 
 
 class Trial:

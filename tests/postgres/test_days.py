@@ -16,7 +16,7 @@ from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.messages import Kind, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked, Resolved
-from unit.actors.actor_rig import ActorRig, message
+from unit.actors.runtime.actor_rig import ActorRig, message
 from unit.actors.shop.shop_in_process import BOOKS, Shop, order
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, begun, statuses
 

@@ -13,7 +13,7 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.postgres import histories, tables
 from raytx.orchestrator.storage.tables import StoreUnavailableError, SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
-from unit.orchestrator.storage.small_disk import fill, mount
+from system.orchestrator.storage.sqlite.small_disk import fill, mount
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Ended, Parked
-from unit.actors.store_bench import command, held, put
+from unit.actors.runtime.store_bench import command, held, put
 from unit.orchestrator.transaction_log.clock_machine import Machine
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 

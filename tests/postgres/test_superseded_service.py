@@ -9,7 +9,7 @@ import pytest
 
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import SupersededError
-from unit.actors.actor_rig import OneLoop, P, message, purse, rig_of, until  # noqa: F401 - a fixture
+from unit.actors.runtime.actor_rig import OneLoop, P, message, purse, rig_of, until  # noqa: F401 - a fixture
 
 
 @pytest.mark.parametrize("operation", ["lend", "slow"])

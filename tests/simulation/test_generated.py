@@ -1,4 +1,4 @@
-"""A fixed set of generated schedules, and planted bugs that generated schedules must find."""
+"""Situations that generated schedules must reach, and planted bugs that they must find."""
 
 from collections import Counter
 from dataclasses import replace
@@ -13,7 +13,6 @@ from raytx.actors.runtime.locking.locks import Entry, LockTable
 from raytx.actors.runtime.migrator import Migrator
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
-from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation import programs
 from simulation.generated import Input, simulator
 from simulation.hunt import report
@@ -23,37 +22,6 @@ CROWD = {"transactions": 8, "mix": 0.5, "delay_ms": 30, "ticks": False}
 # Any change of timing reshuffles the schedules, so a search needs room for many failures. The
 # rarest planted bug shows in about one schedule of 40.
 SEEDS_MAX = 1_000
-
-
-@pytest.mark.parametrize("seed", range(20))
-def test_a_generated_schedule_keeps_every_guarantee(seed: int) -> None:
-    drawn = simulator().workload.draw(SeededRandom(seed))
-    run = simulator().run(seed, replace(drawn, transactions=min(drawn.transactions, 8)))
-    assert run.violation is None, f"seed {seed}: {run.options}"
-
-
-def test_a_few_schedules_cover_every_situation(monkeypatch) -> None:
-    reached, findings, loop = Counter[str](), schedule.findings, programs._loop
-
-    def observed(cluster):
-        yield from findings(cluster)
-        reached.update(cluster.replayed)
-        reached.update(what for _, what, _ in cluster.trace)
-        reached.update(f"event {code or 'accepted'}" for _, code in cluster.signals)
-        reached["restarts"] += sum(one.execution & 0xFF > 1 for one in cluster.decisions.values())
-        reached["purged"] += len(cluster.ended.keys() - cluster.log.contents.transactions.keys())
-
-    monkeypatch.setattr(schedule, "findings", observed)
-    monkeypatch.setattr(programs, "_loop", lambda: (reached.update(["loop"]), loop()))
-    options = Options(**CROWD, signal=0.4, snapshots=2, migrations=1, reshard=True)
-    options = replace(options, retention_ms=1_000)
-    expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "clock", "purged"}
-    expected |= {"event accepted", "migration", "reshard", "relayed", "loop"}
-    for seed in range(90):
-        assert simulator().run(seed, replace(options, first_example=100 * seed)).violation is None
-        if set(+reached) >= expected:
-            return
-    pytest.fail(f"never reached: {expected - set(+reached)}")
 
 
 def first_failure(*, on_disk: bool = False, **options) -> schedule.Run:
@@ -115,3 +83,27 @@ def test_a_key_that_one_step_deletes_and_the_next_restores_changes_no_range() ->
     visits = Simulator(Workload(App([desk], [flow], [("v", {"number": 1})]), "v"))
     run = visits.run(0, Options(transactions=6))
     assert (run.violation, run.committed) == (None, 6)
+
+
+def test_a_few_schedules_cover_every_situation(monkeypatch) -> None:
+    reached, findings, loop = Counter[str](), schedule.findings, programs._loop
+
+    def observed(cluster):
+        yield from findings(cluster)
+        reached.update(cluster.replayed)
+        reached.update(what for _, what, _ in cluster.trace)
+        reached.update(f"event {code or 'accepted'}" for _, code in cluster.signals)
+        reached["restarts"] += sum(one.execution & 0xFF > 1 for one in cluster.decisions.values())
+        reached["purged"] += len(cluster.ended.keys() - cluster.log.contents.transactions.keys())
+
+    monkeypatch.setattr(schedule, "findings", observed)
+    monkeypatch.setattr(programs, "_loop", lambda: (reached.update(["loop"]), loop()))
+    options = Options(**CROWD, signal=0.4, snapshots=2, migrations=1, reshard=True)
+    options = replace(options, retention_ms=1_000)
+    expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "clock", "purged"}
+    expected |= {"event accepted", "migration", "reshard", "relayed", "loop"}
+    for seed in range(90):
+        assert simulator().run(seed, replace(options, first_example=100 * seed)).violation is None
+        if set(+reached) >= expected:
+            return
+    pytest.fail(f"never reached: {expected - set(+reached)}")

@@ -1,7 +1,7 @@
 import pytest
 
-from conformance.engines import MemoryEngine, PostgresEngine, SqliteEngine
-from unit.actors.locking_rig import LockingRig
+from conformance.engines import MemoryEngine, SqliteEngine
+from unit.actors.runtime.locking.locking_rig import LockingRig
 
 
 @pytest.fixture
@@ -9,12 +9,10 @@ def rig():
     return LockingRig(MemoryEngine())
 
 
-@pytest.fixture(params=["memory", "sqlite", "postgres"])
+@pytest.fixture(params=[MemoryEngine, SqliteEngine])
 def any_rig(request):
-    if request.param == "postgres":
-        engine = PostgresEngine(request.getfixturevalue("postgres").url)
-    else:
-        engine = SqliteEngine() if request.param == "sqlite" else MemoryEngine()
+    """A rig on each engine that needs no server; see also tests/postgres/test_locking.py."""
+    engine = request.param()
     made = LockingRig(engine)
     yield made
     made.store.close()

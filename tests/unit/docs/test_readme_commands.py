@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -36,6 +37,7 @@ CALL = re.compile(r"(?<!from )\braytx +([a-z][a-z-]*)\b((?:(?!\braytx\b|&&|[|;`]
 OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*")
 
 
+@cache
 def commands() -> dict[str, set[str]]:
     """Every command of the command line with its options."""
     group = typer.main.get_command(cli)
@@ -46,6 +48,7 @@ def commands() -> dict[str, set[str]]:
     return found
 
 
+@cache
 def benchmark_options() -> set[str]:
     """Options of `python -m benchmarks`."""
     return {

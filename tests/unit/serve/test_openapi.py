@@ -3,24 +3,14 @@
 from __future__ import annotations
 
 import json
-import math
 import re
-from datetime import date
-from decimal import Decimal
-from types import SimpleNamespace
-from typing import Annotated, Generic, Literal, TypeVar
-
-import pytest
-from openapi_spec_validator import validate
-from pydantic import AfterValidator, BaseModel, Field, SecretStr
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.serve.openapi import openapi_document
 from unit.serve.api import caller
-
-T = TypeVar("T")
+from unit.serve.openapi_fixtures import Letters, Strange, Transaction, Varied
 
 
 def references(document):
@@ -41,22 +31,6 @@ def test_every_saga_has_an_input_schema():
         assert content["schema"]
         if saga.example is not None:
             saga.validate_input(content["example"])
-
-
-class Odd:
-    """A type that JSON Schema cannot describe."""
-
-
-class Transaction(BaseModel):
-    """A model with the same name as one of raytx's own schemas."""
-
-    model_config = {"arbitrary_types_allowed": True}
-    pin: SecretStr
-
-
-class Strange(BaseModel):
-    model_config = {"arbitrary_types_allowed": True}
-    odd: Odd
 
 
 def saga(name, model):
@@ -82,54 +56,6 @@ async def test_the_docs_page_needs_no_token_and_lists_every_route(client):
     assert "<script" not in page.text
     for path in document["paths"]:
         assert path in page.text
-
-
-class Page(BaseModel, Generic[T]):
-    items: list[T]
-
-
-class Tree(BaseModel):
-    children: list[Tree] = []
-
-
-class Größe(BaseModel):  # noqa: PLC2401 - OpenAPI allows only ASCII in the name of a schema
-    value: float = Field(default=math.inf, ge=0)
-
-
-class Cat(BaseModel):
-    kind: Literal["cat"]
-
-
-class Dog(BaseModel):
-    kind: Literal["dog"]
-
-
-class Varied(BaseModel):
-    page: Page[Tree]
-    size: Größe
-    pet: Cat | Dog = Field(discriminator="kind")
-    amount: Decimal = Field(default=Decimal("1.50"), max_digits=8, decimal_places=2)
-    pair: tuple[int, str] = (1, "a")
-    day: date | None = None
-
-
-class Lenient(BaseModel):
-    note: str = None  # type: ignore[assignment]
-    count: int = Field(default=0, ge=1)
-
-
-class Letters(BaseModel):
-    word: str = Field(pattern=r"^\p{L}+$")
-    lower: Annotated[str, AfterValidator(str.lower), Field(pattern=r"^\p{L}+$")]
-    counts: dict[Annotated[str, Field(pattern=r"^\p{L}+$")], int]
-
-
-@pytest.mark.parametrize("model", [None, Varied, Lenient, Letters, Strange, Transaction])
-async def test_the_document_is_valid_openapi(client, model):
-    if model is not None:
-        sagas = [Saga(name="one", input=model, steps=shop.sagas[0].steps)]
-        client.deployment.app = SimpleNamespace(sagas=sagas, services=[])
-    validate((await caller(client).get("/openapi.json")).json())
 
 
 def test_patterns_and_defaults_are_kept_as_far_as_tools_accept_them():

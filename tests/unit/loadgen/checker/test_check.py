@@ -4,26 +4,19 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import tracemalloc
 
-import msgspec
 import pytest
 
 from raytx.actors.shop import app
-from raytx.loadgen.checker.balances import SERVICES, Expected
 from raytx.loadgen.checker.check import Limits, add_audit, check
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.checker.stores import Stores, read_log
 from raytx.loadgen.clients.history import History, Note
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.admin.audit import AuditReport
 from raytx.orchestrator.admin.audit_rules import Check, Violation
-from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.ids import make_id, partition_of_key
-from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended
+from raytx.orchestrator.wire.records import Ended
 from unit.actors.shop.shop_in_process import Shop, order
 from unit.loadgen.checker.good_run import good_run, operation_of
-from unit.loadgen.checker.stores_in_memory import MemoryLog
 
 
 @pytest.fixture(scope="module")
@@ -124,45 +117,6 @@ def test_transactions_that_advanced_while_the_stores_were_opened_are_skipped(run
     settled = run.log.stored[run.log.of(Ended, run.id_of["k-2"])].sequence - 1
     run.stores = dataclasses.replace(run.stores, settled_sequence=settled)
     assert run.check().findings == {}
-
-
-class EarlierOrders(MemoryLog):
-    """Committed orders whose records are decoded on demand, as a real reader does."""
-
-    def __init__(self, orders):
-        super().__init__([], dict.fromkeys(range(256), 1))
-        self.encoded = []
-        for key in (f"run-{number}-0" for number in range(orders)):
-            transaction = make_id(1_000, partition_of_key(key), 1, len(self.encoded))
-            placed = msgspec.msgpack.encode({**order(0), "order_id": key})
-            begun = Begun(transaction, key, b"", "place_order", 1, placed, 0, 0, 0, key)
-            for record in (begun, Decided(transaction, Decision.COMMIT, 0), Ended(transaction, 0)):
-                self.encoded.append(msgspec.msgpack.encode(record))
-
-    def records(self):
-        for sequence, encoded in enumerate(self.encoded, 1):
-            yield StoredRecord(
-                sequence,
-                1_000 + sequence,
-                msgspec.msgpack.decode(encoded, type=Begun | Decided | Ended),
-            )
-
-
-@pytest.mark.slow
-def test_earlier_orders_in_a_directory_take_little_memory():
-    log, report = EarlierOrders(2_000), CheckReport()
-    tracemalloc.start(10)
-    books = Expected(SERVICES, {"run-7-0"})
-    found = read_log(Stores(log, {}), report, books.decided)
-    # Count only this file's allocations. This process may be a Ray driver with other threads.
-    ours = tracemalloc.Filter(inclusive=True, filename_pattern=__file__, all_frames=True)
-    snapshot = tracemalloc.take_snapshot()
-    tracemalloc.stop()
-    kept = sum(trace.size for trace in snapshot.filter_traces([ours]).traces)
-    assert report.ok
-    assert len(found.by_id) == len(found.by_key) == len(books.orders) == 2_000
-    assert books.amounts == {"run-7-0": 300}
-    assert 100 < kept / 2_000 < 650
 
 
 def test_a_killed_process_may_have_sent_unrecorded_requests(run):

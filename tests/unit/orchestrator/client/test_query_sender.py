@@ -1,76 +1,24 @@
 """A client's queries are batched, are retried, and finish within their timeout."""
 
+# ruff: noqa: F811 - the tests take imported fixtures
+
 from __future__ import annotations
 
 import asyncio
-import os
-from collections.abc import Callable, Iterator
-from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import pytest
 
-from raytx.orchestrator.client import client as client_module
 from raytx.orchestrator.client import query_sender
 from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.connection import Connection
-from raytx.orchestrator.definitions.saga import encode_plain
-from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, OverloadedError
-from raytx.orchestrator.wire.messages import (
-    SCHEMA_VERSION,
-    QueryBatch,
-    QueryReply,
-    QueryReplyBatch,
-    QueryRequest,
+from raytx.orchestrator.wire.messages import QueryReply, QueryRequest
+from unit.orchestrator.client.query_sender_fixtures import (
+    Payment,
+    client,  # noqa: F401 - a fixture
+    payment,  # noqa: F401 - a fixture
 )
-
-
-class Payment:
-    """Fails a given number of times, then answers every query with the result of `answer`."""
-
-    def __init__(self) -> None:
-        self.calls: list[list[QueryRequest]] = []
-        self.failures = 0
-        self.answer: Callable[[QueryRequest], QueryReply] = self.balance
-        self.open = asyncio.Event()
-        self.open.set()
-
-    def balance(self, query: QueryRequest) -> QueryReply:
-        return QueryReply(query.number, encode_plain({"of": query.query}))
-
-    async def call(self, payload: bytes) -> bytes:
-        await self.open.wait()
-        queries = msgspec.msgpack.decode(payload, type=QueryBatch).queries
-        if self.failures:
-            self.failures -= 1
-            raise IndefiniteError(ErrorCode.UNREACHABLE, "payment restarts")
-        self.calls.append(queries)
-        replies = [self.answer(query) for query in queries]
-        return msgspec.msgpack.encode(QueryReplyBatch(SCHEMA_VERSION, replies))
-
-
-@pytest.fixture
-def payment() -> Payment:
-    return Payment()
-
-
-@pytest.fixture
-def client(payment: Payment, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
-    monkeypatch.setattr(
-        client_module,
-        "open_connection",
-        lambda _: Connection(1, lambda _: payment, service_port=lambda _: payment),
-    )
-    deployment: Any = SimpleNamespace(
-        settings=Settings(),
-        record=SimpleNamespace(services=["payment", "shipping"]),
-        detach=lambda: None,
-        for_child_process=lambda: deployment,
-    )
-    with Client(deployment) as made:
-        yield made
 
 
 def test_an_answer_is_plain_data(client: Client) -> None:
@@ -173,18 +121,3 @@ def test_a_closed_client_refuses_queries(client: Client, payment: Payment) -> No
     for ask in (handle.answer, lambda: client.query("payment", "balance")):
         with pytest.raises(IndefiniteError, match="this client is closed"):
             ask()
-
-
-def test_a_forked_process_sends_its_own_queries(client: Client, payment: Payment) -> None:
-    payment.open.clear()
-    handle = client.query("payment", "balance")
-    if not (pid := os.fork()):
-        try:
-            handle.answer()
-        except IndefiniteError:
-            os._exit(7)
-        finally:
-            os._exit(1)
-    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
-    client._connection.queries._loop.call_soon_threadsafe(payment.open.set)
-    assert handle.answer() == {"of": "balance"}

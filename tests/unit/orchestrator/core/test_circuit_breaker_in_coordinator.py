@@ -9,21 +9,10 @@ import pytest
 from raytx.orchestrator.core.circuit_breaker import PROBES
 from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
 from raytx.orchestrator.wire.records import Pause, Pauses
+from unit.orchestrator.core.circuit_breaker_in_coordinator_fixtures import OFFERED, down
 from unit.orchestrator.core.failing_services import PER_TURN, TURN_MS, Deployment
 
-OFFERED = PER_TURN * 1_000 // TURN_MS
 OPENS_MS_MAX = 6_000
-
-
-def down(
-    answer: Status | None = None, seconds: float = 20, saga: str = "order", service: str = "pay"
-) -> Deployment:
-    """Run two healthy seconds, then several in which a service fails."""
-    world = Deployment()
-    world.run(2, saga)
-    world.ill, world.answer_ill = {service}, answer
-    world.run(seconds, saga)
-    return world
 
 
 @pytest.mark.parametrize("answer", [None, Status.NOT_SERVING])
@@ -121,31 +110,6 @@ def test_a_failed_service_that_only_performs_does_not_block_new_transactions() -
     world.ill = set()
     world.run(60)
     assert world.core.open_count == 0
-
-
-@pytest.mark.parametrize("answer", [Status.NO, Status.NOT_YET, Status.ERROR, Status.WORKING])
-def test_errors_about_one_transaction_do_not_open_the_breaker(answer: Status) -> None:
-    world = down(answer, seconds=40)
-    assert world.turned() == []
-    world.ill = set()
-    world.run(1, "order")
-    assert "E_UNAVAILABLE" not in world.codes
-
-
-def test_a_handler_that_always_raises_fails_only_its_own_transactions() -> None:
-    world = Deployment()
-    healthy = Deployment.answer
-    bad: set[str] = set()
-    world.answer = lambda service, command: (  # type: ignore[method-assign]
-        Status.ERROR
-        if command.transaction in bad and command.kind is Kind.PREPARE
-        else healthy(world, service, command)
-    )
-    world.submit("order", 100, duration_ms=20_000)
-    bad.update(command.transaction for command in world.pending.records)  # type: ignore[attr-defined]
-    world.run(40, "order")
-    assert world.codes["E_SERVICE_UNAVAILABLE"] == 100
-    assert all(world.committed("order", second) >= 0.95 * OFFERED for second in range(1, 40))
 
 
 def test_a_light_load_also_closes_the_breaker() -> None:

@@ -2,136 +2,13 @@
 
 from __future__ import annotations
 
-import pytest
-from pydantic import BaseModel
-
 from raytx.orchestrator.core.coordinator import Coordinator
-from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.core.recovery import ACTIVE_MAX, ACTIVE_MS, BATCH_MAX, INTERVAL_MS
-from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
-from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
-from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    StoredTransaction,
-    TransactionState,
-)
-
-NOW_MS = 1_000_000
-DURATION_MS = 30_000
-SERVICES = ("s", "t")
-
-
-class Input(BaseModel):
-    amount: int = 1
-
-
-SAGA = Saga(
-    name="sample",
-    input=Input,
-    steps=[
-        Step(name=service, service=service, request=lambda _: {}, compensation="undo")
-        for service in SERVICES
-    ],
-)
-INPUT = encode_plain({})
-
-
-def stored(
-    number: int, *, decided: Decision | None = None, deadline_ms: int = NOW_MS + DURATION_MS, **more
-):
-    identity = make_id(NOW_MS - 10_000 + number % 5_000, 5, 1, number)
-    begun = Begun(identity, f"k{number}", b"", "sample", 1, INPUT, NOW_MS, deadline_ms, DURATION_MS)
-    if decided is None:
-        return StoredTransaction(begun, TransactionState.PREPARING, **more)
-    state = TransactionState.COMMITTING if decided is Decision.COMMIT else TransactionState.ABORTING
-    return StoredTransaction(begun, state, Decided(identity, decided, NOW_MS), **more)
-
-
-class Deployment:
-    """A core whose log and services answer on the next tick, except services that are down."""
-
-    def __init__(self, down: frozenset[str] = frozenset()) -> None:
-        self.core = Coordinator({("sample", 1): SAGA}, open_max=10)
-        self.down = down
-        self.now_ms = NOW_MS
-        self.commands_by_turn: list[int] = []
-        self.decided: dict[str, Decided] = {}
-        self.adopted = 0
-        self.ended: dict[str, int] = {}
-        self.first_sent_ms: dict[str, int] = {}
-
-    def adopt(self, open_: list[StoredTransaction]) -> None:
-        self.adopted = len(open_)
-        self.decided = {s.begun.transaction: s.decided for s in open_ if s.decided is not None}
-        self.pending = self.core.take_partitions({5: 2}, open_, self.now_ms)
-
-    def turn(self) -> None:
-        effects, self.pending, self.now_ms = self.pending, Effects(), self.now_ms + INTERVAL_MS
-        commands = [
-            command for service in effects.commands for command in effects.commands[service]
-        ]
-        self.commands_by_turn.append(len(commands))
-        for command in commands:
-            self.first_sent_ms.setdefault(command.transaction, self.now_ms)
-        replies = [
-            answer(c)
-            for service, sent in effects.commands.items()
-            if service not in self.down
-            for c in sent
-        ]
-        self.pending.include(self.core.receive(replies, self.now_ms))
-        self.pending.include(
-            self.core.appended([(r, self.store(r)) for r in effects.records], self.now_ms)
-        )
-        self.pending.include(self.core.tick(self.now_ms))
-
-    def store(self, record) -> AppendResult:
-        if isinstance(record, Decided):
-            return AppendResult(
-                AppendStatus.STORED, self.decided.setdefault(record.transaction, record)
-            )
-        if isinstance(record, Ended):
-            self.ended[record.transaction] = self.now_ms
-        return AppendResult(AppendStatus.STORED)
-
-    def run(self, until_ms: int) -> None:
-        while len(self.ended) < self.adopted and self.now_ms < until_ms:
-            self.turn()
-        self.turn()
-
-
-def answer(command: Command) -> Reply:
-    status = Status.YES if command.kind is Kind.PREPARE else Status.ACK
-    return Reply(command.transaction, command.step, command.kind, command.attempt, status)
-
-
-@pytest.mark.slow
-def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end(occurred) -> None:
-    world = Deployment()
-    commit, abort = Decision.COMMIT, Decision.ABORT
-    resumed = [stored(n) for n in range(40_000)]
-    late = [stored(n, deadline_ms=NOW_MS - 5) for n in range(40_000, 60_000)]
-    committing = [stored(n, decided=commit) for n in range(60_000, 90_000)]
-    aborting = [stored(n, decided=abort) for n in range(90_000, 100_000)]
-    world.adopt([*resumed, *late, *committing, *aborting])
-    world.run(NOW_MS + 60_000)
-    assert len(world.ended) == 100_000
-    assert world.core.open_count == 0
-    # The batches take 16.6 s in total.
-    assert world.now_ms - NOW_MS <= 100_000 / BATCH_MAX * INTERVAL_MS + 1_000
-    # This covers the resumed batch and the commands that follow from it.
-    assert max(world.commands_by_turn) <= 3 * len(SERVICES) * BATCH_MAX
-    committed = {txn for txn, decided in world.decided.items() if decided.decision is commit}
-    assert committed == {one.begun.transaction for one in (*resumed, *committing)}
-    codes = {world.decided[one.begun.transaction].code for one in late}
-    assert codes == {"E_TIMEOUT"}
-    occurred("many_timers_due")
+from raytx.orchestrator.core.effects import ReplyTo
+from raytx.orchestrator.core.recovery import BATCH_MAX
+from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.wire.messages import OutcomeStatus
+from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decision
+from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SAGA, Deployment, Input, stored
 
 
 def test_decided_transactions_are_resumed_first_then_by_deadline() -> None:
@@ -146,17 +23,6 @@ def test_decided_transactions_are_resumed_first_then_by_deadline() -> None:
     )
     assert max(first) <= min(second)
     assert max(second) <= min(third)
-
-
-def test_concurrent_recoveries_are_limited_and_a_stalled_recovery_frees_its_slot() -> None:
-    world = Deployment(down=frozenset({"t"}))
-    world.adopt([stored(n) for n in range(3 * ACTIVE_MAX)])
-    while world.now_ms < NOW_MS + ACTIVE_MS:
-        world.turn()
-    assert len(world.first_sent_ms) == ACTIVE_MAX
-    while world.now_ms < NOW_MS + 4 * ACTIVE_MS:
-        world.turn()
-    assert len(world.first_sent_ms) == 3 * ACTIVE_MAX
 
 
 def test_a_queued_transaction_whose_deadline_passes_is_not_prepared() -> None:

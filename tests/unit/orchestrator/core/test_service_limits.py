@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 
-import pytest
-
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.service_limits import STALLED_MS, ServiceLimits
 from raytx.orchestrator.core.step_progress import StepProgress
-from raytx.orchestrator.definitions.limit_policies import BreakerPolicy, ServiceLimitsPolicy
+from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.retry import (
     BUDGET_PER_S,
@@ -30,39 +28,6 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided
 from unit.orchestrator.core.coordinator_bench import step
 from unit.orchestrator.core.failing_services import SAGAS, TURN_MS, Deployment
-
-# This gives 200 submits per second.
-PER_TURN = 4
-# The breaker is disabled, so that the retry budget is tested in isolation.
-NO_BREAKER = ServiceLimitsPolicy(breaker=BreakerPolicy(failures=0))
-
-
-@pytest.mark.parametrize("answer", [None, Status.ERROR, Status.NOT_YET])
-def test_a_failing_service_gets_few_retries_and_throughput_recovers_at_once(
-    answer: Status | None, occurred
-) -> None:
-    world = Deployment(policy=NO_BREAKER, per_turn=PER_TURN)
-    world.run(2, "order")
-    healthy = world.sent[1]["pay"]
-    world.ill, world.answer_ill = {"pay"}, answer
-    world.run(20, "order")
-    first_attempts = PER_TURN * 1_000 // TURN_MS
-    storm = [second["pay"] for second in world.sent[2:22]]
-    allowed = first_attempts * 1.1 + BUDGET_PER_S
-    # The last term allows for the messages sent in the first and last tick.
-    assert sum(storm) <= 20 * allowed + BUDGET_TOKENS_MAX + 2 * PER_TURN
-    assert max(storm) <= allowed + BUDGET_TOKENS_MAX + 2 * PER_TURN
-    # Without a budget, each of these would be retried every second or two.
-    assert world.core.open_count > 3_900
-    world.ill = set()
-    world.run(4, "order")
-    # New transactions commit at once.
-    assert world.committed("order", 22) >= 0.95 * first_attempts
-    world.run(3)
-    # The old transactions finish soon afterwards.
-    assert world.core.open_count == 0
-    assert healthy == 2 * first_attempts
-    occurred("retry_storm")
 
 
 def test_the_budget_lets_isolated_failures_be_retried_at_once() -> None:
@@ -110,22 +75,6 @@ def test_postponed_retries_are_spread_over_time() -> None:
     assert max(delays) <= 1_500
     assert len(set(delays)) > 500
     assert policy.postponed_ms(5_000, "t1") == policy.postponed_ms(5_000, "t1")
-
-
-def test_transactions_that_do_not_need_a_stopped_service_continue(occurred) -> None:
-    world = Deployment(open_max=1_600, policy=NO_BREAKER, per_turn=PER_TURN)
-    world.run(2, "order", "count")
-    world.ill = {"pay"}
-    world.run(20, "order", "count")
-    offered = PER_TURN * 1_000 // TURN_MS
-    assert all(world.committed("count", second) >= 0.98 * offered for second in range(1, 22))
-    refused = world.told[20]["order", OutcomeStatus.REJECTED]
-    assert refused > 0.9 * offered
-    assert world.core.open_count <= 1_600
-    world.ill = set()
-    world.run(5, "order", "count")
-    assert world.committed("order", 26) >= 0.95 * offered
-    occurred("slow_service")
 
 
 def test_a_refusal_caused_by_a_service_names_that_service() -> None:

@@ -1,9 +1,10 @@
+# ruff: noqa: F811 - the tests take imported fixtures
+
 from __future__ import annotations
 
 import json
 import os
 import stat
-import subprocess
 import sys
 import sysconfig
 
@@ -16,40 +17,14 @@ from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage import data_directory
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.orchestrator.storage.place import DeploymentRecord, stopped
-from raytx.orchestrator.storage.processes import ProcessId, identify, this_process
+from raytx.orchestrator.storage.place import stopped
+from raytx.orchestrator.storage.processes import ProcessId, this_process
 from raytx.orchestrator.storage.sqlite.schema import create_store
-
-
-def record_of(**changes):
-    fields = {
-        "schema": 1,
-        "protocol": 1,
-        "state": "serving",
-        "namespace": "raytx-x",
-        "run": "r",
-        "app": "shop:app",
-        "app_path": [],
-        "settings": {},
-        "owner": this_process(),
-        "keeper": True,
-        "services": ["payment"],
-        "shards": 1,
-    }
-    return DeploymentRecord(**(fields | changes))
-
-
-@pytest.fixture
-def directory(tmp_path):
-    found = DataDirectory(tmp_path / "data")
-    found.prepare()
-    return found
-
-
-def code_of(call, *arguments):
-    with pytest.raises(DefiniteError) as caught:
-        call(*arguments)
-    return caught.value.code, caught.value.message
+from unit.orchestrator.storage.data_directory_fixtures import (
+    code_of,
+    directory,  # noqa: F401 - a fixture
+    record_of,
+)
 
 
 def test_prepare_makes_a_private_directory(directory):
@@ -79,22 +54,6 @@ def test_only_one_deployment_can_use_a_directory_at_a_time(directory, occurred):
     lock.release()
     directory.lock().release()
     occurred("competing_deployments")
-
-
-def test_the_lock_is_released_when_its_process_is_killed(directory):
-    script = f"""
-import os, signal
-from raytx.orchestrator.storage.data_directory import DataDirectory
-DataDirectory({str(directory.path)!r}).lock()
-print("held", flush=True)
-signal.pause()
-"""
-    with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as holder:
-        assert holder.stdout.readline() == b"held\n"
-        assert f"process {holder.pid}" in code_of(directory.lock)[1]
-        holder.kill()
-        holder.wait()
-        directory.lock().release()
 
 
 def test_databases_are_created_once(directory):
@@ -202,51 +161,6 @@ def test_a_deployment_is_running_if_its_owner_is_alive(directory):
         record_of(owner=msgspec.structs.replace(this_process(), boot="another boot"))
     )
     assert directory.running() is None
-
-
-def test_clean_up_kills_exactly_the_recorded_processes(directory):
-    sleepers = [
-        subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"]) for _ in range(2)
-    ]
-    mine, other = (identify(process.pid) for process in sleepers)
-    dead = ProcessId("another boot", "", 1, 1)
-    reused = msgspec.structs.replace(other, started=other.started - 1)
-    directory.write_record(record_of(owner=dead, own_head=True, processes=[mine, reused]))
-    assert clean_up(directory).state == "serving"
-    assert sleepers[0].wait(10) == -9
-    assert sleepers[1].poll() is None
-    assert directory.record().state == "stopped"
-    assert clean_up(directory) is None
-    sleepers[1].kill()
-    sleepers[1].wait()
-
-
-def test_clean_up_kills_processes_that_hold_files_of_the_head(directory, tmp_path):
-    head = tmp_path / "raytx-head"
-    head.mkdir()
-    script = (
-        "import signal, sys; f = open(sys.argv[1], 'w'); print('open', flush=True); signal.pause()"
-    )
-    names = ("worker-1.out", "python-core-driver-1.log")
-    running = []
-    for name in names:
-        process = subprocess.Popen(
-            [sys.executable, "-c", script, str(head / name)], stdout=subprocess.PIPE
-        )
-        assert process.stdout.readline() == b"open\n"
-        running.append(process)
-    worker, driver = running
-    directory.write_record(
-        record_of(owner=ProcessId("another boot", "", 1, 1), own_head=True, temp_dir=str(head))
-    )
-    clean_up(directory)
-    assert worker.wait(10) == -9
-    assert driver.poll() is None
-    assert not head.exists()
-    driver.kill()
-    for process in running:
-        process.wait()
-        process.stdout.close()
 
 
 def test_clean_up_removes_only_the_directory_of_a_head(directory, tmp_path):

@@ -3,8 +3,6 @@ from __future__ import annotations
 import json
 import os
 import stat
-import subprocess
-import sys
 
 import pytest
 from loguru import logger
@@ -82,15 +80,6 @@ def test_every_level_that_the_code_names_can_be_written(tmp_path, level):
 def test_debug_enabled_follows_the_level(tmp_path):
     event_log.configure_logging("shard-0", tmp_path, LogLevel.DEBUG, stderr=False)
     assert event_log.debug_enabled()
-
-
-def test_nothing_is_written_before_configuration():
-    code = (
-        "from raytx.orchestrator.telemetry.event_log import *; "
-        "log_event('aborted', level='ERROR'); print(debug_enabled())"
-    )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert (done.stdout, done.stderr) == ("False\n", "")
 
 
 def test_stderr_line_is_readable(capsys):

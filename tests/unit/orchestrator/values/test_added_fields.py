@@ -1,126 +1,20 @@
 """A stored value is recognised, and keeps its JSON, after its model has gained a field."""
 
 from dataclasses import field, make_dataclass
-from datetime import UTC, datetime, timedelta
-from decimal import Decimal
-from typing import Annotated, Any
-from uuid import UUID, uuid4
+from typing import Any
 
 import pytest
-from pydantic import (
-    BaseModel,
-    ConfigDict,
-    Field,
-    PlainSerializer,
-    RootModel,
-    SecretStr,
-    computed_field,
-    create_model,
-    field_serializer,
-    field_validator,
-    model_serializer,
-    model_validator,
-)
-from pydantic.alias_generators import to_camel
+from pydantic import BaseModel, ConfigDict, create_model, model_serializer, model_validator
 
-from raytx.orchestrator.values.added_fields import extends, extends_any, marks_of
+from raytx.orchestrator.values.added_fields import extends, marks_of
 from raytx.orchestrator.values.codec import codec_of, encode_request
-from raytx.orchestrator.values.stored_json import stored_json
-from raytx.orchestrator.wire.ids import fingerprint_of
-
-
-class Plain(BaseModel):
-    total_minor: int = 1
-    old_note: str = ""
-
-
-class Camel(Plain):
-    model_config = ConfigDict(alias_generator=to_camel, validate_by_name=True, extra="forbid")
-    paid_at: datetime = datetime.fromisoformat("2030-01-01T10:00+02:00")
-    pin: SecretStr = SecretStr("1234")
-
-
-class Computed(Camel):
-    model_config = ConfigDict(serialize_by_alias=True)
-
-    @computed_field
-    def is_free(self) -> bool:
-        return not self.total_minor
-
-
-class Converted(Plain):
-    @field_validator("total_minor", mode="before")
-    @classmethod
-    def to_minor(cls, pounds: float) -> int:
-        return round(pounds * 100)
-
-    @field_serializer("total_minor")
-    def to_pounds(self, minor: int) -> float:
-        return minor / 100
-
-
-class Wrapped(Plain):
-    @model_serializer(mode="wrap")
-    def stamped(self, write: Any) -> Any:
-        return write(self) | {"format": 1}
-
-
-# The definition of a new field, and a value other than its default.
-FIELDS = {
-    "flag": ((bool, False), True),
-    "optional": ((datetime | None, None), datetime(2030, 1, 1, tzinfo=UTC)),
-    "unvalidated": ((Decimal, 0), Decimal(2)),
-    "set": ((set[str], Field(default_factory=set)), {"a"}),
-    "random": ((UUID, Field(default_factory=uuid4)), UUID(int=1)),
-    "derived": ((int, Field(default_factory=lambda data: data["total_minor"])), 77),
-    "model": ((Plain, Field(default_factory=Plain)), Plain(total_minor=9)),
-    "serialized": (
-        (Annotated[timedelta, PlainSerializer(str, when_used="json")], timedelta(1)),
-        timedelta(2),
-    ),
-}
-
-
-def inside(annotation: Any, content: Any) -> BaseModel:
-    return create_model("Outer", content=annotation, added=(int, 0))(content=content)
-
-
-PLACES = {
-    "top": lambda one: one,
-    "list": lambda one: inside(list[type(one)], [one, one]),
-    "map": lambda one: inside(dict[str, type(one) | None], {"a": None, "b": one}),
-    "root": lambda one: RootModel[list[type(one)]]([one]),
-}
-
-
-def payload_of(value: BaseModel) -> bytes:
-    return encode_request(value, [codec_of(type(value))])
-
-
-def verdicts(model: type, new: bytes, old: bytes, marks: bytes = b"") -> set[bool]:
-    """Compare a payload with an old one, and with only the fingerprint of the old one."""
-    codec, known = codec_of(model), fingerprint_of("", old)
-    found = extends_any(codec, new, lambda guess: fingerprint_of("", guess) == known, marks)
-    return {extends(codec, new, old), found}
-
-
-# pydantic warns when it dumps the unvalidated default.
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
-@pytest.mark.parametrize("place", PLACES)
-@pytest.mark.parametrize("kind", FIELDS)
-@pytest.mark.parametrize("base", [Plain, Camel, Computed, Converted, Wrapped])
-def test_only_a_new_field_with_its_default_is_no_change(base, kind, place) -> None:
-    (definition, other), put = FIELDS[kind], PLACES[place]
-    grown = create_model(base.__name__, __base__=base, added=definition)
-    before, after = put(base(total_minor=5)), put(grown(total_minor=5))
-    old = payload_of(before)
-    for marks in (b"", marks_of(type(before))):
-        assert verdicts(type(after), payload_of(after), old, marks) == {True}
-    for changes in ({"added": other}, {"total_minor": 6}, {"old_note": "x"}):
-        changed = put(grown(**{"total_minor": 5} | changes))
-        assert verdicts(type(changed), payload_of(changed), old) == {False}
-    then, now = (stored_json([type(one)], old, redacted=False) for one in (before, after))
-    assert (now.form, now.is_whole) == (then.form, True)
+from unit.orchestrator.values.added_fields_fixtures import (
+    FIELDS,
+    Plain,
+    inside,
+    payload_of,
+    verdicts,
+)
 
 
 @pytest.mark.parametrize("added", [{"added": 0}, {"ignored": 5}])

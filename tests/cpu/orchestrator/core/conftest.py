@@ -1,0 +1,1 @@
+from unit.orchestrator.core.conftest import checked_effects  # noqa: F401 - fixtures

@@ -1,0 +1,37 @@
+"""`raytx demo` as a user runs it: on Ray, with a killed shard."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+# Runs `raytx demo` with fewer orders, because the default 2,000 take half a minute.
+DEMO = """
+from raytx.loadgen import cli, demo
+demo.ORDERS = 400
+cli.main()
+"""
+
+
+def test_the_demo_kills_a_shard_and_passes_its_audit(tmp_path):
+    ended = subprocess.run(
+        [sys.executable, "-c", DEMO, "demo", "--data", tmp_path / "data"],
+        capture_output=True,
+        text=True,
+        timeout=150,
+        check=False,
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    for text in (
+        "kill -9",
+        "after the kill",
+        "audit ok",
+        "out of stock",
+        "400 placed in",
+        "£0.00 on hold",
+        "no caller got a wrong outcome",
+    ):
+        assert text in " ".join(ended.stdout.split())
+    assert "_minor" not in ended.stdout
+    # Ray reports the killed actor on stderr, so stdout contains only the result.
+    assert "raylet" not in ended.stdout

@@ -1,0 +1,15 @@
+"""The README's example as a user runs it, in an empty directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from integration.user_programs import run
+from manual import OUTPUTS, write_examples
+
+
+def test_the_readme_example_prints_the_same_output_twice(tmp_path: Path) -> None:
+    """The script imports agency.py and booking.py."""
+    write_examples(tmp_path)
+    assert run(tmp_path, "trip.py") == OUTPUTS["trip"]
+    assert run(tmp_path, "trip.py") == OUTPUTS["trip"]

@@ -1,0 +1,80 @@
+"""Which app `raytx up` deploys if none is named, and what it says about that."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from raytx import App, connect
+from raytx.cli.main import DEFAULT_APP, cli
+from raytx.orchestrator.deploy import start_stop
+from raytx.orchestrator.storage.place import Place
+from system.orchestrator.deploy.in_process import inn
+from system.orchestrator.deploy.small_deployment import SmallDeployment
+
+NOTE = f"raytx: this is the example shop, {DEFAULT_APP}; to deploy your own app, give --app "
+
+
+@pytest.fixture
+def up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
+    """Run the command in an empty folder; the fake deployment leaves a record and exits at once."""
+
+    def bring_up(place: Place, app_path: str, *_settings: Any, **_options: Any) -> Any:
+        deployment = SmallDeployment(place.path, app=app_path)
+        deployment.stop()
+        return deployment.record, None
+
+    def run(options: str, **environment: str) -> Any:
+        result = CliRunner().invoke(cli, ["up", *options.split()], env=environment)
+        assert result.exit_code == 0, result.stderr
+        return result
+
+    monkeypatch.setattr(start_stop, "bring_up", bring_up)
+    monkeypatch.setattr("sys.path", [*sys.path])
+    monkeypatch.delenv("RAYTX_DATA", raising=False)
+    monkeypatch.chdir(tmp_path)
+    return run
+
+
+@pytest.mark.parametrize(
+    ("options", "environment"),
+    [
+        ("", {}),
+        ("--data not/yet/there", {}),
+        ("--data .", {}),
+        ("--shards 2 --no-dashboard", {}),
+        ("", {"RAYTX_DATA": "orders"}),
+    ],
+)
+def test_only_the_first_start_mentions_the_example_shop(
+    up: Callable[..., Any], options: str, environment: dict[str, str]
+) -> None:
+    assert NOTE in up(options, **environment).stderr
+    assert up(options, **environment).stderr == ""
+
+
+def test_the_note_about_the_example_shop_is_not_in_the_json(up: Callable[..., Any]) -> None:
+    result = up("--json")
+    assert json.loads(result.stdout)["app"] == DEFAULT_APP
+    assert NOTE in result.stderr
+
+
+@pytest.mark.parametrize("app", [DEFAULT_APP, "integration.bank_app:app"])
+def test_an_explicit_app_is_remembered_and_causes_no_note(up: Callable[..., Any], app: str) -> None:
+    for options in (f"--app {app} --json", "--json"):
+        result = up(options)
+        assert (json.loads(result.stdout)["app"], result.stderr) == (app, "")
+
+
+def test_an_app_that_cannot_be_imported_is_refused_with_the_reason(tmp_path: Path) -> None:
+    local_app = App(services=inn.app.services, sagas=inn.app.sagas)
+    connect(tmp_path, app=local_app, in_process=True).close()
+    result = CliRunner().invoke(cli, ["up", "--data", str(tmp_path)])
+    assert result.exit_code == 2
+    assert "other programs cannot import it" in result.stderr

@@ -1,0 +1,118 @@
+# ruff: noqa: F811 - the tests take imported fixtures
+
+from __future__ import annotations
+
+import importlib.util
+import socket
+from contextlib import closing
+
+import pytest
+from typer.testing import CliRunner
+
+from built_commands import build_cli
+from raytx.cli import web
+from raytx.console.security import AccessToken
+from system.cli.empty_deployment import data  # noqa: F401 - a fixture
+
+SERVED = {}
+
+
+@pytest.fixture
+def run(data, monkeypatch):
+    """Runs the command, and stores the arguments of the server instead of starting it."""
+
+    def keep(directory, app, access, server, _points, **_options):
+        SERVED.update(
+            app=app,
+            access=access,
+            address=server.listener.getsockname(),
+            certificate=server.certificate,
+        )
+
+    SERVED.clear()
+    monkeypatch.setattr(web, "_run_console", keep)
+    runner, commands = CliRunner(), build_cli("actors.orders:app")
+    return lambda *arguments, to=data: runner.invoke(
+        commands, ["console", "--data", str(to), "--port", "0", *arguments]
+    )
+
+
+def test_on_loopback_there_is_no_login(run):
+    result = run()
+    assert result.exit_code == 0, result.stderr
+    host, port = SERVED["address"]
+    assert host == "127.0.0.1"
+    assert f"http://127.0.0.1:{port}/" in result.stdout
+    assert SERVED["app"] == "actors.orders:app"
+    assert SERVED["access"].token is None
+    assert not SERVED["access"].is_host("192.0.2.7")
+    assert "token" not in result.stdout
+
+
+def test_on_other_addresses_the_token_is_created_and_printed_once(run, data):
+    first = run("--host", "0.0.0.0", "--allow-host", "Shop.example")
+    assert first.exit_code == 0, first.stderr
+    token = AccessToken(data / web.TOKEN_FILE).text
+    assert f"token: {token} " in first.stdout
+    assert "unencrypted" in first.stderr
+    access = SERVED["access"]
+    assert access.token.matches(token)
+    assert access.is_host("shop.example")
+    assert access.is_host("192.0.2.7")
+    again = run("--host", "0.0.0.0")
+    assert token not in again.stdout
+    assert str(data / web.TOKEN_FILE) in again.stdout
+    renewed = run("--new-token")
+    assert token not in renewed.stdout
+    assert not SERVED["access"].token.matches(token)
+    assert "unencrypted" not in renewed.stderr
+
+
+def test_login_on_loopback_is_optional(run):
+    assert run("--login").exit_code == 0
+    assert SERVED["access"].token is not None
+
+
+def test_with_a_certificate_cookies_are_for_tls_only(run, tmp_path, monkeypatch):
+    # Skip the check, because the certificate files do not exist.
+    monkeypatch.setattr(web, "check_certificate", lambda *_: None)
+    result = run(
+        "--host",
+        "0.0.0.0",
+        "--certificate",
+        str(tmp_path / "c.pem"),
+        "--private-key",
+        str(tmp_path / "k.pem"),
+    )
+    assert "https://" in result.stdout
+    assert "unencrypted" not in result.stderr
+    assert SERVED["access"].over_tls
+
+
+def test_errors_say_what_to_do(run, tmp_path, monkeypatch):
+    result = run(to=tmp_path / "absent")
+    assert result.exit_code == 2
+    assert result.stderr.startswith("error E_DATA_DIR: ")
+    with closing(socket.create_server(("127.0.0.1", 0))) as taken:
+        result = run("--port", str(taken.getsockname()[1]))
+    assert result.exit_code == 2
+    assert "choose another port" in result.stderr
+    result = run("--host", "192.0.2.7")
+    assert result.exit_code == 2
+    assert result.stderr.startswith("error E_CONFIG: --host 192.0.2.7")
+    result = run("--private-key", str(tmp_path / "k.pem"))
+    assert result.exit_code == 2
+    assert "give the matching --certificate" in result.stderr
+    result = run("--certificate", str(tmp_path / "c.pem"))
+    assert result.exit_code == 2
+    assert "cannot load these files" in result.stderr
+    monkeypatch.setattr(importlib.util, "find_spec", lambda _: None)
+    result = run()
+    assert result.exit_code == 2
+    assert "pip install 'raytx[console]'" in result.stderr
+
+
+@pytest.mark.parametrize("host", ["127.9.9.9", "localhost"])
+def test_no_loopback_address_needs_a_login(run, host):
+    assert run("--host", host).exit_code == 0
+    assert SERVED["access"].token is None

@@ -1,0 +1,1 @@
+from unit.console.conftest import portal  # noqa: F401 - fixtures

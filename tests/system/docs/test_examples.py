@@ -1,0 +1,338 @@
+"""The manual's examples that need no deployment run, and do what their pages say."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import importlib
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+from typer.testing import CliRunner
+
+from manual import EXAMPLES, ROOT, blocks, patched, write_examples
+from raytx import Call, NotYet, connect
+from raytx.cli.main import cli
+from raytx.testing import ServiceBench, check_app, check_service, given
+
+APPS = ["wallets", "cards", "transfers", "bills", "approvals", "checkout"]
+RUN_HERE = {*APPS, "airline", "trips", "patient", "dues", "statements", "spans", "shop_on_ray"}
+RUN_HERE |= {"memberships", "refunds", "nightly", "parties", "flexible", "payments"}
+TEST_MODULES = {
+    "test_memberships",
+    "test_trips",
+    "test_wallets",
+    "test_cards",
+    "test_approvals",
+    "test_checkout",
+    "test_migration",
+}
+RUN_ELSEWHERE = {
+    "system/docs/test_http_page.py": {"points", "points_for_tests"},
+    "smoke/test_readme.py": {"trip", "agency", "booking"},
+    "integration/test_readme.py": {
+        "travel",
+        "web",
+        "place",
+        "report",
+        "order",
+        "shop_server",
+        "freeze",
+    },
+    "integration/test_sql_service_on_ray.py": {"warehouse", "sell"},
+    "integration/test_changes.py": {"index_trips"},
+    "postgres/test_orms.py": {"orm_warehouse"},
+    "postgres/test_django_recipe.py": {"django_step"},
+    "system/test_pytest_plugin.py": {"test_last_seat"},
+    "stored_data/test_manual.py": {"my_trips"},
+    "postgres/test_sql_service.py": {"test_warehouse"},
+}
+
+
+@pytest.fixture
+def examples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """Make the examples importable, ahead of any test module that has the same name."""
+    write_examples(tmp_path)
+    monkeypatch.syspath_prepend(tmp_path)
+    for name in EXAMPLES:
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    yield tmp_path
+    for name in EXAMPLES:
+        sys.modules.pop(name, None)
+
+
+def wrong_imports(source: str) -> list[str]:
+    """Return a program's imports that do not resolve, except imports of other examples."""
+    found = []
+    for node in ast.walk(ast.parse(source)):
+        if isinstance(node, ast.Import):
+            found += [
+                alias.name for alias in node.names if importlib.util.find_spec(alias.name) is None
+            ]
+        elif isinstance(node, ast.ImportFrom) and node.module not in EXAMPLES:
+            module = importlib.import_module(str(node.module))
+            found += [
+                f"{node.module}.{alias.name}"
+                for alias in node.names
+                if not hasattr(module, alias.name)
+            ]
+    return found
+
+
+def test_every_example_has_a_unique_name_and_a_test() -> None:
+    assert len(blocks("python")) == len(EXAMPLES)
+    assert EXAMPLES.keys() == RUN_HERE.union(TEST_MODULES, *RUN_ELSEWHERE.values())
+    for test, names in RUN_ELSEWHERE.items():
+        source = (ROOT / "tests" / test).read_text()
+        assert [name for name in names if name not in source] == [], test
+
+
+@pytest.mark.parametrize("name", EXAMPLES)
+def test_every_import_in_an_example_resolves(name: str) -> None:
+    assert wrong_imports(EXAMPLES[name]) == []
+
+
+def test_a_wrong_import_is_found() -> None:
+    assert wrong_imports("import nowhere\nfrom orchestrator import Client, Saga, Sega") == [
+        "nowhere",
+        "orchestrator.Sega",
+    ]
+
+
+@pytest.mark.parametrize("name", sorted(TEST_MODULES))
+def test_the_tests_in_the_manual_pass(examples: Path, name: str) -> None:
+    module = importlib.import_module(name)
+    tests = [test for called, test in vars(module).items() if called.startswith("test_")]
+    assert tests
+    for test in tests:
+        test()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", APPS)
+def test_the_services_keep_their_contract(examples: Path, name: str) -> None:
+    app = importlib.import_module(name).app
+    reports = check_app(app, cases=20)
+    assert len(reports) == len(app.services) + sum(saga.is_flow for saga in app.sagas)
+    for report in reports:
+        assert report.ok, report
+
+
+def test_the_bug_of_the_tutorial_is_reported_as_shown(examples: Path) -> None:
+    page = (ROOT / "docs/tutorial/break-it.md").read_text()
+    source = patched(EXAMPLES["trips"], page)
+    (examples / "trips.py").write_text(source)
+    command = ["test", "trips:trip", "--only", "contract"]
+    ended = CliRunner().invoke(cli, command)
+    assert ended.exit_code == 1, ended.output
+    (shown,) = re.findall(r"\[\.\.\.\]\n(trip: .*?)\[\.\.\.\]", page, re.DOTALL)
+    assert shown in ended.stdout
+
+    (examples / "trips.py").write_text(source.replace("datetime.now()", "tx.now"))
+    del sys.modules["trips"]
+    repaired = CliRunner().invoke(cli, command)
+    assert repaired.exit_code == 0, repaired.output
+
+
+@pytest.mark.parametrize(
+    ("approved", "status", "code", "left"),
+    [(True, "COMMITTED", "", 995), (False, "ABORTED", "REJECTED", 1_000)],
+)
+def test_a_withdrawal_follows_its_verdict(
+    examples: Path, approved: bool, status: str, code: str, left: int
+) -> None:
+    scenario = given(importlib.import_module("approvals").app)
+    scenario = scenario.submitted("withdraw", {"owner": "ann", "amount_minor": 5})
+    ended = scenario.signalled("approval", {"approved": approved}).expect(status, code)
+    assert ended.stored("wallets") == {"ann": left}
+
+
+def test_the_host_covers_the_share_that_a_guest_cannot_pay(examples: Path) -> None:
+    shares = [{"owner": "ann", "amount_minor": 30}, {"owner": "bob", "amount_minor": 20}]
+    scenario = given(importlib.import_module("bills").app)
+    ended = scenario.submitted("bill", {"shares": shares, "host": "ann"}).expect("COMMITTED")
+    assert ended.value() == ["ann", "ann"]
+    assert ended.stored("wallets") == {"ann": 950}
+
+
+def test_no_share_is_paid_if_the_host_cannot_cover_one(examples: Path) -> None:
+    shares = [{"owner": "ann", "amount_minor": 30}, {"owner": "bob", "amount_minor": 980}]
+    scenario = given(importlib.import_module("bills").app)
+    scenario = scenario.submitted("bill", {"shares": shares, "host": "ann"})
+    assert scenario.expect("ABORTED", "E_TOO_LITTLE").stored("wallets") == {"ann": 1_000}
+
+
+def test_a_transfer_commits_both_steps_or_neither(examples: Path) -> None:
+    scenario = given(importlib.import_module("transfers").app)
+    scenario = scenario.submitted("transfer", {"payer": "ann", "payee": "bob", "amount_minor": 30})
+    ended = scenario.expect("COMMITTED")
+    assert ended.stored("wallets") == {"ann": 970, "bob": 30}
+    assert ended.stored("receipts") == {"ann": [30]}
+    ended = scenario.refused_at("credit").expect("ABORTED", debit="ROLLED_BACK")
+    assert (ended.stored("wallets"), ended.stored("receipts")) == ({"ann": 1_000}, {})
+
+
+DUES_APP = """
+from dues import Club, {function}
+from raytx import App, Flow
+from wallets import top_up, wallets
+
+club = Club(members=[f"member-{{n}}" for n in range(8)])
+dues = Flow(name="dues", input=Club, run={function}, services=[wallets], example=lambda n: club)
+opening = [("top_up", {{"owner": name, "amount_minor": 1_000}}) for name in club.members]
+app = App(services=[wallets], sagas=[dues, top_up], opening=opening)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("function", "clock", "finding"),
+    [
+        ("wrong", "datetime.now(UTC)", "the flow used the time (now) in dues.py"),
+        ("wrong", "tx.now", "the order of a set differs between processes"),
+        ("right", "datetime.now(UTC)", ""),
+    ],
+)
+def test_the_faulty_flows_two_mistakes_are_found_and_the_correct_flow_passes(
+    examples: Path, function: str, clock: str, finding: str
+) -> None:
+    (examples / "dues.py").write_text(EXAMPLES["dues"].replace("datetime.now(UTC)", clock))
+    (examples / "dues_app.py").write_text(DUES_APP.format(function=function))
+    try:
+        ended = CliRunner().invoke(cli, ["test", "dues_app:dues", "--only", "contract"])
+    finally:
+        sys.modules.pop("dues_app", None)
+    assert ended.exit_code == (1 if finding else 0), ended.output
+    assert finding in ended.stdout
+
+
+@pytest.mark.parametrize(
+    ("answers", "paid_by", "left"),
+    [
+        (["error", "error", "yes"], "card", 1_000),
+        (["error", "error", "error"], "wallet, after E_SERVICE_UNAVAILABLE", 995),
+        (["no"], "wallet, after DECLINED", 995),
+    ],
+)
+def test_the_card_is_tried_three_times_unless_it_is_declined(
+    examples: Path, monkeypatch: pytest.MonkeyPatch, answers: list[str], paid_by: str, left: int
+) -> None:
+    checkout = importlib.import_module("checkout")
+    authorize, unused = checkout.cards.provider.authorize, list(answers)
+
+    async def scripted(*arguments: object, **options: object) -> dict:
+        answer = unused.pop(0) if unused else "yes"
+        if answer == "error":
+            raise RuntimeError("the provider failed")
+        return await authorize(*arguments, **options) if answer == "yes" else {"approved": False}
+
+    monkeypatch.setattr(checkout.cards.provider, "authorize", scripted)
+    scenario = given(checkout.app).submitted("checkout", {"owner": "ann", "amount_minor": 5})
+    ended = scenario.expect("COMMITTED")
+    assert (ended.value(), ended.stored("wallets"), unused) == (paid_by, {"ann": left}, [])
+
+
+def test_a_card_is_polled_until_its_review_is_over(examples: Path) -> None:
+    patient, provider = importlib.import_module("patient"), AsyncMock()
+    provider.is_reviewing.side_effect = [True, False]
+    provider.authorize.return_value = {"id": "auth-1", "approved": True}
+    cards, call = patient.PatientCards(provider), Call("key", "request", 1, "t", "charge")
+    charge = patient.Charge(card="tok_1", amount_minor=5)
+    assert isinstance(asyncio.run(cards.prepare_charge(call, charge)), NotYet)
+    assert asyncio.run(cards.prepare_charge(call, charge)).id == "auth-1"
+
+
+def test_miles_are_earned_with_either_airline_but_not_without_a_seat(examples: Path) -> None:
+    scenario = given(importlib.import_module("flexible").app)
+    for number in range(11):
+        booking, after = {"flight": "7", "traveller": "ada"}, timedelta(seconds=number)
+        scenario = scenario.submitted("home", booking, key=f"home-{number}", after=after)
+    ended = scenario.run()
+    ended.expect("home-10", "ABORTED", "FULL")
+    assert (ended.stored("south"), ended.stored("miles")) == ({"7": ["ada"]}, {"ada": 5_000})
+
+
+def test_a_scenario_can_refuse_a_step_that_the_flow_catches(examples: Path) -> None:
+    scenario = given(importlib.import_module("flexible").app).refused_at("book", "E_TOO_LITTLE")
+    ended = scenario.submitted("home", {"flight": "7", "traveller": "ada"}).expect("COMMITTED")
+    assert (ended.stored("south"), ended.stored("north")) == ({}, {"7": ["ada"]})
+
+
+def test_the_saga_pays_and_sends_its_receipt(examples: Path) -> None:
+    scenario = given(importlib.import_module("payments").app)
+    ended = scenario.submitted("pay", {"owner": "ann", "amount_minor": 30}).expect("COMMITTED")
+    assert (ended.stored("wallets"), ended.stored("receipts")) == ({"ann": 970}, {"ann": [30]})
+
+
+def test_a_query_does_not_offer_the_money_that_a_sleeper_holds(examples: Path) -> None:
+    with connect(examples / "data", app="approvals:app", in_process=True) as client:
+        client.submit("top_up", {"owner": "ann", "amount_minor": 100}).outcome()
+        client.submit("withdraw", {"owner": "ann", "amount_minor": 30}).waiting().answer()
+        assert client.query("wallets", "balance", {"owner": "ann"}).answer() == {
+            "available_minor": 70
+        }
+
+
+def test_a_paged_statement_lists_all_entries_of_its_owner_in_order(examples: Path) -> None:
+    service = importlib.import_module("statements").Statements()
+    bench, texts = ServiceBench(service), [f"entry {n}" for n in range(12)]
+    for text in texts:
+        bench.done(text, "post", {"owner": "ann", "text": text})
+    bench.done("other", "post", {"owner": "anna", "text": "not Ann's"})
+    first = bench.query("page", {"owner": "ann"})
+    second = bench.query("page", {"owner": "ann", "after": first.last})
+    third = bench.query("page", {"owner": "ann", "after": second.last})
+    assert [first.texts, second.texts, third.texts, third.last] == [
+        texts[:10],
+        texts[10:],
+        [],
+        None,
+    ]
+    report = check_service(service, {"post": [{"owner": "ann", "text": "rent"}]}, cases=20)
+    assert report.ok, report
+
+
+def test_the_tracer_provider_writes_spans_to_a_file(examples: Path) -> None:
+    provider = importlib.import_module("spans").provider("shard-0", examples)
+    provider.get_tracer("t").start_span("a").end()
+    provider.shutdown()
+    provider._active_span_processor._span_processors[0].span_exporter.out.close()
+    (file,) = examples.glob("spans-shard-0-*.json")
+    span = json.loads(file.read_text())
+    assert (span["name"], span["resource"]["attributes"]["service.name"]) == ("a", "shard-0")
+
+
+def test_the_ray_serve_example_is_an_application(examples: Path) -> None:
+    # Use a separate process, because importing Ray Serve raises deprecation warnings.
+    check = "import shop_on_ray, ray.serve; assert type(shop_on_ray.app) is ray.serve.Application"
+    subprocess.run([sys.executable, "-c", check], cwd=examples, check=True)
+
+
+def test_the_refund_recipe_gives_each_buyer_a_transaction(examples: Path) -> None:
+    tickets = {str(number): {"owner": "ann", "amount_minor": 1} for number in range(510)}
+    scenario = given(importlib.import_module("refunds").app)
+    ended = scenario.submitted("refunds", {"show": "gala", "tickets": tickets}).expect("COMMITTED")
+    assert (len(ended.started), ended.stored("wallets")) == (511, {"ann": 510})
+
+
+def test_the_nightly_recipe_runs_each_night(examples: Path) -> None:
+    ended = given(importlib.import_module("nightly").app).lasting(timedelta(days=7)).run()
+    assert ended.stored("wallets") == {"ann": 800}
+
+
+def test_the_party_recipe_needs_three_friends_and_no_withdrawal(examples: Path) -> None:
+    scenario = given(importlib.import_module("parties").app)
+    scenario = scenario.submitted("party", {"owner": "ann", "amount_minor": 5})
+    for hours, name in enumerate("abcd"):
+        verdict, after = {"approved": name != "b"}, timedelta(hours=hours)
+        scenario = scenario.signalled("answer", verdict, item=name, after=after)
+    assert scenario.expect("COMMITTED").value() == ["a", "c", "d"]
+    withdrawn = scenario.signalled("withdrawn", {"approved": False}, after=timedelta(minutes=90))
+    withdrawn.expect("ABORTED", "WITHDRAWN", debit="ROLLED_BACK")

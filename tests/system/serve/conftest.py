@@ -1,0 +1,1 @@
+from unit.serve.conftest import client, directory  # noqa: F401 - fixtures

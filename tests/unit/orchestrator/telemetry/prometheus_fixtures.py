@@ -1,0 +1,15 @@
+"""Shared by the tests of `prometheus.py` in tests/unit and tests/system."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
+
+
+def status_of_a_shard() -> dict:
+    figures, histogram = MetricsSnapshot(0), Histogram()
+    figures.value("transactions", 7, saga="buy", outcome="aborted", code='said "no"\\')
+    figures.value("open", 2)
+    histogram.observe(4)
+    figures.histogram("append_ms", histogram)
+    return {"name": "shard-0", "figures": figures.plain()}

@@ -1,0 +1,68 @@
+"""Rules for the names and imports of test files; each rule is also tested on a bad sample."""
+
+import re
+from collections import Counter
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+TESTS = ROOT / "tests"
+MIRRORS = ("unit", "system", "cpu")
+# These test the repository as a whole, or pages of the manual.
+WITHOUT_MODULE = {"test_architecture.py", "test_docs.py", "test_layout.py", "docs"}
+# A pattern also finds the imports in programs that tests keep as text.
+IMPORT = re.compile(r"^ *(?:from [\w.]+ )?import (?:\([^)]*|[\w., ]+)", re.MULTILINE)
+RIG = re.compile(r"^class (\w*(?:Rig|Bench))\b", re.MULTILINE)
+
+
+def names_its_module(test: Path) -> bool:
+    """Whether a path within a tier begins with a module or package of the same source folder."""
+    name = test.stem.removeprefix("test_") + "_"
+    sources = (one for top in (ROOT / "raytx", ROOT) for one in (top / test.parent).glob("*"))
+    return test.parts[0] in WITHOUT_MODULE or any(name.startswith(f"{s.stem}_") for s in sources)
+
+
+def imports_a_test(text: str) -> bool:
+    return any(re.search(r"\btest_", statement) for statement in IMPORT.findall(text))
+
+
+def repeated_rigs(texts: Iterable[str]) -> list[str]:
+    counts = Counter(name for text in texts for name in RIG.findall(text))
+    return [name for name, count in counts.items() if count > 1]
+
+
+@pytest.fixture(scope="module")
+def texts() -> dict[Path, str]:
+    return {path: path.read_text(encoding="utf-8") for path in TESTS.rglob("*.py")}
+
+
+@pytest.mark.parametrize("tier", MIRRORS)
+def test_a_test_file_is_named_after_its_source(tier: str) -> None:
+    tests = [path.relative_to(TESTS / tier) for path in (TESTS / tier).rglob("test_*.py")]
+    assert tests
+    assert [str(test) for test in tests if not names_its_module(test)] == []
+
+
+def test_no_module_imports_a_test_module(texts) -> None:
+    assert [path for path, text in texts.items() if imports_a_test(text)] == []
+
+
+def test_every_rig_has_its_own_name(texts) -> None:
+    assert repeated_rigs(texts.values()) == []
+
+
+def test_the_readme_lists_every_folder(texts) -> None:
+    folders = {path.relative_to(TESTS).parts[0] for path in texts if path.parent != TESTS}
+    readme = (TESTS / "README.md").read_text(encoding="utf-8")
+    assert {name for name in folders if f"| `{name}/` |" not in readme} == set()
+
+
+def test_the_rules_reject_bad_samples() -> None:
+    assert names_its_module(Path("actors/runtime/test_batch_errors.py"))
+    assert not names_its_module(Path("actors/test_batch_errors.py"))
+    assert not names_its_module(Path("actors/runtime/test_batches.py"))
+    for text in ("import a.test_b", "from a.test_b import c", "from a import (\n b,\n test_c)"):
+        assert imports_a_test(text)
+    assert repeated_rigs(["class Rig:", "class Rig(Base):", "class LogRig:"]) == ["Rig"]
