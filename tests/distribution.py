@@ -12,10 +12,18 @@ import pytest
 
 # Every process collects all tests, so the quick tier gets only one for each of two cores. A whole
 # run gets more, because many of its tests wait for disks and timers.
-QUICK_PROCESSES, PROCESSES = 2, 3
+QUICK_PROCESSES, PROCESSES = 2, 4
 WAITING = frozenset({"integration", "release"})
 # The longest files start first, so that no core is idle at the end.
-LONGEST = ("test_cluster", "test_up_down", "test_reload", "test_kills", "test_chaos", "test_load")
+LONGEST = (
+    "test_cluster",
+    "test_up_down",
+    "test_reload",
+    "test_kills",
+    "test_chaos",
+    "test_load",
+    "test_restore_anywhere",
+)
 # The last test on a Ray cluster starts once this share of the other tests has started.
 WAITING_SHARE = 0.6
 

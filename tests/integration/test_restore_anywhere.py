@@ -149,7 +149,11 @@ def generated(seed: int) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("seed", "follows_advice"), [(1, True), (2, False)])
+@pytest.mark.parametrize(
+    ("billing", "seed", "follows_advice"),
+    [("sqlite", 1, True), ("sqlite", 2, False), ("postgres", 1, True)],
+    indirect=["billing"],
+)
 def test_nobody_is_charged_twice_and_no_payment_is_voided(billing, seed, follows_advice):
     history = History(billing, generated(seed), seed)
     paid = history.books.captured()

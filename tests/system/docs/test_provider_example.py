@@ -40,7 +40,8 @@ def raytx_test(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 def test_the_example_passes(raytx_test):
-    ended = raytx_test(SOURCE, "--seeds", "60", "--pairs", "0")
+    """test_examples.py checks its contract."""
+    ended = raytx_test(SOURCE, "--only", "sweep,simulator", "--seeds", "60", "--pairs", "0")
     assert ended.exit_code == 0, ended.output
 
 

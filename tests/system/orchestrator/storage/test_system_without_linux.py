@@ -101,7 +101,7 @@ def test_the_readme_example_the_commands_and_the_console_work(python) -> None:
 
 @pytest.mark.slow
 def test_an_app_can_be_tested(python) -> None:
-    python("-m", "raytx.cli.main", "test", "trips:trip", "--seeds", "2")
+    python("-m", "raytx.cli.main", "test", "trips:trip", "--seeds", "2", "--pairs", "1")
 
 
 def test_a_deployment_on_ray_is_refused_at_once(python, tmp_path: Path) -> None:
