@@ -15,7 +15,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 UP_S_MAX = 120.0
 
 
-class Raytx:
+class LifecycleCommands:
     """Runs the command on one data directory.
 
     Commands that start or stop processes run as subprocesses. The others run in this process, which

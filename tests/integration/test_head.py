@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from integration.lifecycle_commands import UP_S_MAX, Raytx
+from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
 
@@ -48,7 +48,7 @@ def folder(tmp_path_factory):
 def record(folder):
     """The record of a deployment whose dashboard has started."""
     (folder / "sitecustomize.py").write_text(SITECUSTOMIZE)
-    raytx = Raytx(folder / "data")
+    raytx = LifecycleCommands(folder / "data")
     with pytest.MonkeyPatch.context() as shell:
         shell.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
         shell.setenv("CALLS_FILE", str(folder / "calls"))

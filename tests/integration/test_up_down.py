@@ -21,7 +21,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from integration.lifecycle_commands import UP_S_MAX, Raytx
+from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
@@ -65,7 +65,7 @@ def hostile(address: str) -> dict[str, str]:
 @pytest.fixture(scope="module")
 def raytx(tmp_path_factory):
     """The command on one data directory, in a shell with variables for another cluster."""
-    found = Raytx(tmp_path_factory.mktemp("up") / "data")
+    found = LifecycleCommands(tmp_path_factory.mktemp("up") / "data")
     with socket.socket() as bound, pytest.MonkeyPatch.context() as shell:
         bound.bind(("127.0.0.1", 0))
         for name, value in hostile(f"127.0.0.1:{bound.getsockname()[1]}").items():
@@ -325,7 +325,7 @@ def test_up_in_the_foreground_finds_an_app_in_the_working_directory(raytx, tmp_p
 
 
 def test_a_lost_database_is_refused_and_no_process_remains(tmp_path, occurred):
-    raytx = Raytx(tmp_path / "data")
+    raytx = LifecycleCommands(tmp_path / "data")
     raytx.directory.prepare()
     raytx.directory.create_stores(shop.by_service)
     raytx.directory.service_path("payment").unlink()

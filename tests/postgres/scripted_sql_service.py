@@ -96,7 +96,7 @@ def work(number, kind=Kind.PREPARE, operation="x", day=0, **more) -> Work:
     return Work(Command(txn, "step", kind, 1, 1, operation, request), "shard", **more)
 
 
-class Owner:
+class SqlOwner:
     """The resources of one process of the service."""
 
     def __init__(self, data: str, faults: FaultSettings | None = None, **limits: int) -> None:
@@ -127,8 +127,8 @@ class Database(ExitStack):
         self.place = place_at(self.data)
         self.place.create_stores(["scripted"])
 
-    def open(self, data: str = "", **options: Any) -> Owner:
-        owner = Owner(data or self.data, **options)
+    def open(self, data: str = "", **options: Any) -> SqlOwner:
+        owner = SqlOwner(data or self.data, **options)
         self.callback(owner.store.close)
         return owner
 

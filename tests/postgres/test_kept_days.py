@@ -11,7 +11,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Ended, Parked
 from unit.actors.runtime.store_bench import command, held, put
-from unit.orchestrator.transaction_log.clock_machine import Machine
+from unit.orchestrator.transaction_log.clock_machine import ClockMachine
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 
 # The rows left after each of eight releases. The day is rewritten once, again a day later, and then
@@ -58,7 +58,7 @@ def test_the_log_rewrites_daily_tables_like_a_ledger(place):
 
 @pytest.mark.parametrize(("error_ms", "days"), [(-30 * DAY, 3), (30 * DAY, 4)])
 def test_after_a_clock_correction_only_future_daily_tables_remain(place, error_ms, days):
-    machine = Machine(log := PostgresLog(place), error_ms)
+    machine = ClockMachine(log := PostgresLog(place), error_ms)
     machine.run(DAY // 2)
     machine.set_right(restart=True)
     found = log.store.tables.sql.value("SELECT count(*) FROM days")

@@ -22,7 +22,7 @@ def run(*arguments: object) -> Any:
     return CliRunner().invoke(build_cli("actors.orders:app"), [str(one) for one in arguments])
 
 
-class Client:
+class OperatorClient:
     """A fake client with only the methods that `Operator` uses, and scripted answers."""
 
     def __init__(self, data: Path, *answers: Outcome | Exception) -> None:

@@ -25,7 +25,7 @@ from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.transaction_log.reader import LogReader
-from unit.cli.operator_commands import Client, outcome, run
+from unit.cli.operator_commands import OperatorClient, outcome, run
 from unit.console import market
 from unit.console.market import (
     AWAKE,
@@ -244,12 +244,12 @@ def test_top_shows_who_waits_for_which_key() -> None:
 def test_a_filter_cancels_sleepers_only_on_request(
     data: Path, query: TransactionQuery, chosen: set[str]
 ) -> None:
-    found = Operator(Client(data)).cancel(query, who="ann", dry_run=True)
+    found = Operator(OperatorClient(data)).cancel(query, who="ann", dry_run=True)
     assert {one.transaction for one in found} == chosen
 
 
 def test_a_sleeper_can_be_cancelled_but_not_retried_or_resolved(data: Path) -> None:
-    client = Client(data, outcome(OutcomeKind.ABORTED))
+    client = OperatorClient(data, outcome(OutcomeKind.ABORTED))
     operator = Operator(client)
     for dry_run in (False, True):
         (retried,) = operator.retry([SLEEPING], who="ann", dry_run=dry_run)

@@ -32,7 +32,7 @@ from raytx.orchestrator.wire.records import (
     Parked,
     TakeRequest,
 )
-from unit.cli.operator_commands import NOW_MS, PARKED, UNDECIDED, Client, outcome, run
+from unit.cli.operator_commands import NOW_MS, PARKED, UNDECIDED, OperatorClient, outcome, run
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ def test_operator_actions_are_listed_with_the_deployment_down(data: Path) -> Non
 
 
 def test_a_filter_without_a_state_selects_the_default_states(data: Path) -> None:
-    client = Client(
+    client = OperatorClient(
         data,
         outcome(OutcomeKind.OPEN, "sent"),
         outcome(OutcomeKind.OPEN),
@@ -142,7 +142,7 @@ def test_a_filter_without_a_state_selects_the_default_states(data: Path) -> None
 
 
 def test_a_dry_run_sends_nothing(data: Path) -> None:
-    client = Client(data)
+    client = OperatorClient(data)
     (would,) = Operator(client).retry(TransactionQuery(parked=True), who="ann", dry_run=True)
     assert would.done is ActionStatus.DRY_RUN
     assert client.acts == []
@@ -164,7 +164,7 @@ def test_a_dry_run_sends_nothing(data: Path) -> None:
 def test_each_reply_to_resolve_maps_to_the_right_result(
     data: Path, answer: Any, done: ActionStatus, code: str
 ) -> None:
-    client = Client(data, answer)
+    client = OperatorClient(data, answer)
     acted = Operator(client).resolve(PARKED, "pay", who="ann", reason="by hand")
     assert (acted.done, acted.code) == (done, code)
     # The action is abandoned, so that it cannot take effect later when nobody wants it any more.
@@ -172,7 +172,9 @@ def test_each_reply_to_resolve_maps_to_the_right_result(
 
 
 def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
-    (acted,) = Operator(Client(data, outcome(OutcomeKind.COMMITTED))).cancel([PARKED], who="ann")
+    (acted,) = Operator(OperatorClient(data, outcome(OutcomeKind.COMMITTED))).cancel(
+        [PARKED], who="ann"
+    )
     assert (acted.done, acted.code) == (ActionStatus.REFUSED, "E_TOO_LATE")
     assert exit_code([acted]) == 1
 
@@ -214,7 +216,7 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
     ],
 )
 def test_invalid_arguments_are_named_in_the_error(data: Path, call: Any, said: str) -> None:
-    client = Client(data)
+    client = OperatorClient(data)
     with pytest.raises(DefiniteError, match=said):
         call(Operator(client))
     assert client.acts == []
@@ -235,7 +237,7 @@ def pausing(data: Path) -> Iterator[Operator]:
             act = msgspec.msgpack.decode(payload, type=Act)
             return [msgspec.msgpack.encode(store.pause(act, NOW_MS))]
 
-        client = Client(data)
+        client = OperatorClient(data)
         client.deployment.ask, client.deployment.settings = ask, Settings()
         yield Operator(client)
 

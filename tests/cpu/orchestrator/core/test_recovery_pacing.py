@@ -6,12 +6,12 @@ import pytest
 
 from raytx.orchestrator.core.recovery import ACTIVE_MAX, ACTIVE_MS, BATCH_MAX, INTERVAL_MS
 from raytx.orchestrator.wire.records import Decision
-from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SERVICES, Deployment, stored
+from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SERVICES, RecoveryBench, stored
 
 
 @pytest.mark.slow
 def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end(occurred) -> None:
-    world = Deployment()
+    world = RecoveryBench()
     commit, abort = Decision.COMMIT, Decision.ABORT
     resumed = [stored(n) for n in range(40_000)]
     late = [stored(n, deadline_ms=NOW_MS - 5) for n in range(40_000, 60_000)]
@@ -33,7 +33,7 @@ def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end
 
 
 def test_concurrent_recoveries_are_limited_and_a_stalled_recovery_frees_its_slot() -> None:
-    world = Deployment(down=frozenset({"t"}))
+    world = RecoveryBench(down=frozenset({"t"}))
     world.adopt([stored(n) for n in range(3 * ACTIVE_MAX)])
     while world.now_ms < NOW_MS + ACTIVE_MS:
         world.turn()

@@ -13,7 +13,7 @@ from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.records import Parked
-from unit.orchestrator.transaction_log.clock_machine import PERIOD, STEP, Machine
+from unit.orchestrator.transaction_log.clock_machine import PERIOD, STEP, ClockMachine
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW, Log
 
 ERRORS = [-NOW + DAY, -30 * DAY, -DAY, DAY, 30 * DAY, 3_650 * DAY]
@@ -30,7 +30,7 @@ def log(tmp_path):
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("error_ms", ERRORS)
 def test_a_new_log_recovers_from_a_wrong_clock(log, error_ms, restart):
-    machine = Machine(log, error_ms)
+    machine = ClockMachine(log, error_ms)
     machine.run(DAY)
     machine.set_right(restart=restart)
 
@@ -38,7 +38,7 @@ def test_a_new_log_recovers_from_a_wrong_clock(log, error_ms, restart):
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("error_ms", ERRORS)
 def test_a_log_recovers_from_a_restart_with_a_wrong_clock(log, error_ms, restart):
-    machine = Machine(log)
+    machine = ClockMachine(log)
     parked = machine.commit()
     machine.append(Parked(parked, "mail", "E_X", "", NOW))
     machine.run(2 * PERIOD)
@@ -51,7 +51,7 @@ def test_a_log_recovers_from_a_restart_with_a_wrong_clock(log, error_ms, restart
 
 @pytest.mark.parametrize("seed", range(4))
 def test_retention_holds_under_any_clock_steps_and_restarts(log, seed):
-    machine, rng = Machine(log), Random(seed)
+    machine, rng = ClockMachine(log), Random(seed)
     for _ in range(12):
         machine.error_ms = rng.choice(ERRORS)
         if rng.random() < 0.5:
@@ -64,7 +64,7 @@ def test_retention_holds_under_any_clock_steps_and_restarts(log, seed):
 
 
 def test_with_a_steady_clock_keys_expire_after_one_period_despite_restarts(log):
-    machine = Machine(log)
+    machine = ClockMachine(log)
     for _ in range(3 * PERIOD // STEP):
         machine.run(STEP)
         machine.restart()
@@ -72,7 +72,7 @@ def test_with_a_steady_clock_keys_expire_after_one_period_despite_restarts(log):
 
 
 def test_a_shorter_retention_period_applies_at_once(log):
-    machine = Machine(log)
+    machine = ClockMachine(log)
     machine.run(2 * PERIOD)
     log.retention_ms = STEP
     machine.restart()
@@ -80,7 +80,7 @@ def test_a_shorter_retention_period_applies_at_once(log):
 
 
 def test_a_transaction_dated_in_the_future_keeps_only_its_own_records_from_the_purge(log):
-    machine = Machine(log, 3_650 * DAY)
+    machine = ClockMachine(log, 3_650 * DAY)
     machine.run(STEP)
     machine.set_right(restart=False)
     with closing(sqlite3.connect(log.path)) as sql:
@@ -93,7 +93,7 @@ def test_a_transaction_dated_in_the_future_keeps_only_its_own_records_from_the_p
 def test_a_watermark_of_an_earlier_release_advances_with_the_running_time(log):
     with closing(sqlite3.connect(log.path)) as sql, sql:
         sql.execute("UPDATE meta SET value = ? WHERE name = 'watermark_ms'", (NOW - PERIOD,))
-    machine = Machine(log, 30 * DAY)
+    machine = ClockMachine(log, 30 * DAY)
     machine.run(DAY)
     assert log.store.watermark_ms == machine.real_ms - PERIOD
 

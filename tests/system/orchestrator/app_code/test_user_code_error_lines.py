@@ -35,7 +35,7 @@ from raytx.testing.run_all import CheckPlan, run_all
 from unit.actors.runtime.actor_rig import ActorRig
 from unit.console.site import begun, transaction_id, write_log
 from unit.orchestrator.core.coordinator_bench import CoreBench
-from unit.orchestrator.telemetry.recorded_log import Log
+from unit.orchestrator.telemetry.recorded_log import RecordedLog
 
 
 class Order(BaseModel):
@@ -344,7 +344,7 @@ async def test_the_shard_logs_a_request_builders_traceback_for_show(monkeypatch,
     path = path_of(monkeypatch, app_of(Purse(), missing))
     shard = Shard(ShardSpec(0, 1, path, str(tmp_path), "test", "run", make_settings().pack()))
     # Replace the log before the shard's first task runs.
-    shard._log = Log()
+    shard._log = RecordedLog()
     try:
         submit = SubmitRequest(1, "key", "sample", encode_plain(Order()), 30_000)
         await shard.exchange(encode(ClientBatch(1, "client", [submit])))

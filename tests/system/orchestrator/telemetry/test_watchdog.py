@@ -41,7 +41,7 @@ from raytx.orchestrator.wire.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.wire.records import AppendRequest, RedoReply, TakeRequest, encode
-from unit.orchestrator.telemetry.recorded_log import Log
+from unit.orchestrator.telemetry.recorded_log import RecordedLog
 
 STUCK_MS = 60_000
 PAUSE_S = STUCK_MS / 1_000 / CHECKS
@@ -345,7 +345,7 @@ async def test_a_shard_exits_if_its_request_builder_never_returns(
 ) -> None:
     key = next(f"k{n}" for n in count() if partition_of_key(f"k{n}") % 2 == 0)
     shard = Shard(ShardSpec(0, 2, f"{__name__}:app", str(tmp_path), "test", "run", SHORT.pack()))
-    shard._log = log = Log()  # type: ignore[assignment] # before its first task runs
+    shard._log = log = RecordedLog()  # type: ignore[assignment] # before its first task runs
     submit = SubmitRequest(1, key, "order", encode_plain(Request(loops=True)), 30_000)
     asking = asyncio.ensure_future(shard.exchange(encode(ClientBatch(1, "client", [submit]))))
     what, _, stack = await found_out(ends)

@@ -52,7 +52,7 @@ def stored(
     return StoredTransaction(begun, state, Decided(identity, decided, NOW_MS), **more)
 
 
-class Deployment:
+class RecoveryBench:
     """A core whose log and services answer on the next tick, except services that are down."""
 
     def __init__(self, down: frozenset[str] = frozenset()) -> None:

@@ -8,11 +8,17 @@ from raytx.orchestrator.core.recovery import BATCH_MAX
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.wire.messages import OutcomeStatus
 from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decision
-from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SAGA, Deployment, Input, stored
+from unit.orchestrator.core.recovery_pacing_fixtures import (
+    NOW_MS,
+    SAGA,
+    Input,
+    RecoveryBench,
+    stored,
+)
 
 
 def test_decided_transactions_are_resumed_first_then_by_deadline() -> None:
-    world = Deployment()
+    world = RecoveryBench()
     late = [stored(n) for n in range(300)]
     soon = [stored(n, deadline_ms=NOW_MS + 20_000) for n in range(300, 600)]
     decided = [stored(n, decided=Decision.COMMIT) for n in range(600, 900)]
@@ -26,7 +32,7 @@ def test_decided_transactions_are_resumed_first_then_by_deadline() -> None:
 
 
 def test_a_queued_transaction_whose_deadline_passes_is_not_prepared() -> None:
-    world = Deployment()
+    world = RecoveryBench()
     doomed = stored(1, deadline_ms=NOW_MS + 10)
     world.adopt([*(stored(n, decided=Decision.ABORT) for n in range(2, BATCH_MAX + 2)), doomed])
     world.run(NOW_MS + 60_000)
@@ -34,7 +40,7 @@ def test_a_queued_transaction_whose_deadline_passes_is_not_prepared() -> None:
 
 
 def test_a_cancel_of_a_queued_transaction_aborts_it_when_it_is_resumed() -> None:
-    world = Deployment()
+    world = RecoveryBench()
     last = stored(0)
     world.adopt([*(stored(n, decided=Decision.COMMIT) for n in range(1, BATCH_MAX + 1)), last])
     effects = world.core.cancel(ReplyTo("client", 1), "k0", "", world.now_ms)
@@ -53,7 +59,7 @@ def test_a_cancelled_transaction_that_committed_still_has_its_input() -> None:
         after_commit=True,
     )
     saga = Saga(name="sample", input=Input, steps=[*SAGA.steps, tell])
-    world = Deployment()
+    world = RecoveryBench()
     world.core = Coordinator({("sample", 1): saga}, open_max=10)
     before = 5 * BATCH_MAX
     last = stored(before + 1, decided=Decision.COMMIT, deadline_ms=NOW_MS + 25_000)

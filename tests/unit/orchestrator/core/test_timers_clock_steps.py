@@ -19,7 +19,7 @@ from unit.orchestrator.core.coordinator_bench import (
     commands,
     stored_transaction,
 )
-from unit.orchestrator.telemetry.recorded_log import Log
+from unit.orchestrator.telemetry.recorded_log import RecordedLog
 
 DAY_MS = 86_400_000
 STEPS = pytest.mark.parametrize("step_ms", [-30 * DAY_MS, 30 * DAY_MS])
@@ -67,7 +67,7 @@ def test_a_stored_deadline_is_compared_with_the_corrected_clock(bench):
 async def test_a_shard_reads_the_wall_clock_for_every_call(tmp_path, monkeypatch):
     spec = ShardSpec(0, 1, "raytx.actors.shop:app", str(tmp_path), "test", "run", Settings().pack())
     shard = Shard(spec)
-    shard._log = Log()
+    shard._log = RecordedLog()
     monkeypatch.setattr(time, "time_ns", lambda: 100 * DAY_MS * 1_000_000)
     try:
         answer = await shard.exchange(

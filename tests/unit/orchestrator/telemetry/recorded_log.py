@@ -13,7 +13,7 @@ from raytx.orchestrator.wire.records import (
 )
 
 
-class Log:
+class RecordedLog:
     """Stores whatever a shard appends."""
 
     def __init__(self) -> None:

@@ -9,7 +9,7 @@ STEP = DAY // 2
 PERIOD = 2 * DAY
 
 
-class Machine:
+class ClockMachine:
     """A log and a shard with one wall clock, which is wrong by `error_ms`."""
 
     def __init__(self, log: Log, error_ms: int = 0) -> None:
