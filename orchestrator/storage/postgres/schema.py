@@ -172,7 +172,7 @@ CREATE TABLE {{p}}epochs (partition bigint PRIMARY KEY, epoch {_NUMBER});
 class Migration(NamedTuple):
     """The SQL that brings the log, and each service, to the next version.
 
-    `{p}` stands for a store's prefix. A migration only adds tables and indexes, so that it waits for
+    `{p}` stands for a store's prefix. A migration only adds tables and indexes, so it waits for
     no reader, and readers can read an older version by treating those tables as empty. A new table
     needs a primary key. In the log its name begins with `raytx_`, because the tables of a
     `SqlService` are in the same schema.

@@ -52,7 +52,7 @@ async def test_waiting_replies_are_sent_only_to_clients_that_support_them(
 ) -> None:
     bench, shard = FlowBench(reviewed), Shard.__new__(Shard)
     shard._state, shard._core, shard._clients = "serving", bench.core, BatchingServer()
-    shard._held = WaitingSubmits(
+    shard._submits = WaitingSubmits(
         lambda batch: shard._clients.put(batch.client, [bench.answers[bench.submit()]])
     )
     answer = await shard.exchange(encode(ClientBatch(1, "c", [], knows_waiting=knows_waiting)))
