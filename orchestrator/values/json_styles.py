@@ -1,6 +1,6 @@
 """Describes how a model writes its fields as JSON, so that a later release can notice a change.
 
-Values are stored as plain data, and get their JSON form from the model of whoever reads them. A
+Values are stored as plain data, and get their JSON form from the reader's model. A
 deployment therefore remembers the styles that its earlier releases had.
 """
 
