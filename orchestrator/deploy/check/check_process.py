@@ -13,7 +13,6 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from enum import IntEnum
@@ -35,7 +34,6 @@ from raytx.orchestrator.deploy.check.deploy_check import (
     next_requests,
     obstacles_of,
     open_steps,
-    progress_of,
     unfinished_in,
 )
 from raytx.orchestrator.deploy.check.migration_check import (
@@ -44,7 +42,8 @@ from raytx.orchestrator.deploy.check.migration_check import (
     migration_obstacles,
     one_way_warnings,
 )
-from raytx.orchestrator.deploy.check.obstacles import Obstacle, ending_soon, refuse
+from raytx.orchestrator.deploy.check.obstacles import Obstacle, refuse
+from raytx.orchestrator.deploy.check.release_check import DeployClock, ReleaseCheck
 from raytx.orchestrator.deploy.check.replay_check import NextRequests
 from raytx.orchestrator.deploy.check.required_fields import (
     CallerSchemas,
@@ -54,7 +53,7 @@ from raytx.orchestrator.deploy.check.required_fields import (
 )
 from raytx.orchestrator.deploy.child_process import Child, Reporter, read_result, start_importer
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
-from raytx.orchestrator.deploy.record import POLL_S, START_S_MAX
+from raytx.orchestrator.deploy.record import START_S_MAX
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.input_shape import Shape, shape_of
@@ -157,7 +156,7 @@ def _may_migrate(place: Place, definitions: Definitions | None) -> bool:
     return definitions is None or definitions.state_migrations != applied_migrations(place)
 
 
-class Checker:
+class Checker(ReleaseCheck):
     """Checks a release against a data location, as often as needed, until it is closed.
 
     The children import from the release's entries first, and then from `entries`. The methods raise
@@ -171,13 +170,11 @@ class Checker:
         entries: Sequence[str],
         progress: Callable[[str], None] = lambda _: None,
     ) -> None:
-        self._place, self._progress = place, progress
+        super().__init__(place, progress, DeployClock())
         self._new, self._old = _Child(place, release, entries), None
         before = stored_definitions(place)
         if before and before.code != release.digest and (code := fetch_code(place, before.code)):
             self._old = _Child(place, release_of(place.path, before.app, code), entries)
-        # The transactions that have passed the check, with their progress at that time.
-        self._passed: dict[str, tuple[int, int]] = {}
 
     def start(self) -> None:
         """Have both children begin their imports, instead of waiting until they are needed."""
@@ -193,7 +190,6 @@ class Checker:
         return msgspec.json.decode(self._ask(job, "imports the app"), type=Outline)
 
     def obstacles(self, only: Collection[str] | None = None) -> list[Obstacle]:
-        """Check the unfinished transactions, or `only` those with these ids."""
         if only is None:
             with closing(self._place.read_log_of_any_release()) as log:
                 count = len(unfinished_in(log))
@@ -202,41 +198,12 @@ class Checker:
             task = _Task(_Job.CHECK, requests, None if only is None else sorted(only))
             return _run(self._new, task, self._progress)
 
-    def latest_obstacles(self) -> list[Obstacle]:
-        """Check only the transactions that have begun or advanced since they passed this check."""
-        with closing(self._place.read_log()) as log:
-            now = progress_of(log, [one.id for one in unfinished_in(log)])
-        found = self.obstacles([txn for txn in now if now[txn] != self._passed.get(txn)])
-        failed = {txn for one in found for txn in one.transactions}
-        self._passed = {txn: now[txn] for txn in now.keys() - failed}
-        return found
-
-    def wait_out(
-        self, found: list[Obstacle], until_s: float, waiting: Callable[[], None] = lambda: None
-    ) -> list[Obstacle]:
-        """Wait for the obstacles' transactions to end, and return the obstacles that stay.
-
-        `waiting` is called at every poll. Transactions that begin meanwhile do not count.
-        """
-        ids = {txn for one in found for txn in one.transactions}
-        if not (soon := ids and ending_soon(self._place, ids, until_s)):
-            return found
-        self._progress(f"waiting for transactions that the new code would change ({len(soon):,})")
-        while soon and time.monotonic() < until_s:
-            waiting()
-            time.sleep(POLL_S)
-            with closing(self._place.read_log()) as log:
-                soon &= {one.id for one in unfinished_in(log)}
-        left = self.obstacles(ids)
-        return [one for one in left if not one.transactions or ids.intersection(one.transactions)]
-
     def migration_obstacles(self) -> list[Obstacle]:
         """Try the new state migrations, and audit the result."""
         answer = self._ask(_Job.TRY_MIGRATIONS, "tries the state migrations")
         return msgspec.json.decode(answer, type=list[Obstacle])
 
     def latest_migration_obstacles(self) -> list[Obstacle]:
-        """Try the new migrations on the holds, and on the entries that have not passed this yet."""
         answer = self._ask(_Job.RETRY_MIGRATIONS, "tries the state migrations")
         return msgspec.json.decode(answer, type=list[Obstacle])
 

@@ -1,6 +1,5 @@
 """The reasons for refusing a deploy, and the wait for those that pass by themselves."""
 
-import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import closing
 from typing import Final, NamedTuple
@@ -33,9 +32,8 @@ def refuse(obstacles: Iterable[Obstacle]) -> None:
         raise _refusal(obstacles)
 
 
-def ending_soon(place: Place, transactions: Collection[str], until_s: float) -> set[str]:
-    """Return the transactions that are neither parked nor asleep beyond a monotonic time."""
-    until_ms = (time.time() + until_s - time.monotonic()) * 1_000
+def ending_soon(place: Place, transactions: Collection[str], until_ms: float) -> set[str]:
+    """Return the transactions that are neither parked nor asleep beyond a time in Unix ms."""
     ids = sorted(transactions)
     with closing(place.read_log()) as log:
         return {

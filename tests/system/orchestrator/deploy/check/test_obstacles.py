@@ -65,7 +65,7 @@ def test_only_new_and_failing_transactions_are_checked_again(hostel: Hostel) -> 
 def test_a_transaction_that_ends_in_time_is_no_obstacle(hostel: Hostel) -> None:
     ends, parked = hostel.run("waits-1", "waits-2")
     hostel.append(Parked(parked, "review", ErrorCode.SERVICE_ERROR, "it fails", 1))
-    assert ending_soon(hostel.place, [ends, parked], time.monotonic() + 60) == {ends}
+    assert ending_soon(hostel.place, [ends, parked], (time.time() + 60) * 1_000) == {ends}
     hostel.load(DEARER)
 
     def end() -> None:
