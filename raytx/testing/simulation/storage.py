@@ -39,6 +39,7 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire.records import Decided
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.journal_sql import JournalSql
 from raytx.testing.simulation.world import World
 
 
@@ -71,6 +72,8 @@ class Stores(ABC):
     def __init__(self, world: World) -> None:
         self.names = ("log", *world.app.by_service)
         self.full: set[str] = set()
+        # See `Place.read_note`.
+        self.notes: dict[str, object] = {}
         self._world = world
 
     @abstractmethod
@@ -91,6 +94,10 @@ class Stores(ABC):
 
     @abstractmethod
     def read_service(self, name: str) -> LedgerReader: ...
+
+    @abstractmethod
+    def read_sql(self, name: str) -> StoreSnapshot:
+        """Return a role's tables, which must be closed before the next simulated event."""
 
     @abstractmethod
     def read_state(self, name: str) -> dict[str, Any]: ...
@@ -162,6 +169,7 @@ class JournalStores(Stores):
         for journal in self.journals.values():
             journal.at = self._at
         self.log_journal = self.journals["log"]
+        self._sql: dict[str, JournalSql] = {}
 
     def open_log(self) -> LogTables:
         return MemoryLogTables(self.journals["log"], self._world.run)
@@ -195,6 +203,12 @@ class JournalStores(Stores):
         decoded = ((row[0], decode_record(bytes(row[2]))) for turn in turns for row in turn.records)
         return [StoredRecord(sequence, one.at_ms, one.record) for sequence, one in decoded]
 
+    def read_sql(self, name: str) -> StoreSnapshot:
+        if name not in self._sql:
+            self._sql[name] = JournalSql(self.journals[name])
+        self._sql[name].renew()
+        return self._sql[name]
+
     def has_written(self, name: str) -> bool:
         return len(self.journals[name].entries) > len(self.journals[name].beginning) + 2
 
@@ -206,6 +220,8 @@ class JournalStores(Stores):
         """Remove the references to the cluster; a journal needs no closing."""
         for journal in self.journals.values():
             del journal.at
+        for sql in self._sql.values():
+            sql.connection.close()
 
     def died(self, role: str) -> None:
         world, journal = self._world, self.journals[role]
@@ -278,6 +294,9 @@ class SqlStores(Stores):
     def read_records(self) -> list[StoredRecord]:
         with closing(LogReader(self._read("log"))) as log:
             return list(log.records())
+
+    def read_sql(self, name: str) -> StoreSnapshot:
+        return self._read(name)
 
     def damages(self) -> Iterator[str]:
         readers = {name: self.read_service(name) for name in self._world.app.by_service}

@@ -1,0 +1,84 @@
+"""Shows a journal as SQLite tables, so that code which reads SQL can run on any simulation."""
+
+# ruff: noqa: S608, SLF001 - the tables are filled by the SQLite engine's own statements
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from operator import is_
+from typing import Any
+
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.log_rows import digest_of_key
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.tables import Turn
+from raytx.orchestrator.storage.sqlite import schema
+from raytx.orchestrator.storage.sqlite.database import scratch_database
+from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, migrate
+from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables, SqliteSql
+from raytx.orchestrator.storage.tables import PURGED, Columns, StoreSnapshot
+
+_META = "CREATE TABLE meta (name TEXT PRIMARY KEY, value);"
+_BY_TRANSACTION = ("transactions", "parkings", "flow_records", "resolutions", "raytx_labels")
+
+
+class JournalSql(SqliteSql, StoreSnapshot):
+    """A journal's contents at the last `renew`. The records of purged transactions remain.
+
+    All readers share one instance, so a reader must finish before the next simulated event.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self._journal, self._is_log = journal, journal.name == "log"
+        self._create()
+
+    def stream(self, query: str, values: Sequence[Any] = ()) -> Iterator[Columns]:
+        return iter(self.rows(query, values))
+
+    def renew(self) -> None:
+        entries = self._journal.entries
+        if sum(map(is_, self._applied, entries)) < len(self._applied):
+            # The journal has lost entries that the tables have.
+            self.connection.close()
+            self._create()
+        for turn in entries[len(self._applied) :]:
+            if turn.purged:
+                (self._purge_log if self._is_log else self._purge_ledger)(turn.purged)
+            if turn.changes is not None:
+                self._write(turn.changes)
+            self._applied.append(turn)
+        self.meta = dict(self.rows("SELECT name, value FROM meta"), uuid=self._journal.name)
+
+    def damaged(self, reason: str) -> DefiniteError:
+        return DefiniteError(ErrorCode.STORE_REFUSED, f"{self._journal.name}: {reason}")
+
+    def close(self) -> None:
+        """Keep the tables for the next reader."""
+
+    def _create(self) -> None:
+        self._applied: list[Turn] = []
+        self.connection = scratch_database()
+        first = schema.LOG_SCHEMA if self._is_log else schema.SCHEMA_SQL
+        self.connection.executescript(f"PRAGMA journal_mode = OFF; BEGIN; {_META} {first}")
+        later = schema.LOG_MIGRATIONS if self._is_log else schema.STORE_MIGRATIONS
+        migrate(self.connection, FIRST_SCHEMA, later)
+
+    def _write(self, changes: Any) -> None:
+        tables = SqliteLogTables if self._is_log else SqliteServiceTables
+        for name, statement in tables._STATEMENTS.items():
+            if rows := getattr(changes, name):
+                # Some rows end with a column that only PostgreSQL stores.
+                width = statement.count("?")
+                self.connection.executemany(statement, [row[:width] for row in rows])
+
+    def _purge_log(self, purged: tuple[list[str], list[int]]) -> None:
+        transactions, acts = purged
+        for (key,) in self.rows_in("SELECT key FROM transactions WHERE txn IN", transactions):
+            self.rows("DELETE FROM keys WHERE digest = ?", [digest_of_key(key)])
+        for table in _BY_TRANSACTION:
+            self.rows_in(f"DELETE FROM {table} WHERE txn IN", transactions)
+        self.connection.executemany("DELETE FROM acts WHERE number = ?", zip(acts))
+
+    def _purge_ledger(self, steps: list[tuple[str, str]]) -> None:
+        self.connection.executemany("DELETE FROM ledger WHERE txn = ? AND step = ?", steps)
+        self.rows("INSERT OR REPLACE INTO meta VALUES (?, 1)", [PURGED])
