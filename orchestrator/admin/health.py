@@ -260,11 +260,17 @@ def breakers(observed: Observed) -> Iterator[Advice]:
 
 
 def overdue(observed: Observed) -> Iterator[Advice]:
-    if count := observed.backlog.overdue:
-        late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
+    if not (count := observed.backlog.overdue):
+        return
+    late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
+    what = f"{plural(count, 'transaction')} still undecided {late}"
+    ages_ms = (one.get("serving_ms") for one in observed.actors if one["name"].startswith("shard-"))
+    # Deadlines also pass while a shard is down, so a new shard gets the same time to react.
+    if any(age_ms is not None and age_ms < OVERDUE_MS for age_ms in ages_ms):
+        yield warning(what, "wait: a shard has just started, and aborts expired transactions")
+    else:
         yield problem(
-            f"{plural(count, 'transaction')} still undecided {late}",
-            "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl",
+            what, "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl"
         )
 
 

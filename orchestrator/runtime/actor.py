@@ -122,6 +122,7 @@ class Actor:
         become_actor_of(deployment)
         self._settings = unpack_settings(settings)
         self._state, self._detail = "recovering", ""
+        self._serving_since_s: float | None = None
         # The code, message and field of the error for which the actor refuses to serve.
         self._refusal: dict[str, str] = {}
         # This event is set once the actor is serving, or has refused to serve.
@@ -176,6 +177,7 @@ class Actor:
                 "node": os.uname().nodename,
                 "epoch": epoch,
                 "state": self._state,
+                "serving_ms": self._serving_ms(),
                 "restarts": restarts,
                 "detail": self._detail if detail is None else detail,
                 "figures": self._metrics(),
@@ -184,12 +186,17 @@ class Actor:
             }
         )
 
+    def _serving_ms(self) -> int | None:
+        since_s = self._serving_since_s
+        return None if since_s is None else round((self._process.monotonic_s() - since_s) * 1_000)
+
     def _metrics(self) -> dict[str, Any]:
         raise NotImplementedError
 
     def _start_serving(self) -> None:
         self._process.start_serving()
         self._state, self._detail = "serving", ""
+        self._serving_since_s = self._process.monotonic_s()
         self._opened.set()
         if every_ms := self._settings.metrics_ms:
             self._spawn(export(self._name, self._deployment, self._metrics, every_ms))

@@ -403,3 +403,12 @@ def test_a_cluster_without_authentication_is_reported(
         **{"address": "192.0.2.7:6379"} | changed,
     )
     assert unauthenticated_address(record, environment) == found
+
+
+@pytest.mark.parametrize(("serving_ms", "expected"), [(500, True), (10_001, False)])
+def test_a_new_shard_has_time_to_abort_what_expired_while_it_was_down(serving_ms, expected):
+    actors = [actor("log", serving_ms=1), actor("shard-0", serving_ms=serving_ms)]
+    observed = Observed(actors=actors, backlog=Backlog(overdue=443))
+    (advice,) = advise(observed)
+    assert "443 transactions still undecided" in advice.what
+    assert is_healthy(observed, [advice]) is expected
