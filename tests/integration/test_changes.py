@@ -6,7 +6,6 @@ import asyncio
 import json
 import shutil
 import sqlite3
-import subprocess
 import sys
 import time
 from contextlib import closing
@@ -17,6 +16,7 @@ import pytest
 from pydantic import BaseModel
 from starlette.requests import ClientDisconnect, Request
 
+from child_processes import ChildProcess
 from integration import billing_app
 from integration.billing import Billing, billing, keys, until  # noqa: F401 - a fixture
 from integration.billing_app import Bill
@@ -368,7 +368,7 @@ def test_the_consumer_in_the_manual_resumes_after_a_kill(tmp_path, monkeypatch) 
         for number, expected in enumerate((["ada"], ["ada", "grace"])):
             trip = {"traveller": expected[-1], "there": "N7", "back": f"S{3 + number}"}
             assert client.submit("trip", trip).outcome(60).committed
-            with subprocess.Popen([sys.executable, "index_trips.py"]) as consumer:
+            with ChildProcess([sys.executable, "index_trips.py"]) as consumer:
                 try:
                     until(indexed, expected)
                 finally:

@@ -8,6 +8,7 @@ from pathlib import Path
 import httpx2
 import pytest
 
+from child_processes import ChildProcess
 from integration.releases import WAIT_S_MAX, Releases, until
 
 pytestmark = pytest.mark.slow
@@ -45,7 +46,7 @@ def test_the_console_follows_a_deploy_and_keeps_its_sessions(releases: Releases)
 
     words = ["console", "--port", "0", "--new-token", "--data", releases.data]
     command = [sys.executable, "-m", "raytx.cli.main", *words]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as console:
+    with ChildProcess(command, stdout=subprocess.PIPE, text=True) as console:
         try:
             url = re.search(r"http://\S+", console.stdout.readline())[0]
             token, headers = console.stdout.readline().split()[1], {"Connection": "close"}

@@ -18,6 +18,7 @@ import httpx2
 import psutil
 import pytest
 
+from child_processes import ChildProcess
 from integration.console_browser import (
     CHROMIUM,
     DESK,
@@ -63,7 +64,7 @@ def running_market(data):
         try:
             raytx("up", "--app", "marketplace:app", "--shards", 1, "--no-dashboard")
             with (
-                subprocess.Popen(command, pass_fds=[port.fileno()]) as front,
+                ChildProcess(command, pass_fds=[port.fileno()]) as front,
                 httpx2.Client(base_url=url, timeout=WAIT_S, trust_env=False) as http,
             ):
                 try:

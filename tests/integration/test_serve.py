@@ -19,6 +19,7 @@ from socket import create_server
 import httpx2
 import pytest
 
+from child_processes import ChildProcess
 from integration.shop import Shop, order
 from raytx import FaultSettings, Settings
 from raytx.serve import ray_serve_app
@@ -53,7 +54,7 @@ def receiver() -> Iterator[tuple[str, Queue[dict]]]:
 def running_api(shop: Shop, *options: str) -> Iterator[tuple[httpx2.Client, Callable[[], None]]]:
     """Run `raytx serve`; `end` sends SIGTERM, which must shut it down cleanly."""
     command = [sys.executable, "-m", "raytx.cli.main", "serve", "--port", "0", *options]
-    with subprocess.Popen(
+    with ChildProcess(
         [*command, "--data", str(shop.deployment.data_dir)], stdout=subprocess.PIPE, text=True
     ) as process:
         assert process.stdout is not None

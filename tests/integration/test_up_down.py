@@ -21,6 +21,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from child_processes import ChildProcess
 from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.deploy.attachment import attach
@@ -310,7 +311,7 @@ def test_up_in_the_foreground_finds_an_app_in_the_working_directory(raytx, tmp_p
     (tmp_path / "myshop.py").write_text("from raytx.actors.shop import app\n")
     monkeypatch.chdir(tmp_path)
     command = raytx.command("up", "--foreground", "--no-dashboard", "--app", "myshop:app", "--json")
-    with subprocess.Popen(
+    with ChildProcess(
         command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
     ) as process:
         told = json.loads(process.stdout.readline())

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
 from contextlib import ExitStack, contextmanager
 
 import psycopg
 import pytest
 from typer.testing import CliRunner
 
+from child_processes import ChildProcess
 from postgres.owners import Log, Service, Stores, until
 from postgres.scripted_sql_service import Scripted
 from raytx import DefiniteError, connect
@@ -44,7 +44,7 @@ def pooler(postgres, postgres_url):
             + "".join(f"{name} = {value}\n" for name, value in settings.items())
         )
         socket = folder / f".s.PGSQL.{PORT}"
-        with subprocess.Popen([program, "--quiet", folder / "pool.ini"]) as process:
+        with ChildProcess([program, "--quiet", folder / "pool.ini"]) as process:
             try:
                 until(lambda: psycopg.pq.PGconn.ping(f"host={folder} port={PORT}".encode()) == 0)
                 yield f"{postgres_url}&port={PORT}"

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from child_processes import ChildProcess
 from raytx.cli.web import connection_limits
 
 SERVER = """
@@ -47,7 +48,7 @@ def test_connections_fit_the_open_file_limit(monkeypatch, capsys, limits, raised
 def test_excess_connections_get_a_503_and_are_then_closed():
     with ExitStack() as stack:
         server = stack.enter_context(
-            subprocess.Popen([sys.executable, "-c", SERVER], stdout=subprocess.PIPE, text=True)
+            ChildProcess([sys.executable, "-c", SERVER], stdout=subprocess.PIPE, text=True)
         )
         stack.callback(server.kill)
         address = ("127.0.0.1", int(server.stdout.readline()))

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from child_processes import ChildProcess
 from raytx.actors.runtime.quarantine import CRASHES_MAX, CrashMarks, Lane, Mark, Quarantine
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -27,7 +28,7 @@ REFUSED = "NO E_QUARANTINED"
 @pytest.fixture(scope="module")
 def program():
     command = [sys.executable, Path(__file__).with_name("crashing_service.py")]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    with ChildProcess(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         yield process
 
 

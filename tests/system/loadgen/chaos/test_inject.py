@@ -13,6 +13,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from child_processes import ChildProcess
 from raytx.loadgen.chaos.fault_plan import FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.inject import FaultInjector, full_disk, injected, small_disk
@@ -223,7 +224,7 @@ def test_packets_are_dropped_one_way_or_both_ways():
         heard = []
         for here, there in ((0, 1), (1, 0)):
             listener = [*net.command(there), sys.executable, "-c", listen]
-            with subprocess.Popen(listener, stdout=subprocess.PIPE, text=True) as ear:
+            with ChildProcess(listener, stdout=subprocess.PIPE, text=True) as ear:
                 assert ear.stdout.readline() == "up\n"
                 for packets in (*Drop, None):
                     if packets is not None:

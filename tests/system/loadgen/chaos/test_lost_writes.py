@@ -10,6 +10,7 @@ from contextlib import closing, contextmanager
 
 import pytest
 
+from child_processes import ChildProcess
 from raytx.loadgen.chaos.fault_plan import LOSS_KINDS, SERVER_KINDS, TOTAL, FaultKind, make_plan
 from raytx.loadgen.chaos.faults import choose_fault, possible_kinds
 from raytx.loadgen.chaos.lost_writes import PowerCuts, ServerCrashes
@@ -56,7 +57,7 @@ def owner(data, synchronous, environment):
     DataDirectory(data).create_stores(["stock"])
     command = [sys.executable, "-c", OWNER, str(data), synchronous]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, env=os.environ | environment, **pipes) as process:
+    with ChildProcess(command, env=os.environ | environment, **pipes) as process:
         try:
             assert process.stdout.readline() == b"committed\n"
             yield process

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from child_processes import ChildProcess
 from raytx.orchestrator import DefiniteError, connect
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy import attachment
@@ -98,7 +99,7 @@ def test_one_program_starts_the_deployment_and_all_use_it(
     if before != "nothing":
         record = last_record(tmp_path)
     if before == "killed":
-        with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as owner:
+        with ChildProcess(["/bin/cat"], stdin=subprocess.PIPE) as owner:
             record = msgspec.structs.replace(record, owner=identify(owner.pid))
         DataDirectory(tmp_path).write_record(record)
     # Every program first sees that no deployment is running.
@@ -141,7 +142,7 @@ def test_a_program_starts_the_deployment_itself_if_the_winner_dies_while_startin
 ) -> None:
     directory, record = DataDirectory(tmp_path), starting_again(last_record(tmp_path))
     lock = directory.lock()
-    with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE, pass_fds=[lock._fd]) as winner:
+    with ChildProcess(["/bin/cat"], stdin=subprocess.PIPE, pass_fds=[lock._fd]) as winner:
         lock.release()
         if has_record:
             directory.write_record(msgspec.structs.replace(record, owner=identify(winner.pid)))

@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from child_processes import ChildProcess
 from raytx import connect
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.deploy import attachment
@@ -37,7 +38,7 @@ def many_files() -> Iterator[None]:
 @pytest.fixture
 def child() -> Iterator[subprocess.Popen[bytes]]:
     """A process that runs until its standard input is closed."""
-    with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as process:
+    with ChildProcess(["/bin/cat"], stdin=subprocess.PIPE) as process:
         yield process
 
 

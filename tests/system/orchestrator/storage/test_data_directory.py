@@ -9,6 +9,7 @@ import sys
 
 import msgspec
 
+from child_processes import ChildProcess
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.storage.processes import ProcessId, identify
 from unit.orchestrator.storage.data_directory_fixtures import (
@@ -26,7 +27,7 @@ DataDirectory({str(directory.path)!r}).lock()
 print("held", flush=True)
 signal.pause()
 """
-    with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as holder:
+    with ChildProcess([sys.executable, "-c", script], stdout=subprocess.PIPE) as holder:
         assert holder.stdout.readline() == b"held\n"
         assert f"process {holder.pid}" in code_of(directory.lock)[1]
         holder.kill()

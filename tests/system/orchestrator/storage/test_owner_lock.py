@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from child_processes import ChildProcess
 from raytx.orchestrator.storage import owner_lock
 from raytx.orchestrator.storage.owner_lock import LockedError, OwnerLock
 from raytx.orchestrator.storage.processes import end_process, identify
@@ -40,9 +41,7 @@ def path(tmp_path: Path) -> Path:
 def holder(path: Path) -> Iterator[subprocess.Popen[str]]:
     """A process that holds the lock, releases it on request, and keeps running."""
     command = [sys.executable, "-c", HOLD, str(path)]
-    with subprocess.Popen(
-        command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-    ) as process:
+    with ChildProcess(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         hear(process, "held")
         yield process
         process.kill()

@@ -8,6 +8,7 @@ import subprocess
 
 import pytest
 
+from child_processes import ChildProcess
 from raytx.orchestrator.storage.processes import ask_to_end, identify, open_pidfd, wait_for_exit
 
 
@@ -18,7 +19,7 @@ def _without_pidfd_functions(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_process_gets_the_signal_and_its_exit_is_noticed() -> None:
-    with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE) as child:
+    with ChildProcess(["/bin/cat"], stdin=subprocess.PIPE) as child:
         process = identify(child.pid)
         assert not wait_for_exit(process, 0)
         assert ask_to_end(process, 60)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from child_processes import ChildProcess
 from raytx.orchestrator.storage.processes import ProcessId, end_process, this_process
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase
 from unit.orchestrator.storage.sqlite.database_fixtures import (
@@ -35,7 +36,7 @@ signal.pause()
 
 @pytest.fixture
 def holder(path: Path) -> Iterator[subprocess.Popen[str]]:
-    with subprocess.Popen(
+    with ChildProcess(
         [sys.executable, "-c", HOLD, str(path)], stdout=subprocess.PIPE, text=True
     ) as process:
         assert process.stdout is not None
