@@ -28,6 +28,7 @@ from benchmarks.systems.floor import write_history
 from raytx import Client, TransactionQuery, connect
 from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.store import Retention
+from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load import LoadSession
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.workloads.workload import PLACE_ORDER, ShopWorkload
@@ -315,7 +316,11 @@ def _prepare(stores: BaselineStores, inputs: Sequence[dict[str, Any]]) -> None:
 
 def _check_peak_bytes(data: Path, count: int) -> int:
     plan = LoadPlan(data=data, app=SHOP, orders=count, in_process=True)
-    with LoadSession(plan, Console(quiet=True)) as session, ExitStack() as stack:
+    with (
+        Evidence("costs", Console(stderr=True)) as evidence,
+        LoadSession(plan, Console(quiet=True), evidence) as session,
+        ExitStack() as stack,
+    ):
         session.run(plan)
         tracemalloc.start()
         stack.callback(tracemalloc.stop)

@@ -4,10 +4,8 @@ import itertools
 import os
 import signal
 import time
-from contextlib import nullcontext
 from decimal import Decimal
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from rich.console import Console
 from rich.markup import escape
@@ -17,6 +15,7 @@ from rich.table import Column, Table
 from raytx.loadgen.chaos.find_processes import require_unused
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
 from raytx.loadgen.clients.cpu_usage import Statuses
+from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load import STATUS_TIMEOUT_S, LoadSession
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.results.summary import Summary
@@ -74,10 +73,11 @@ def run_demo(
     Raises:
         DefiniteError: E_DATA_DIR_IN_USE when a deployment already runs on `data`.
     """
-    with nullcontext(data) if data else TemporaryDirectory(prefix="raytx-demo-") as where:
-        require_unused(Path(where), "the demo")
+    with Evidence("demo", console) as evidence:
+        data = data or evidence.path / "data"
+        require_unused(data, "the demo")
         plan = LoadPlan(
-            data=Path(where),
+            data=data,
             app=app,
             orders=ORDERS,
             concurrency=CONCURRENCY,
@@ -90,7 +90,7 @@ def run_demo(
         prepared = prepare(plan)
         console.print(_panel_of_plan(prepared))
         began_s = time.monotonic()
-        with LoadSession(plan, console) as session:
+        with LoadSession(plan, console, evidence) as session:
             statuses = session.deployment.statuses(STATUS_TIMEOUT_S)
             console.print(_panel_of_actors(statuses, time.monotonic() - began_s))
             recovery = KillAndRecover(session.deployment, statuses, console)

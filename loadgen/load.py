@@ -22,6 +22,7 @@ from raytx.loadgen.clients.cpu_usage import Meter, Statuses
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch
 from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
+from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, place
 from raytx.loadgen.results.summary import Summary
@@ -53,7 +54,7 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
     bound_ms, capacity = plan.capacity_p99_ms, None
     # An invalid trace or saga is reported before anything starts.
     prepared = prepare(plan) if bound_ms is None else None
-    with LoadSession(plan, console) as session:
+    with Evidence("load", console) as evidence, LoadSession(plan, console, evidence) as session:
         if bound_ms is None:
             session.run(plan, prepared)
         else:
@@ -64,15 +65,16 @@ def run_load(plan: LoadPlan, console: Console) -> Summary:
 class LoadSession:
     """A context manager that connects, runs several plans in turn, and reports the last plan."""
 
-    def __init__(self, plan: LoadPlan, console: Console) -> None:
-        self._plan, self._console = plan, console
+    def __init__(self, plan: LoadPlan, console: Console, evidence: Evidence) -> None:
+        self._plan, self._console, self._evidence = plan, console, evidence
         self._chaos: ChaosSummary | None = None
         self._is_concluded = False
 
     def __enter__(self) -> Self:
         plan, self._began_ms = self._plan, time.time_ns() // 1_000_000
         with ExitStack() as files, ExitStack() as connection:
-            self._files = files.enter_context(histories(plan.history))
+            path = plan.history or self._evidence.path / "history.jsonl"
+            self._files = files.enter_context(histories(path))
             client = connection.enter_context(connected(plan))
             history = connection.enter_context(HistoryWriter(self._files.main, "load"))
             self.deployment = client.deployment
@@ -119,7 +121,7 @@ class LoadSession:
         notes = [] if plan.arrivals is None else list(plan.arrivals.notes)
         if not self._all_ended:
             notes.append("transactions of the run were still open when it was audited")
-        return Summary(
+        summary = Summary(
             run=prepared.workload.run,
             placed={"orders": placed.orders, **placed.contents},
             tally=placed.tally,
@@ -144,6 +146,8 @@ class LoadSession:
             begin_ns=placed.begin_ns,
             began_at=_local_time(placed.begin_ns).isoformat(timespec="seconds"),
         )
+        self._evidence.is_failure = not summary.ok
+        return summary
 
     def _measure(
         self, place_all: Callable[..., PlacedOrders], drivers: Statuses = ()

@@ -8,7 +8,6 @@ import random
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -34,6 +33,7 @@ from raytx.loadgen.chaos.recovery_times import InjectedFault, await_recoveries
 from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView, RequiredFaults
 from raytx.loadgen.checker.check import HEALED, MEASURED, RECOVERED, Limits, check
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
+from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.workloads.apps import APPEND, MIXED
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
@@ -68,6 +68,8 @@ SIMULATED: Mapping[str, Mapping[str, float]] = {
 class Fault(ABC):
     """One kind of chaos run, which injects a fault in each of its rounds."""
 
+    # Set by the runner before `deploy`.
+    evidence: Evidence
     # Set by the runner before the first round.
     campaign: Campaign
     # If set, every round must have injected a fault of this kind.
@@ -133,15 +135,21 @@ def run_campaign(fault: Fault, console: Console) -> ChaosReport:
     with ExitStack() as stack:
         before = signal.signal(signal.SIGTERM, signal.default_int_handler)
         stack.callback(signal.signal, signal.SIGTERM, before)
-        data, histories = _directories(options, stack)
+        fault.evidence = evidence = stack.enter_context(Evidence("chaos", console))
+        data, histories = _directories(options, evidence, stack)
         deployed = fault.deploy(data, stack)
         campaign = stack.enter_context(closing(Campaign(fault, deployed, histories, console)))
         fault.campaign = campaign
+        # From here on, even a refusal is a finding, such as a database that no longer opens.
+        evidence.is_failure = True
         campaign.start()
         with campaign.view:
             campaign.inject()
             campaign.view.say("healed: waiting until every transaction has ended, then checking")
-            return campaign.finish()
+            report = campaign.finish()
+        evidence.is_failure = not report.ok
+        (evidence.path / "report.json").write_text(json.dumps(report.to_json(), indent=2))
+        return report
 
 
 class CliDeployment:
@@ -372,18 +380,14 @@ def terminal_s_max(app: App) -> float:
     return TERMINAL_S_MAX + max(waits_ms, default=0) / 1_000
 
 
-def _directories(options: ChaosOptions, stack: ExitStack) -> tuple[Path, Path]:
+def _directories(options: ChaosOptions, evidence: Evidence, stack: ExitStack) -> tuple[Path, Path]:
     """Return the data directory and the directory for the histories and the driver's stderr."""
-
-    def temporary(prefix: str) -> Path:
-        made = tempfile.TemporaryDirectory(prefix=prefix, ignore_cleanup_errors=True)
-        return Path(stack.enter_context(made))
-
     if options.disk_mb:
-        disk = stack.enter_context(small_disk(options.disk_mb))
-        return disk / "data", temporary("raytx-history-")
+        data = stack.enter_context(small_disk(options.disk_mb)) / "data"
+        stack.callback(evidence.rescue, data, "data")
+        return data, evidence.folder("history")
     if options.data is None:
-        return temporary("raytx-chaos-") / "data", temporary("raytx-history-")
+        return evidence.path / "data", evidence.folder("history")
     require_unused(options.data, "chaos")
     histories = options.data.absolute().with_name(f"{options.data.name}-history")
     histories.mkdir(exist_ok=True)

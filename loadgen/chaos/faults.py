@@ -5,7 +5,6 @@ import os
 import shutil
 import signal
 import sys
-import tempfile
 import threading
 import time
 from collections import defaultdict
@@ -52,6 +51,7 @@ from raytx.loadgen.chaos.report import RequiredFaults
 from raytx.loadgen.checker.check import Limits
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import History
+from raytx.loadgen.evidence import Evidence
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.record import POLL_S
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error, invalid_input
@@ -153,17 +153,16 @@ class PlannedFaults(Fault):
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
         if self.options.postgres:
             server = stack.enter_context(PostgresServer())
-            data, self._losses = _temporary_location(server.url, stack), ServerCrashes(server)
+            data = _temporary_location([server], self.evidence, stack)
+            self._losses = ServerCrashes(server)
         elif LOSS_KINDS.intersection(self._plan.kinds()):
-            scratch = stack.enter_context(tempfile.TemporaryDirectory(prefix="raytx-syncs-"))
-            shim = SyncShim(Path(scratch))
+            shim = SyncShim(self.evidence.folder("syncs"))
             self._environment = os.environ | shim.environment(tracks=True)
             self._losses = PowerCuts(shim, data, self.counts)
         app, settings = self.options.app_path, self.settings()
         releases = None
         if any(kind in self._plan.kinds() for kind in DEPLOYS):
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raytx-releases-"))
-            releases = Releases(Path(folder), app)
+            releases = Releases(self.evidence.folder("releases"), app)
             app, self._environment = releases.app_path, releases.environment(self._environment)
         deployed = CliDeployment(data, app, settings, environment=self.environment())
         stack.enter_context(deployed)
@@ -289,7 +288,7 @@ class Failovers(Fault):
         # fsync can be off, because a server's data is never read again after its crash.
         self._primary = stack.enter_context(PostgresServer(fsync="off", wal_keep_size="128MB"))
         self._standby = stack.enter_context(PostgresServer(empty=True))
-        location = _temporary_location(url_of_all(self._primary, self._standby), stack)
+        location = _temporary_location([self._primary, self._standby], self.evidence, stack)
         deployed = CliDeployment(location, self.options.app_path, self.settings())
         stack.enter_context(deployed)
         if self.options.lag_ms:
@@ -372,7 +371,9 @@ class KilledNodes(Fault):
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:  # noqa: ARG002 - in PostgreSQL
         options = self.options
         assert options.nodes is not None
-        location = _temporary_location(stack.enter_context(PostgresServer()).url, stack)
+        location = _temporary_location(
+            [stack.enter_context(PostgresServer())], self.evidence, stack
+        )
         self._cluster = cluster = stack.enter_context(MachineCluster(options.nodes))
         self._deploy = partial(
             CliDeployment, location, options.app_path, self.settings(), address=cluster.address
@@ -446,10 +447,17 @@ class KilledNodes(Fault):
         return longest_ms
 
 
-def _temporary_location(url: str, stack: ExitStack) -> Path:
+def _temporary_location(
+    servers: Sequence[PostgresServer], evidence: Evidence, stack: ExitStack
+) -> Path:
     """Return the local directory of a temporary database, which `stack` removes afterwards."""
-    path = place_at(url).path
+    path = place_at(url_of_all(*servers)).path
     stack.callback(shutil.rmtree, path, ignore_errors=True)
+    stack.callback(evidence.rescue, path, "data")
+    for number, server in enumerate(servers, 1):
+        stack.callback(evidence.rescue, server.directory, f"postgres-{number}")
+        # Callbacks run in reverse, so the server stops before its files are copied.
+        stack.callback(server.stop)
     return path
 
 

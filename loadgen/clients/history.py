@@ -14,11 +14,10 @@ history.
 """
 
 import itertools
-import tempfile
 import threading
 import time
 from collections.abc import Container, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from enum import StrEnum
 from functools import partial
 from pathlib import Path
@@ -429,27 +428,21 @@ class Histories:
 
 
 @contextmanager
-def histories(kept: Path | None) -> Iterator[Histories]:
-    """Provide the history files of a run. They are temporary unless `kept` gives a path.
+def histories(main: Path) -> Iterator[Histories]:
+    """Provide the history files of a run.
 
     Raises:
         DefiniteError: E_INVALID_INPUT when the file exists or cannot be created.
     """
-    with ExitStack() as stack:
-        if kept is None:
-            folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="raytx-history-"))
-            files = Histories(Path(folder) / "history.jsonl")
-        else:
-            _touch(kept)
-            files = Histories(kept)
-        try:
-            yield files
-        finally:
-            for made in files.all:
-                # Remove empty files, because a later run refuses to overwrite an existing history
-                # file.
-                if made.exists() and not made.stat().st_size:
-                    made.unlink()
+    _touch(main)
+    files = Histories(main)
+    try:
+        yield files
+    finally:
+        for made in files.all:
+            # Remove empty files, because a later run refuses to overwrite an existing history.
+            if made.exists() and not made.stat().st_size:
+                made.unlink()
 
 
 def _touch(path: Path) -> None:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import json
 import os
+import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -14,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from integration.shop import running
+from raytx.loadgen.clients.history import read_history
 from raytx.testing.disk.sync_shim import can_build
 
 pytestmark = pytest.mark.slow
@@ -115,3 +118,7 @@ def test_a_blackout_exposes_services_that_do_not_sync(monkeypatch):
     ended = raytx("chaos", "--minutes", 0.1, "--faults", "blackout", "--app", app)
     assert ended.returncode != 0
     assert "older copy" in " ".join(ended.stderr.split())
+    kept = Path(re.search(r"its files are kept in (.+)", ended.stderr)[1])
+    assert (kept / "data/log/log.sqlite").exists()
+    assert read_history(sorted(kept.glob("history/*.jsonl"))).operations
+    shutil.rmtree(kept)

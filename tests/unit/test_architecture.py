@@ -119,6 +119,7 @@ LAYERS = (
     "testing",
     "pytest_plugin",
     "cli",
+    "loadgen.evidence",
     "loadgen.tables",
     "loadgen.workloads",
     "loadgen.clients",

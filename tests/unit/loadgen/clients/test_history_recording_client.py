@@ -99,9 +99,6 @@ def test_a_history_is_written_only_to_a_new_file(tmp_path):
         pass
     with pytest.raises(DefiniteError, match="E_INVALID_INPUT"), histories(tmp_path / "no" / "such"):
         pass
-    with histories(None) as files:
-        files.main.write_text("x")
-    assert not files.main.exists()
 
 
 def test_a_refused_run_leaves_no_history_file_that_blocks_the_next_run(tmp_path):
