@@ -150,6 +150,12 @@ class DecisionCheck:
         self, found: Transactions, watermark_ms: int, app: App, report: CheckReport, clock_ms: int
     ) -> None:
         self._locking = {service.name for service in app.services if service.is_serializable}
+        # A saga can start before its Begun is stored only if all its prepares are locking steps.
+        self._never_early = {saga.name for saga in app.sagas} - {
+            saga.name
+            for saga in app.sagas
+            if all(step.service in self._locking for step in saga.prepares)
+        }
         self._after_abort = {
             (saga.name, step.name) for saga in app.sagas for step in saga.steps if step.after_abort
         }
@@ -198,9 +204,19 @@ class DecisionCheck:
         elif row.state in _HELD and is_over:
             yield Invariant.NO_ORPHAN, f"its transaction has ended {logged}"
 
+    def _follows_begun(self, row: LedgerRow, logged: Logged) -> bool:
+        """Whether the log shows that a locking step's vote was stored, or followed a stored one.
+
+        Only a carried vote may precede Begun, and a ledger row does not say which kind it had.
+        """
+        if logged.flow is None:
+            return logged.is_delayed or logged.saga in self._never_early
+        # A step that does not commit may have voted in an execution before the flow's first stage.
+        return row.state == "COMMITTED" and logged.flow.stages > 0
+
     def _wrong_times(self, service: str, row: LedgerRow, logged: Logged) -> Iterator[str]:
-        # Locking steps may vote before their transaction's Begun is stored.
-        began_ms = began_ms_of(row.transaction) if service in self._locking else logged.begun_ms
+        may_be_early = service in self._locking and not self._follows_begun(row, logged)
+        began_ms = began_ms_of(row.transaction) if may_be_early else logged.begun_ms
         if (early_ms := began_ms - row.prepared_ms) > self._clock_ms:
             yield f"it was written {early_ms} ms before its transaction began"
         held, is_reversed = row.state in _HELD, row.prepared_ms - row.finished_ms > self._clock_ms

@@ -1,24 +1,35 @@
-"""A locking step may vote before its transaction's Begun is stored, but not before the submit."""
+"""Only a carried vote may precede its transaction's Begun record."""
+
+from types import SimpleNamespace
 
 import pytest
 
 from raytx.loadgen.checker.decisions import DecisionCheck
 from raytx.loadgen.checker.report import CheckReport
-from raytx.loadgen.checker.stores import Logged, Transactions
-from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.loadgen.checker.stores import FlowFacts, Logged, Transactions
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.records import Decision
-from stored_data import theatre
+
+TXN = make_id(100, 1, 1, 1)
 
 
 @pytest.mark.parametrize(
-    ("service", "voted_ms", "is_legal"),
-    [("hall", 15, True), ("hall", 9, False), ("cards", 15, False)],
+    ("services", "stages", "earliest_ms"),
+    [(["stock"], None, 100), (["stock", "card"], None, 150), ([], 0, 100), ([], 1, 150)],
+    ids=["locking saga", "mixed saga", "flow of one part", "flow with a stage"],
 )
-def test_a_vote_before_the_stored_begun(service, voted_ms, is_legal) -> None:
+@pytest.mark.parametrize("early_ms", [0, 1])
+def test_a_stored_vote_must_follow_begun(services, stages, earliest_ms, early_ms) -> None:
+    prepares = [SimpleNamespace(service=one) for one in services]
+    app = SimpleNamespace(
+        services=[SimpleNamespace(name="stock", is_serializable=True)],
+        sagas=[SimpleNamespace(name="order", steps=[], prepares=prepares)],
+    )
     found, report = Transactions(), CheckReport()
-    txn = make_id(10, 0, 1, 1)
-    found.by_id[txn] = Logged(txn, "k", "book", "", 20, Decision.COMMIT, 20, 40)
-    row = LedgerRow(txn, "step", "book", "COMMITTED", {}, {}, "", "", 1, voted_ms, 30)
-    DecisionCheck(found, 0, theatre.app, report, 0).row(service, row)
-    assert report.ok is is_legal
+    flow = None if stages is None else FlowFacts(stages, commits={"take"})
+    found.by_id[TXN] = Logged(TXN, "key", "order", "key", 150, Decision.COMMIT, 200, flow=flow)
+    times = {"prepared_ms": earliest_ms - early_ms, "finished_ms": 200}
+    row = SimpleNamespace(transaction=TXN, step="take", state="COMMITTED", **times)
+    DecisionCheck(found, 0, app, report, 0).row("stock", row)
+    problems = [one.first.text.partition(": ")[2] for one in report.findings.values()]
+    assert problems == ["it was written 1 ms before its transaction began"] * early_ms
