@@ -41,7 +41,7 @@ class LogContents(Contents):
 
     def __init__(self) -> None:
         super().__init__()
-        self.meta.update(last_record=0, watermark_ms=0, pauses_version=0)
+        self.meta.update(base_sequence=1, last_record=0, watermark_ms=0, pauses_version=0)
         self.transactions: dict[str, StoredTransaction] = {}
         # Transaction ids by the digest of their key.
         self.keys: dict[bytes, str] = {}

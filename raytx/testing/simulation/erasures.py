@@ -14,13 +14,11 @@ class Erasures:
 
     Attributes:
         rows: the original ledger rows of each transaction that may have been erased.
-        records: the original records of those transactions, by sequence.
         promised: the transactions whose erasure the log has confirmed to the operator.
     """
 
     def __init__(self) -> None:
         self.rows: dict[str, list[LedgerRow]] = {}
-        self.records: dict[int, StoredRecord] = {}
         self.promised: set[str] = set()
 
     def remains(

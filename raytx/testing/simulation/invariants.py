@@ -77,6 +77,8 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
             (Guarantee.NO_ORPHAN, text) for text in cluster.outside.wrong_holds(cluster.decisions)
         )
         yield from ((Guarantee.NO_ORPHAN, text) for text in cluster.outside.early_voids())
+        for check in cluster.final_checks:
+            check()
     finally:
         for reader in readers.values():
             reader.close()
@@ -170,9 +172,7 @@ def _isolation_and_waits(
     cluster: SimulatedCluster, log: LogContents, readers: Mapping[str, LedgerReader]
 ) -> Iterator[Finding]:
     """Check that transactions and snapshots are strictly serializable, and no event is lost."""
-    records = [
-        cluster.erasures.records.get(one.sequence, one) for one in cluster.stores.read_records()
-    ]
+    records = cluster.stores.whole_log()
     # After an erasure, a repeated event cannot be compared with the first one, so it is too late.
     answers = [
         (signal, code)
@@ -180,7 +180,7 @@ def _isolation_and_waits(
         if code != ErrorCode.TOO_LATE or signal.transaction not in cluster.erasures.rows
     ]
     yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, answers))
-    # A replay needs the whole history, which a database no longer has after a purge.
+    # A replay needs the whole history, which the initial state may lack.
     if len(records) == log.meta["last_record"]:
         states = {
             name: cluster.stores.read_state(name) for name in sorted(cluster.app.serializable)
@@ -193,7 +193,7 @@ def _isolation_and_waits(
 
 
 def _starts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
-    records = [one.record for one in cluster.stores.read_records()]
+    records = [one.record for one in cluster.stores.whole_log()]
     yield from broken_history(cluster.ended | log.transactions, oldest_id(log.watermark_ms))
     yield from repeated_effects(records)
     # A release that lacks a schedule makes the log forget that schedule's ticks.

@@ -4,18 +4,30 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, NamedTuple
 
+from raytx.actors.runtime.state import BatchState, QueryState, encode_value
 from raytx.checkers import list_append
 from raytx.checkers.list_append import Observed, Operations, Read
-from raytx.checkers.serial_replay import replay_serially
+from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
 from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.values.exported import JsonValues
 from raytx.orchestrator.wire.messages import OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, Decision
-from raytx.testing.simulation.workload import Submit, is_commuting
+from raytx.testing.simulation.storage import Stores
+from raytx.testing.simulation.workload import (
+    NO_ARGUMENTS,
+    Submit,
+    is_commuting,
+    queries_for_snapshots,
+)
 from raytx.testing.simulation.world import World
 
 States = Mapping[str, Mapping[str, Any]]
@@ -27,6 +39,15 @@ _LIKELY_CAUSE = (
 )
 
 
+class TakenExport(NamedTuple):
+    """The states in an export's files, and the release that made it."""
+
+    app: App
+    position: int
+    changes_after: str
+    states: States
+
+
 def differences_from_serial_run(
     world: World,
     records: Sequence[StoredRecord],
@@ -34,12 +55,7 @@ def differences_from_serial_run(
     states: States,
 ) -> Iterator[str]:
     """Replay the whole log, and compare the result with the serializable services' `states`."""
-
-    def rows_of(transactions: Sequence[str]) -> Iterator[LedgerRow]:
-        for txn in transactions:
-            stored = chain(*(reader.rows(txn) for reader in readers.values()))
-            yield from world.erasures.rows.get(txn, stored)
-
+    rows_of = partial(_rows_of, world, readers)
     snapshots = [one.taken for one in world.snapshots]
     replays = [
         replay_serially(world.app, lambda: records, rows_of, states=states, snapshots=snapshots)
@@ -62,6 +78,53 @@ def differences_from_serial_run(
             cause = _LIKELY_CAUSE if one.kind in ("result", "refusal", "state") else ""
             yield f"{one.kind} of {one.about}: {one.text}{cause}"
     world.replayed = replays[0].counts + Counter(stopped=bool(replays[0].stopped))
+
+
+def differences_of_export(world: World, stores: Stores, taken: TakenExport) -> Iterator[str]:
+    """Replay the log up to an export's position, and compare the result with the export.
+
+    A rollback may leave traces, so a compensating service is judged by its queries. A service whose
+    values change when they are converted to JSON is left out.
+    """
+    app, as_json = taken.app, JsonValues(reveal_secrets=True).of
+    records = [one for one in stores.whole_log() if one.sequence <= taken.position]
+    services = {one.name for one in app.services if one.is_serializable or is_commuting(one)}
+    final = {name: stores.read_state(name) for name in taken.states if name in services}
+    states = {name: taken.states[name] for name, one in final.items() if as_json(one) == one}
+    with ExitStack() as stack:
+        readers = {
+            name: stack.enter_context(closing(stores.read_service(name))) for name in app.by_service
+        }
+        replay = replay_serially(
+            app,
+            lambda: records,
+            partial(_rows_of, world, readers),
+            states={name: one for name, one in states.items() if name in app.serializable},
+            snapshots=[TakenSnapshot(taken.position, list(_answers(app, states)))],
+            services=services,
+            refusing=(),
+        )
+    for one in replay.differences:
+        yield f"the export at position {taken.position} is wrong about {one.about}: {one.text}"
+
+
+def _answers(app: App, states: States) -> Iterator[QueryAnswer]:
+    """Answer the queries that need no arguments from these states."""
+    for name, query in queries_for_snapshots(app):
+        if name in states:
+            encoded = {key: encode_value(key, value) for key, value in states[name].items()}
+            layer = BatchState(lambda _: None, tuple).layered(dict(encoded), [])
+            with suppress(DefiniteError):
+                answer = query.reply(QueryState(layer.value, layer.keys, layer.scan), NO_ARGUMENTS)
+                yield QueryAnswer(name, query.name, {}, decode_plain(answer))
+
+
+def _rows_of(
+    world: World, readers: Mapping[str, LedgerReader], transactions: Sequence[str]
+) -> Iterator[LedgerRow]:
+    for txn in transactions:
+        stored = chain(*(reader.rows(txn) for reader in readers.values()))
+        yield from world.erasures.rows.get(txn, stored)
 
 
 def anomalies(

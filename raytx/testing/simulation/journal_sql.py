@@ -9,9 +9,10 @@ from operator import is_
 from typing import Any
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.storage.log_rows import digest_of_key
+from raytx.orchestrator.storage.log_rows import EXPIRED_COMMIT, digest_of_key
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.tables import Turn
+from raytx.orchestrator.storage.sql_tables import COMMITS
 from raytx.orchestrator.storage.sqlite import schema
 from raytx.orchestrator.storage.sqlite.database import scratch_database
 from raytx.orchestrator.storage.sqlite.migrations import FIRST_SCHEMA, migrate
@@ -73,6 +74,11 @@ class JournalSql(SqliteSql, StoreSnapshot):
 
     def _purge_log(self, purged: tuple[list[str], list[int]]) -> None:
         transactions, acts = purged
+        expired = self.rows_in(f"SELECT decided_sequence {COMMITS} AND txn IN", transactions)
+        if expired := expired + self.rows(
+            "SELECT value FROM meta WHERE name = ?", [EXPIRED_COMMIT]
+        ):
+            self.rows("INSERT OR REPLACE INTO meta VALUES (?, ?)", [EXPIRED_COMMIT, *max(expired)])
         for (key,) in self.rows_in("SELECT key FROM transactions WHERE txn IN", transactions):
             self.rows("DELETE FROM keys WHERE digest = ?", [digest_of_key(key)])
         for table in _BY_TRANSACTION:

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from functools import partial
 from typing import TypeVar
+from zlib import crc32
 
 import msgspec
 
@@ -64,8 +65,11 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         cluster.stores.check_room(self.role)
         tables = cluster.stores.open_log()
         cluster.log_epoch = tables.epoch
+        branch = f"{crc32(f'{cluster.run} {self.name}'.encode()):08x}"
         # Treat a clock jump as elapsed time, so that more data expires during a schedule.
-        self._store = LogStore(tables, spec.run, cluster.options.retention_ms, clock=self.wall_ms)
+        self._store = LogStore(
+            tables, spec.run, cluster.options.retention_ms, clock=self.wall_ms, branch=branch
+        )
         self._store.forget = partial(self._forget, self._store.forget)  # type: ignore[method-assign]
         self.wrote()
         return self._store
@@ -97,6 +101,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         self.contents = self.cluster.stores.read_log(self._store.tables)
         self._note_decisions(self.contents.transactions.values())
         self._position = self.contents.meta["last_record"]
+        self.cluster.stores.log_wrote(self._position)
 
     def dying(self, when: str) -> None:
         cluster = self.cluster
@@ -163,8 +168,6 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         """Copy the content of the ended transactions before it is erased."""
         stores, kept = self.cluster.stores, self.cluster.erasures
         new = (self.cluster.ended.keys() & request.transactions) - kept.rows.keys()
-        records = (one for one in stores.read_records() if one.record.transaction in new)
-        kept.records |= {one.sequence: one for one in records}
         for name in self.cluster.app.by_service:
             with closing(stores.read_service(name)) as reader:
                 for txn in new:

@@ -35,6 +35,7 @@ from raytx.orchestrator.wire.records import AppendResult, Record
 from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
 from raytx.testing.simulation.event_loop import SimulatedLoop
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.footprints import Footprint
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.storage import InitialState
@@ -109,6 +110,10 @@ class Network(World):
         # The steps in `refusals` that have been refused so far.
         self.refused: set[str] = set()
         self.doubled: list[NetworkMessage] = []
+        # These callbacks run when the cluster is at rest, and may report a violation.
+        self.final_checks: list[Callable[[], None]] = []
+        # The keys that each transaction has used, by service and number of migrations.
+        self.footprints: dict[tuple[str, int], dict[str, Footprint]] = {}
         self.stores = initial.stores(self)
         # Each event has a time, a sequence number, a process, and an action or a message.
         self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []

@@ -68,6 +68,8 @@ class Stores(ABC):
 
     # This is None if the log is a real database.
     log_journal: Journal | None = None
+    # The sequence of the last record that the log's process has confirmed.
+    last_durable = 0
 
     def __init__(self, world: World) -> None:
         self.names = ("log", *world.app.by_service)
@@ -119,6 +121,13 @@ class Stores(ABC):
     def log_lookups(self, owner: LogTables | None) -> LogLookups:
         """Return the data that the log's `load` reads; see `read_log`."""
         return self.read_log(owner)
+
+    def log_wrote(self, last_record: int) -> None:
+        self.last_durable = last_record
+
+    def whole_log(self) -> list[StoredRecord]:
+        """Return all records as they were written, even if they were purged or erased since."""
+        return self.read_records()
 
     def has_written(self, name: str) -> bool:  # noqa: ARG002 - only a journal shows it
         """Return whether a service is known to have written anything since it first opened."""
@@ -266,6 +275,19 @@ class JournalStores(Stores):
 
 class SqlStores(Stores):
     """Stores in a database, which are read through snapshots."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._written: list[StoredRecord] = []
+
+    def log_wrote(self, last_record: int) -> None:
+        if last_record != self.last_durable:
+            self._written = [one for one in self.whole_log() if one.sequence <= last_record]
+        super().log_wrote(last_record)
+
+    def whole_log(self) -> list[StoredRecord]:
+        with closing(LogReader(self._read("log"))) as log:
+            return [*self._written, *log.records_after(self.last_durable)]
 
     def read_log(self, owner: LogTables | None = None) -> LogContents:  # noqa: ARG002
         contents = LogContents()

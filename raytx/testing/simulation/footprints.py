@@ -1,0 +1,47 @@
+"""The keys that locking steps use, as seen from their handlers instead of from the lock table."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from raytx.actors.runtime.locking.locks import KeyRange, covers
+
+
+@dataclass(slots=True)
+class Footprint:
+    """Everything that any run of a transaction's steps has used at one service."""
+
+    reads: set[str] = field(default_factory=set)
+    writes: set[str] = field(default_factory=set)
+    ranges: set[KeyRange] = field(default_factory=set)
+    quantities: set[str] = field(default_factory=set)
+    # The quantities at which a take has been in danger of not fitting.
+    scarce: set[str] = field(default_factory=set)
+    # The largest amounts of any run, by step and key.
+    takes: Counter[tuple[str, str]] = field(default_factory=Counter)
+    adds: Counter[tuple[str, str]] = field(default_factory=Counter)
+    runs: Counter[str] = field(default_factory=Counter)
+    # Whether the transaction may have changed any key.
+    is_unbounded: bool = False
+    # Whether its reads may have taken exclusive locks.
+    is_strict: bool = False
+
+    def taken(self, key: str) -> int:
+        return sum(amount for (_, one), amount in self.takes.items() if one == key)
+
+    def added(self, key: str) -> int:
+        return sum(amount for (_, one), amount in self.adds.items() if one == key)
+
+    def excludes(self, other: Footprint) -> bool:
+        """Whether an exclusive lock of this transaction conflicts with the other's locks."""
+        if self.is_unbounded or (self.is_strict and self.ranges):
+            return True
+        return other.sees(self.writes | self.reads if self.is_strict else self.writes)
+
+    def sees(self, keys: Iterable[str]) -> bool:
+        """Whether the transaction reads, writes or scans any of these keys."""
+        return self.is_unbounded or any(
+            key in self.reads or key in self.writes or covers(self.ranges, key) for key in keys
+        )
