@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Staged
 from raytx.testing import Options
 from raytx.testing.simulation.service import INQUIRIES_ASLEEP_MAX, SimulatedService
@@ -39,6 +39,14 @@ def test_the_wait_for_another_inquiry_does_not_count_as_silence(service, waited_
     service._discount_wait(since_ms=10_000 - waited_ms)
     rollback = Command("order", "hold", Kind.ROLLBACK, 1, 1, "")
     service._arrived(SimpleNamespace(unanswered={}), rollback)
+    assert service.cluster.violation.call_count == alarms
+
+
+@pytest.mark.parametrize(("status", "alarms"), [(Status.YES, 0), (Status.WORKING, 1)])
+def test_a_vote_that_is_given_again_restarts_the_time(service, status, alarms) -> None:
+    sender = SimpleNamespace(unanswered={})
+    service._replied(sender, Reply("order", "hold", Kind.PREPARE, 1, status))
+    service._arrived(sender, Command("order", "hold", Kind.COMMIT, 1, 1, ""))
     assert service.cluster.violation.call_count == alarms
 
 

@@ -25,7 +25,6 @@ from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
-from raytx.orchestrator.storage.tables import ALL_ROWS
 from raytx.orchestrator.wire.ids import began_ms_of, partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Staged, StoredTransaction
@@ -105,7 +104,14 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             rollback=operation.rollback and partial(observe, Kind.ROLLBACK, operation.rollback),
         )
 
-    def open_store(self, spec: ParticipantSpec, _service: Participant) -> Store:
+    def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
+        self._migrations = len(getattr(service, "state_migrations", ()))
+        self._applied_before = [
+            (txn, step)
+            for txn, kinds in self.cluster.applied.items()
+            for (role, step), kind in kinds.items()
+            if role == self.role and kind is Kind.COMMIT
+        ]
         return Store(self.cluster.stores.open_service(spec.name))
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> None:
@@ -148,7 +154,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.serving, self._serving_ms = True, self.cluster.now_ms
         self._held = dict.fromkeys(self.actor._store.open_keys(), self._serving_ms)  # noqa: SLF001
         runner = self.actor._runner  # noqa: SLF001
-        self.step_checks = StepChecks(self.cluster, runner, self._not_isolated)
+        footprints = self.cluster.footprints.setdefault((self.role, self._migrations), {})
+        self.step_checks = StepChecks(self.cluster, runner, self._report, footprints)
         runner._handle = partial(self.step_checks.handle, runner._handle)  # noqa: SLF001
         runner._handle_all = partial(self.step_checks.handle_all, runner._handle_all)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
@@ -163,12 +170,15 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def _check_redone(self) -> None:
         """Check that queries will see every commit that a predecessor has reported as applied."""
-        for txn, step in self.actor._runner.open_keys(ALL_ROWS) if self.cluster.applied else ():  # noqa: SLF001
-            if self.cluster.applied.get(txn, {}).get(
-                (self.role, step)
-            ) is Kind.COMMIT and not self._has_row(txn, step):
-                text = f"{self.role} serves without the commit of {txn} {step}, which was applied"
-                self.loop.call_soon(self.cluster.violation, Guarantee.KEPT, text)
+        stores, retention = self.cluster.stores, self.actor._store.retention  # noqa: SLF001
+        for txn, step in self._applied_before:
+            if self._has_row(txn, step):
+                continue
+            # A deferred transaction can lose its rows to a purge, and then become exempt again.
+            is_recent = began_ms_of(txn) >= retention.watermark_ms
+            if is_recent or stores.lacks_synced_row(self.role, txn, step):
+                text = f"serves without the commit of {txn} {step}, which was applied"
+                self._report(Guarantee.KEPT, text)
 
     def _has_row(self, transaction: str, step: str) -> bool:
         """Whether a step has a ledger row, or may have had one that was purged."""
@@ -177,9 +187,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         is_purged = is_old and transaction not in store.retention.exempt
         return is_purged or any(row[1] == step for row in store.tables.ledger_rows([transaction]))
 
-    def _not_isolated(self, text: str) -> None:
+    def _report(self, guarantee: Guarantee, text: str) -> None:
         # Report from the loop, because the runner would mistake a violation for a handler's error.
-        self.loop.call_soon(self.cluster.violation, Guarantee.SERIALIZABLE, f"{self.role} {text}")
+        self.loop.call_soon(self.cluster.violation, guarantee, f"{self.role} {text}")
 
     def dying(self, when: str) -> None:
         batch = self.actor._batch if self.actor else ()  # noqa: SLF001
@@ -237,6 +247,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def _check_decided(self, command: Command) -> None:
         if command.kind is Kind.PREPARE:
+            self._check_begun(command)
             return
         decided = self.cluster.decisions.get(command.transaction)
         if not self._follows(command, decided):
@@ -249,6 +260,21 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 f"{f' (execution {command.execution})' if command.execution else ''}, "
                 f"but the durable decision is {found}",
             )
+
+    def _check_begun(self, prepare: Command) -> None:
+        """Check that Begun is durable before a service is asked to store a vote."""
+        cluster, txn = self.cluster, prepare.transaction
+        is_stored = prepare.stores_vote or self.role not in cluster.app.serializable
+        # A prepare without an operation is the reply to an inquiry.
+        if not (is_stored and prepare.operation) or txn in cluster.decisions:
+            return
+        log = cluster.served_log()
+        if (
+            not (log and txn in log.transactions)
+            and txn not in cluster.stores.read_log().transactions
+        ):
+            text = f"{self.role} must store a vote of {txn}, whose Begun is not durable"
+            cluster.violation(Guarantee.DECIDED, text)
 
     def _follows(self, command: Command, decided: Decided | None) -> bool:
         """Return whether the durable decision allows a commit, rollback or perform."""
@@ -393,6 +419,11 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     def _replied(self, sender: _Sender, reply: Reply) -> bool:
         """Return whether a reply answers the step's newest message rather than an older one."""
         key = (reply.transaction, reply.step)
+        # The refusal of a locking step holds locks too.
+        is_vote = reply.status is Status.YES or (reply.status is Status.NO and reply.ticket)
+        if is_vote and key in self._held:
+            # A vote that was voided and is given again begins a new wait for the decision.
+            self._held[key] = self.cluster.now_ms
         before = sender.unanswered.get((*key, reply.kind))
         if before is None:
             return False
@@ -402,8 +433,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             sender.unanswered[*key, reply.kind] = before._replace(since_ms=_REPORTED)
         if reply.attempt != before.command.attempt:
             return False
-        # The refusal of a locking step holds locks too.
-        if reply.status is Status.YES or (reply.status is Status.NO and reply.ticket):
+        if is_vote:
             # A rollback that arrived before this reply may already have started its own external
             # call.
             if key not in self.actor._async_calls:  # noqa: SLF001
@@ -485,7 +515,9 @@ class _SimulatedOperation(Operation):
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
         if refused := self._refusal(command):
             return refused
-        watched = self.service.step_checks.watched(state) if self.locks else state
+        watched = (
+            self.service.step_checks.watched(state, command.transaction) if self.locks else state
+        )
         return self.inner.start(command, watched, request, answer)
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:

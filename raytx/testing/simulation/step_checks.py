@@ -7,6 +7,7 @@ work with the examples of any app.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from itertools import islice, product
 from operator import attrgetter
@@ -15,11 +16,14 @@ from typing import Any
 from raytx.actors.runtime.batch import BatchRunner, Runs, ServiceBatch, Work
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.locking.changes import steps_of
-from raytx.actors.runtime.locking.locks import ALL_KEYS, Entry, KeyRange, Writes, covers
+from raytx.actors.runtime.locking.locks import ALL_KEYS, Entry, KeyRange, LockTable, Writes, covers
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.storage.tables import key_range
+from raytx.orchestrator.storage.tables import ALL_ROWS, key_range
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
+from raytx.testing.simulation.footprints import Footprint
+from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.needless_waits import EXPECTED, NEEDLESS_WAIT, WaitCheck
 from raytx.testing.simulation.world import World
 
 Handle = Callable[[Work, ServiceBatch, Runs], Reply | None]
@@ -30,23 +34,34 @@ HandleAll = Callable[[list[Work], ServiceBatch, Runs], None]
 class StepChecks:
     """Observes the runner of one process; `report` gets the description of a mistake."""
 
-    def __init__(self, world: World, runner: BatchRunner, report: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        world: World,
+        runner: BatchRunner,
+        report: Callable[[Guarantee, str], None],
+        footprints: dict[str, Footprint],
+    ) -> None:
         self._world, self._runner, self._report = world, runner, report
         self._watched: _WatchedState | None = None
         # The reads of each step, as of its last run in this process. The value is None if a
         # simulated refusal replaced the handler.
         self._ran: dict[Key, _WatchedState | None] = {}
+        self._footprints = footprints
+        self._counted_waits: set[tuple[str, str]] = set()
+        self._recover_waits()
 
-    def watched(self, state: State) -> State:
+    def watched(self, state: State, transaction: str) -> State:
         """Return a state that records the reads of a locking step's handler."""
-        self._watched = _WatchedState(state)
+        self._watched = _WatchedState(state, self._waits.footprint(transaction))
         return self._watched
 
     def handle(self, handle: Handle, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
         command, self._watched = work.command, None
         reply = handle(work, batch, runs)
         if command.kind is Kind.PREPARE:
-            self._ran[command.transaction, command.step] = self._watched
+            self._ran[command.transaction, command.step] = watched = self._watched
+            if watched is not None:
+                self._waits.ran(command, watched.takes, watched.adds, batch.state.value)
         is_applied = (command.transaction, command.step) in batch.changed
         if is_applied and command.kind in (Kind.COMMIT, Kind.PERFORM):
             self._check_stamp(command)
@@ -55,11 +70,40 @@ class StepChecks:
     def handle_all(
         self, handle: HandleAll, works: list[Work], batch: ServiceBatch, runs: Runs
     ) -> None:
-        """Check that two steps that hold conflicting locks are in one chain, and in its order."""
-        handle(works, batch, runs)
         locks = self._runner.locks
-        if locks is None or not locks.changed:
+        if locks is None:
+            handle(works, batch, runs)
             return
+        if locks is not self._locks:
+            self._recover_waits()
+        for work in works:
+            self._waits.arrived(work.command)
+        handle(works, batch, runs)
+        if locks.changed:
+            self._check_chains(locks, batch)
+        self._check_waits(batch)
+
+    def _recover_waits(self) -> None:
+        """Start from the recovered votes and holds, after a restart or a failed batch."""
+        runner, self._locks = self._runner, self._runner.locks
+        votes = runner.still_open(runner.open_keys(ALL_ROWS)).values() if self._locks else ()
+        voted = {one.transaction: one.execution for one in votes}
+        holders = self._locks.holds.executions if self._locks else ()
+        self._waits = WaitCheck(self._footprints, voted, holders)
+
+    def _check_waits(self, batch: ServiceBatch) -> None:
+        for one in self._runner._outcomes:  # noqa: SLF001 - the replies of this batch
+            if one.reply is not None:
+                self._waits.replied(one.work, one.reply)
+        for txn, why in self._waits.needless(batch.state.value):
+            if why not in EXPECTED:
+                self._report(Guarantee.EFFICIENT, f"lets {txn} wait, although {why}")
+            elif (txn, why) not in self._counted_waits:
+                self._counted_waits.add((txn, why))
+                self._world.note(NEEDLESS_WAIT, why.value)
+
+    def _check_chains(self, locks: LockTable, batch: ServiceBatch) -> None:
+        """Check that two steps that hold conflicting locks are in one chain, and in its order."""
         # Others see only the net effect of an entry's steps, because they commit together.
         writes: dict[Entry, Writes] = {entry: {} for entry in locks.entries.values()}
         readers = []
@@ -75,8 +119,9 @@ class StepChecks:
             for key in state.affected_by(writes[writer], batch):
                 if not _is_behind(*sorted((reader, writer), key=attrgetter("order"), reverse=True)):
                     self._report(
+                        Guarantee.SERIALIZABLE,
                         f"lets {reader.transaction} {step} read {key!r}, which "
-                        f"{writer.transaction} is changing, without a condition between them"
+                        f"{writer.transaction} is changing, without a condition between them",
                     )
 
     def _check_stamp(self, command: Command) -> None:
@@ -84,8 +129,9 @@ class StepChecks:
         undo, position = self._runner.undo, self._world.undecided_at.get(command.transaction)
         if undo is not None and undo.is_valid and position is not None and undo.stamp <= position:
             self._report(
+                Guarantee.SERIALIZABLE,
                 f"would show {command.transaction} in a snapshot at position {position}, "
-                "which is before its decision"
+                "which is before its decision",
             )
 
 
@@ -101,7 +147,8 @@ def _is_behind(entry: Entry, other: Entry) -> bool:
 class _WatchedState(State):
     """Records the ranges that a handler lists, and the keys that it reads before writing them."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, footprint: Footprint) -> None:
+        self.takes, self.adds, self._footprint = Counter[str](), Counter[str](), footprint
         self.reads: set[str] = set()
         self._state = state
         self._written: set[str] = set()
@@ -130,17 +177,19 @@ class _WatchedState(State):
 
     def __setitem__(self, key: str, value: Any) -> None:
         self._state[key] = value
-        self._written.add(key)
+        self._wrote(key)
 
     def __delitem__(self, key: str) -> None:
         self._read(key)
         del self._state[key]
-        self._written.add(key)
+        self._wrote(key)
 
     def take(self, key: str, amount: int) -> None:
+        _count(self.takes, key, amount)
         self._state.take(key, amount)
 
     def add(self, key: str, amount: int) -> None:
+        _count(self.adds, key, amount)
         self._state.add(key, amount)
 
     def held(self, key: str) -> int:
@@ -151,6 +200,7 @@ class _WatchedState(State):
 
     def clear(self) -> None:
         self._ranges.append(ALL_KEYS)
+        self._footprint.is_unbounded = True
         self._state.clear()
 
     def _scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
@@ -164,6 +214,7 @@ class _WatchedState(State):
             yield key, value
 
     def _listed(self, whole: KeyRange, items: Items, *, reverse: bool = False) -> Items:
+        self._footprint.ranges.add(whole)
         for key, value in items:
             self._ranges.append((key, whole[1]) if reverse else (whole[0], key + "\0"))
             yield key, value
@@ -172,3 +223,14 @@ class _WatchedState(State):
     def _read(self, key: object) -> None:
         if isinstance(key, str) and key not in self._written:
             self.reads.add(key)
+            self._footprint.reads.add(key)
+
+    def _wrote(self, key: str) -> None:
+        self._written.add(key)
+        self._footprint.writes.add(key)
+
+
+def _count(amounts: Counter[str], key: object, amount: object) -> None:
+    """Leave wrong arguments to the real state, which explains them."""
+    if isinstance(key, str) and isinstance(amount, int) and amount >= 0:
+        amounts[key] += amount

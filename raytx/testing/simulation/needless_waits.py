@@ -1,0 +1,194 @@
+"""Checks that a locking step waits only for a reason that docs/explanation/isolation.md gives.
+
+The check never asks the lock table who holds a key. It learns from the replies which transactions
+are running or waiting, and from the handlers which keys they use. Where it is unsure, it assumes
+that a transaction holds more, so it can miss a needless wait but does not invent one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+
+from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.locking import locks
+from raytx.actors.runtime.quantities import AMOUNT_MAX
+from raytx.actors.runtime.state import decode_value
+from raytx.orchestrator.wire.ids import begin_order
+from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
+from raytx.testing.simulation.footprints import Footprint
+
+Committed = Callable[[str], bytes | None]
+# The name under which a trace shows an expected needless wait.
+NEEDLESS_WAIT = "needless wait"
+
+
+class NeedlessWait(StrEnum):
+    """Why a step should not have waited."""
+
+    NO_CONFLICT = "no running transaction conflicts with it"
+    COULD_FOLLOW = "it could run on the pending writes of its own shard's older transactions"
+    CANNOT_FIT = "its take cannot fit, whatever the running transactions do"
+    FITS = "its take fits, whatever the running transactions do"
+    FITS_BESIDE_HOLD = "its take fits if a resumed hold is counted once"
+
+
+# A take that may not fit reads its key, which causes these waits. They are only counted.
+EXPECTED = frozenset({NeedlessWait.CANNOT_FIT, NeedlessWait.FITS, NeedlessWait.FITS_BESIDE_HOLD})
+
+
+@dataclass(slots=True)
+class _Running:
+    """A transaction that may hold or claim locks."""
+
+    execution: int = 0
+    # The shard process in whose chains it can take part; "" if there is none.
+    chain: str = ""
+    has_waited: bool = False
+    has_restarted: bool = False
+
+
+class WaitCheck:
+    """Follows the batches of one serializable service.
+
+    Args:
+        footprints: by transaction. They outlive the service's process, as its stored votes do.
+        voted: the execution of each transaction whose votes the service has recovered.
+        holders: the flows whose holds it has recovered.
+    """
+
+    def __init__(
+        self, footprints: dict[str, Footprint], voted: dict[str, int], holders: Iterable[str]
+    ) -> None:
+        self._footprints, self._holders = footprints, set(holders)
+        self._running = {txn: _Running(execution) for txn, execution in voted.items()}
+        self._waiting: dict[str, None] = {}
+        # The transactions of the current batch, which may have locks but no reply yet.
+        self._arrived: set[str] = set()
+        for txn in (*voted, *self._holders):
+            footprints.setdefault(txn, Footprint(is_unbounded=True))
+
+    def footprint(self, transaction: str) -> Footprint:
+        if transaction not in self._footprints:
+            self._footprints[transaction] = Footprint()
+        return self._footprints[transaction]
+
+    def arrived(self, command: Command) -> None:
+        txn = command.transaction
+        self._arrived.add(txn)
+        self.footprint(txn).is_strict |= command.caution is Caution.STRICT
+        if command.held:
+            self._holders.add(txn)
+            self._waiting.pop(txn, None)
+
+    def ran(
+        self, command: Command, takes: Counter[str], adds: Counter[str], committed: Committed
+    ) -> None:
+        """Note the amounts that one run of a handler has tried to take and to add."""
+        own = self.footprint(command.transaction)
+        own.runs[command.step] += 1
+        for key in (*takes, *adds):
+            own.quantities.add(key)
+            own.takes |= Counter({(command.step, key): takes[key]})
+            own.adds |= Counter({(command.step, key): adds[key]})
+            value = _quantity(committed, key)
+            if value is None or max(own.taken(key), own.added(key)) > AMOUNT_MAX:
+                own.writes.add(key)
+            elif key in takes:
+                # This counts a resumed hold twice; see `EXPECTED`.
+                takers = [*(self._running.keys() | self._arrived), *self._holders]
+                if not self._fits(key, value, takers):
+                    own.scarce.add(key)
+
+    def replied(self, work: Work, reply: Reply) -> None:
+        command, txn = work.command, work.command.transaction
+        self._waiting.pop(txn, None)
+        if command.held and reply.status is not Status.FENCED:
+            self._release(txn, command.held)
+        if command.kind is Kind.PREPARE and reply.ticket:
+            self._prepared(work, reply)
+        elif command.kind in (Kind.COMMIT, Kind.ROLLBACK) and reply.status is Status.ACK:
+            is_final = command.kind is Kind.COMMIT or not 0 < command.execution < ALL_EXECUTIONS
+            self._release(txn, ALL_EXECUTIONS if is_final else command.execution)
+            if is_final:
+                self._holders.discard(txn)
+
+    def needless(self, committed: Committed) -> Iterator[tuple[str, NeedlessWait]]:
+        """End a batch, and yield each transaction that it has left waiting without a reason."""
+        self._arrived.clear()
+        for txn in self._waiting:
+            if why := self._judge(txn, committed):
+                yield txn, why
+
+    def _prepared(self, work: Work, reply: Reply) -> None:
+        command, chain = work.command, "" if work.command.caution else work.peer
+        running = self._running.setdefault(command.transaction, _Running(chain=chain))
+        running.execution = max(running.execution, command.execution)
+        running.has_restarted |= command.restarts > 0
+        if running.chain != chain:
+            running.chain = ""
+        if reply.status is Status.WORKING:
+            running.has_waited = True
+            if reply.lock is not None:
+                self._waiting[command.transaction] = None
+
+    def _release(self, transaction: str, execution: int) -> None:
+        if transaction in self._running and self._running[transaction].execution <= execution:
+            del self._running[transaction]
+
+    def _judge(self, waiter: str, committed: Committed) -> NeedlessWait | None:
+        own, why, contested = self._footprints[waiter], NeedlessWait.NO_CONFLICT, set()
+        for txn in self._running.keys() - {waiter}:
+            other = self._footprints[txn]
+            if own.sees(other.quantities) or other.sees(own.quantities):
+                return None
+            if own.excludes(other) or other.excludes(own):
+                if not self._may_follow(waiter, txn):
+                    return None
+                why = NeedlessWait.COULD_FOLLOW
+            contested |= own.quantities & other.quantities & (own.scarce | other.scarce)
+        verdicts = [self._judge_quantity(own, key, committed) for key in sorted(contested)]
+        return next(iter(verdicts), why) if all(verdicts) else None
+
+    def _may_follow(self, waiter: str, holder: str) -> bool:
+        own, other = self._running[waiter], self._running[holder]
+        # Reruns shorten the chains that a step may join, and two of them can go unseen.
+        has_rerun = any(count > 1 for count in self._footprints[waiter].runs.values())
+        has_room = len(self._running) <= locks.CHAIN_MAX // 16
+        return (
+            has_room
+            and own.chain == other.chain != ""
+            and begin_order(holder) < begin_order(waiter)
+            and not (other.has_waited or own.has_restarted or has_rerun)
+        )
+
+    def _judge_quantity(
+        self, own: Footprint, key: str, committed: Committed
+    ) -> NeedlessWait | None:
+        value = _quantity(committed, key)
+        # An add may have to wait for a transaction that was refused for too little.
+        if value is None or own.added(key):
+            return None
+        high = value + sum(self._footprints[txn].added(key) for txn in self._running)
+        if min((n for (_, one), n in own.takes.items() if one == key), default=0) > high:
+            return NeedlessWait.CANNOT_FIT
+        # A waiter has reserved nothing yet.
+        takers = self._running.keys() - self._waiting.keys() | self._holders
+        if not self._fits(key, value - own.taken(key), takers):
+            return None
+        resumed = self._running.keys() & self._holders
+        fits_twice = self._fits(key, value - own.taken(key), [*takers, *resumed])
+        return NeedlessWait.FITS if fits_twice else NeedlessWait.FITS_BESIDE_HOLD
+
+    def _fits(self, key: str, value: int, takers: Iterable[str]) -> bool:
+        footprints = [self._footprints[txn] for txn in takers]
+        is_known = not any(one.is_unbounded for one in footprints)
+        return is_known and sum(one.taken(key) for one in footprints) <= value
+
+
+def _quantity(committed: Committed, key: str) -> int | None:
+    stored = committed(key)
+    value = 0 if stored is None else decode_value(stored)
+    return value if type(value) is int else None

@@ -1,0 +1,26 @@
+"""Searches small generated schedules for the finding that a planted bug must cause."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+
+from raytx.testing import Options
+from raytx.testing.simulation.schedule import Run
+from simulation.generated import BLOCK, simulator
+
+SEEDS_MAX = 500
+_SMALL = {"transactions": 4, "mix": 0.7, "delay_ms": 10, "phase_ms": 500, "ticks": False}
+
+
+def small_runs(*, on_disk: bool = False, **options: object) -> Iterator[Run]:
+    for seed in range(SEEDS_MAX):
+        chosen = Options(first_example=BLOCK * seed, **_SMALL | options)
+        yield simulator(on_disk=on_disk).run(seed, chosen)
+
+
+def is_found(bug: AbstractContextManager, text: str, **options: object) -> bool:
+    """Whether a schedule reports the text with the bug, and passes without the bug."""
+    healthy = simulator()
+    with bug:
+        failed = (run for run in small_runs(**options) if run.violation)
+        run = next((run for run in failed if text in run.violation[1]), None)
+    return run is not None and healthy.run(run.seed, run.options).violation is None

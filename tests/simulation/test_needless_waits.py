@@ -1,0 +1,75 @@
+"""The check that a locking step waits only for a reason that the manual gives."""
+
+from collections import Counter
+from unittest.mock import patch
+
+import pytest
+
+from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.locking.keys_used import KeysUsed
+from raytx.actors.runtime.locking.locks import Entry, LockTable
+from raytx.actors.runtime.state import encode_quantity
+from raytx.orchestrator.wire.messages import Command, Kind, LockWait, Reply, Status
+from raytx.testing.simulation.needless_waits import NEEDLESS_WAIT, NeedlessWait, WaitCheck
+from simulation.planted import is_found, small_runs
+
+
+def _with_everybody(locks, entry, _needs):
+    return {one: "any" for one in locks.entries.values() if one.rows and one is not entry}
+
+
+def _without_a_wakeup(locks, entry, remove=LockTable.remove):
+    behind = remove(locks, entry)
+    locks.has_freed = bool(behind)
+    return behind
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "why"),
+    [
+        (LockTable, "conflicts", _with_everybody, NeedlessWait.NO_CONFLICT),
+        (LockTable, "remove", _without_a_wakeup, NeedlessWait.NO_CONFLICT),
+        (KeysUsed, "add", lambda *_: False, NeedlessWait.NO_CONFLICT),
+        (Entry, "may_follow", lambda *_: False, NeedlessWait.COULD_FOLLOW),
+    ],
+)
+def test_a_planted_wait_is_found(owner, name, wrong, why) -> None:
+    assert is_found(patch.object(owner, name, wrong), why)
+
+
+def test_an_expected_wait_is_counted_but_is_no_finding() -> None:
+    runs = small_runs(transactions=6, mix=1.0)
+    run = next(run for run in runs if any(what == NEEDLESS_WAIT for _, what, _ in run.trace))
+    assert run.violation is None
+
+
+def _ten(_key: str) -> bytes:
+    return encode_quantity(10)
+
+
+def _take(check: WaitCheck, txn: str, amount: int, status: Status, held: int = 0) -> None:
+    command = Command(txn, "take", Kind.PREPARE, 1, 1, "take", execution=2, held=held)
+    check.arrived(command)
+    check.ran(command, Counter(tea=amount), Counter(), _ten)
+    reply = Reply(txn, "take", Kind.PREPARE, 1, status, ticket=1, lock=LockWait("tea", "first"))
+    check.replied(Work(command, "shard"), reply)
+
+
+@pytest.mark.parametrize(
+    ("held", "waiters", "why"),
+    [
+        (0, [6], NeedlessWait.NO_CONFLICT),
+        (0, [7], None),
+        (0, [10], None),
+        (0, [11], NeedlessWait.CANNOT_FIT),
+        (0, [11, 6], NeedlessWait.FITS),
+        (1, [6], NeedlessWait.FITS_BESIDE_HOLD),
+        (1, [7], None),
+    ],
+)
+def test_a_take_may_wait_only_if_the_running_take_of_four_in_ten_matters(held, waiters, why):
+    check = WaitCheck({}, {}, ())
+    _take(check, "first", 4, Status.YES, held)
+    for amount in waiters:
+        _take(check, str(amount), amount, Status.WORKING)
+    assert dict(check.needless(_ten)).get(str(waiters[-1])) is why
