@@ -33,6 +33,7 @@ from raytx import (
 from raytx.orchestrator.definitions.saga import Context
 from raytx.orchestrator.errors import ErrorCode
 from raytx.testing import Options, Simulator, Workload
+from raytx.testing.simulation.fault_options import with_aim
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.programs import (
     AMOUNTS,
@@ -359,14 +360,20 @@ class GeneratedWorkload(Workload):
         super().__init__(app, "flow")
 
     def draw(self, rng: SeededRandom) -> Options:
-        options = super().draw(rng)
-        if rng.between("rush", 0, 2) == 0:
+        options, crowds = super().draw(rng), (1, 2, 2, 3, 3, 3, 4, 4, 6)
+        if rng.between("rush", 0, 4) == 0:
             # Long chains need one shard, no early aborts and few other faults.
             fault = rng.pick("in the rush", ({"lose": 0.2}, {"crash": 0.01}))
-            options = Options(spread_ms=100, delay_ms=30, snapshots=3, signal=1.0, **fault)
+            rush = Options(
+                spread_ms=100, delay_ms=30, late_ms=400, snapshots=3, signal=1.0, **fault
+            )
+            options, crowds = with_aim(rush, rng), (4, 6, 8) * 8 + (12, 16) * 3 + (24, 64)
+        elif not options.calm and rng.between("few slots", 0, 3) == 0:
+            # The lanes of after-commit steps and the quota of woken flows shrink with the slots.
+            options = replace(options, open_max=min(options.open_max, 8))
         return replace(
             options,
-            transactions=rng.pick("crowd", (2, 3, 4, 6, 8) * 6 + (12, 16, 24) * 3 + (40, 64)),
+            transactions=rng.pick("crowd", crowds),
             first_example=BLOCK * rng.between("block", 0, 1_000_000),
             mix=rng.pick("share of sagas", (0.0, 0.5, 0.5, 1.0)),
             # At the usual rates, hardly any transaction with this many steps would commit.

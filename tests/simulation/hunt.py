@@ -1,49 +1,84 @@
-"""Runs generated schedules until one fails, and prints that schedule after shrinking it."""
+"""Searches generated schedules, and prints each distinct violation and the situations reached."""
 
 # ruff: noqa: T201 - a command prints
 
 import sys
-import time
-from collections import Counter
-from itertools import count
+from functools import partial
 from pathlib import Path
+from typing import Annotated
 
 import typer
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import tell
 from raytx.testing.simulation.schedule import Run
-from simulation.generated import plan_of, simulator
+from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
+from simulation.generated import app, plan_of, simulator
 
 # Only SQLite can erase data, but it is several times slower than the stores in memory.
 ON_DISK_EVERY = 16
 
 
 def report(run: Run, *, on_disk: bool = False) -> str:
+    command = _replay(run)
     run = simulator(on_disk=on_disk).shrink(run)
     inputs = {(one.key, one.saga, decode_plain(one.input)["number"]) for one in run.submits}
     plans = [f"{key}, {saga}: {plan_of(saga, number)}" for key, saga, number in sorted(inputs)]
     faults = f"seed {run.seed}: {run.options}\nwith the faults {run.fired}"
-    command = f"replay: python -m tests.simulation.hunt --first-seed {run.seed} --minutes 0"
     return "\n".join([tell(run.trace), *plans, faults, ": ".join(run.violation or ()), command])
 
 
-def hunt(minutes: float = 1, first_seed: int = 0) -> None:
-    """Run at least one schedule, and exit with 1 at the first violation."""
-    totals, until_s = Counter[str](), time.monotonic() + 60 * minutes
-    for seed in count(first_seed):
-        on_disk = seed % ON_DISK_EVERY == ON_DISK_EVERY - 1
-        run = simulator(on_disk=on_disk).run(seed)
-        if run.violation:
-            print(f"seed {seed} fails: {run.violation[1]}", flush=True)
-            sys.exit(report(run, on_disk=on_disk))
-        totals.update(schedules=1, committed=run.committed, aborted=run.aborted)
-        totals.update(faults=len(run.fired))
-        if time.monotonic() >= until_s:
-            print(f"no violation in seeds {first_seed} to {seed}: {dict(totals)}")
-            return
+def _replay(run: Run) -> str:
+    flags = Case(run.seed, run.options.variation).flags
+    return f"replay: python -m tests.simulation.hunt {flags} --minutes 0"
+
+
+def _is_on_disk(seed: int) -> bool:
+    return seed % ON_DISK_EVERY == ON_DISK_EVERY - 1
+
+
+def run_case(seed: int, variation: str = "") -> Run:
+    return simulator(on_disk=_is_on_disk(seed)).vary(seed, variation)
+
+
+def new_search(first: Case) -> Search:
+    return Search(partial(run_cases, run_case), first, app.by_service)
+
+
+def hunt(
+    *,
+    minutes: float = 1,
+    schedules: Annotated[int, typer.Option(help="Run this many, however long they take.")] = 0,
+    first_seed: int = 0,
+    variation: Annotated[str, typer.Option(help="Of the first schedule.")] = "",
+    workers: Annotated[int, typer.Option(help="Processes; 0 is one for each core.")] = 0,
+    keep_going: Annotated[bool, typer.Option(help="Go on after a violation.")] = True,
+    shrink: Annotated[bool, typer.Option(help="Shrink and print failing schedules.")] = True,
+) -> None:
+    """Run at least one schedule, and exit with 1 if any fails."""
+    search, told = new_search(Case(first_seed, variation)), 0
+    is_timed, found = minutes and not schedules, search.explored
+    turns = by_time([search], minutes) if is_timed else by_count([search], schedules or 1)
+    for _ in run_searches(turns, workers or processor_count()):
+        for run in list(search.findings.values())[told:]:
+            told += 1
+            print(f"seed {run.seed} fails after {found.cpu_s:.0f} CPU s:", ": ".join(run.violation))
+            print(_replay(run), flush=True)
+        if told and not keep_going:
+            break
+    print(found.reached)
+    print(
+        f"{found.schedules + found.idle:,} schedules in {found.cpu_s:.0f} CPU s: "
+        f"{found.committed:,} committed, {found.aborted:,} aborted, {found.faults:,} faults; "
+        f"{search.failures} failed, with {told} distinct violations",
+        flush=True,
+    )
+    for run in search.findings.values() if shrink else ():
+        print(f"\n{report(run, on_disk=_is_on_disk(run.seed))}", flush=True)
+    sys.exit(1 if told else 0)
 
 
 if __name__ == "__main__":

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import asdict, dataclass, replace
 
+from raytx.orchestrator.errors import config_error
 from raytx.testing.simulation.seeded_random import SeededRandom
 
 OPEN_MAX = 4_096
 # Schedules with contention start at one of this many sample inputs.
 EXAMPLES = 1_000
+OVERTIME_MS = 150_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +85,12 @@ class Options:
         ticks: whether the app's schedules run.
         migrations: how often a reload deploys a further migration, if the workload has any.
         erasures: how often an operator erases ended transactions. This needs a real database.
+        strikes: the share of the kinds of message, record and sync at which faults are aimed.
+        delays: the probability that a message of a rare kind is late, by up to `late_ms`.
+        overtime_ms: how long the faults go on after `phase_ms` while transactions are open.
+        random_limits: the probability that each of raytx's internal limits and periods is small.
+        variation: where the schedule departs from that of its seed, as "MS:SALT,MS:SALT". At each
+            of these times a fault strikes, and the salt changes all later random choices.
     """
 
     shards: int = 1
@@ -139,6 +148,11 @@ class Options:
     migrations: int = 0
     erasures: int = 0
     losses: float = 0.0
+    strikes: float = 0.0
+    delays: float = 0.0
+    overtime_ms: int = 0
+    random_limits: float = 0.0
+    variation: str = ""
 
     def __str__(self) -> str:
         base = asdict(Options())
@@ -146,6 +160,22 @@ class Options:
             f"{name}={value!r}" for name, value in asdict(self).items() if value != base[name]
         ]
         return " ".join(changed) or "no faults"
+
+
+def forks_of(variation: str) -> list[tuple[int, int]]:
+    """Return the time and salt of each fork in `Options.variation`."""
+    if not re.fullmatch(r"(\d{1,12}:\d{1,12}(,\d{1,12}:\d{1,12})*)?", variation):
+        raise config_error(
+            f"variation: {variation!r} is not of the form 120:7,3400:52: copy it from the "
+            "replay command of a violation"
+        )
+    return [(int(ms), int(salt)) for ms, salt in re.findall(r"(\d+):(\d+)", variation)]
+
+
+def with_fork(variation: str, at_ms: int, salt: int) -> str:
+    """Return a variation that equals the given one up to a time, and forks there."""
+    forks = [*(one for one in forks_of(variation) if one[0] < at_ms), (at_ms, salt)]
+    return ",".join(f"{ms}:{number}" for ms, number in forks)
 
 
 # Every schedule has at least one of these faults.
@@ -229,6 +259,26 @@ def draw(rng: SeededRandom) -> Options:
         wait_ms = number("wait", 0, 0, 300, 5_000)
         drawn = replace(drawn, transactions=3, open_max=1, wait_ms=wait_ms, calm=0)
     return drawn if any(getattr(drawn, name) for name in _FAULTS) else replace(drawn, kills=1)
+
+
+def with_aim(options: Options, rng: SeededRandom) -> Options:
+    """Make the faults last, and in most schedules trade some of them for faults at events."""
+    options = replace(options, overtime_ms=OVERTIME_MS)
+    if not rng.between("aimed", 0, 7):
+        return options
+    # Under all of these at once, few transactions would get far enough to meet a rare event.
+    harsh = (*_FAULTS, "deadline_ms", "cancel", "decline", "slow_disk_ms")
+    plain = Options()
+    spared = {name: getattr(plain, name) for name in harsh if rng.between(f"spare {name}", 0, 2)}
+    return replace(
+        options,
+        **spared,
+        strikes=rng.pick("strikes", (0.02, 0.05, 0.1)),
+        delays=rng.pick("delays", (0.0, 0.1, 0.3, 0.6)),
+        retention_ms=rng.pick("short retention", (options.retention_ms, 1_000)),
+        # The calm phase expects the timing of the usual periods.
+        random_limits=0.0 if options.calm else rng.pick("random limits", (0.0, 0.2, 0.5)),
+    )
 
 
 def with_contention(options: Options, rng: SeededRandom) -> Options:

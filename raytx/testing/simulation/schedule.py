@@ -4,27 +4,17 @@ from __future__ import annotations
 
 import hashlib
 import marshal
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
-from math import inf
-from types import ModuleType
 
-from raytx.actors.runtime import inquirer, query_server, store, views
-from raytx.actors.runtime.locking import claims, locks
-from raytx.orchestrator.core import recovery
-from raytx.orchestrator.core.flows import resident_flows, wake_quota
 from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.storage.memory.log_tables import LogContents
-from raytx.orchestrator.transaction_log import actor as log_actor
-from raytx.orchestrator.transaction_log import erasures, watermark
-from raytx.orchestrator.transaction_log import store as log_store
+from raytx.orchestrator.transaction_log import erasures
 from raytx.orchestrator.wire.messages import ActKind, OutcomeStatus
 from raytx.orchestrator.wire.records import (
     AppendResult,
@@ -35,6 +25,7 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.side_effects import collector_paused
+from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import Marks
@@ -42,11 +33,13 @@ from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.horizon import NEVER_MS
 from raytx.testing.simulation.invariants import findings
+from raytx.testing.simulation.limits import limits_of
 from raytx.testing.simulation.operator import LATER_MS, SimulatedOperator
 from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
 from raytx.testing.simulation.seeded_random import Draw, SeededRandom
 from raytx.testing.simulation.service import SimulatedService
 from raytx.testing.simulation.shard import SimulatedShard
+from raytx.testing.simulation.situations import Reached
 from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.waits import EventSender
 from raytx.testing.simulation.workload import (
@@ -74,33 +67,8 @@ RECENT_MAX = 4
 TICK_LATE_MS_MAX = 20 * 24 * 3_600_000
 # Transactions are drawn like planned faults, so that shrinking can omit them too.
 _TRANSACTION = "transaction"
-# Remove the query server's time limit, so that real time does not decide how many queries one job
-# answers.
-_USUAL_LIMITS = ((query_server, "TURN_S", inf),)
-# With these small limits, a few transactions reach code paths that would otherwise need thousands
-# of transactions.
-_SMALL_LIMITS = (
-    (batching, "BATCH_MAX", 2),
-    (log_append, "BATCH_MAX", 2),
-    (log_load, "BATCH_MAX", 1),
-    (recovery, "BATCH_MAX", 1),
-    (wake_quota, "BATCH_MAX", 1),
-    (resident_flows, "STAGES_MIN", 0),
-    (resident_flows, "FLOWS_MAX", 2),
-    (log_store, "REPLY_BYTES_MAX", 1),
-    (log_actor, "REPLY_BYTES_MAX", 1),
-    (watermark, "ENDED_EXEMPT_MAX", 0),
-    (inquirer, "INQUIRIES_MAX", 2),
-    (inquirer, "RECOVERED_MAX", 1),
-    (claims, "SETBACKS_MIN", 0),
-    (locks, "CHAIN_MAX", 4),
-    (store, "STATE_ENTRIES_MAX", 2),
-    (store, "PREPARED_ROWS_MAX", 1),
-    (store, "NEW_IDS_MAX", 2),
-    (views, "UNDO_MS", 20),
-    (query_server, "TURN_S", 0),
-    (query_server, "PART_QUERIES_MAX", 2),
-)
+# The number of transactions that strikes may add.
+NEWCOMERS_MAX = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +87,8 @@ class Run:
         lead_up: a short part of the trace, if there is a violation and the app's code has failed.
         transactions: the draws of the transactions that were not omitted.
         submits: the callers' submits.
+        reached: the situations that occurred.
+        moments: the times at which each kind of event occurred during the faults.
     """
 
     seed: int
@@ -133,6 +103,8 @@ class Run:
     lead_up: Sequence[tuple[int, str, str]] = ()
     transactions: Sequence[Draw] = ()
     submits: Sequence[Submit] = ()
+    reached: Reached = field(default_factory=Reached)
+    moments: dict[str, list[int]] = field(default_factory=dict)
 
     @property
     def digest(self) -> bytes:
@@ -149,10 +121,10 @@ def run_schedule(
     workload: Workload, initial: InitialState, rng: SeededRandom, options: Options | None
 ) -> Run:
     options = options or workload.draw(rng)
-    cluster = SimulatedCluster(initial, options, rng)
+    cluster = AimedCluster(initial, options, rng)
     violation, lead_up = None, []
     try:
-        with _limits(_SMALL_LIMITS if options.small_limits else _USUAL_LIMITS):
+        with limits_of(options, rng):
             _run(cluster, workload)
     except ViolationError as error:
         violation, lead_up = cluster.verdict(error), cluster.lead_up(error.guarantee)
@@ -171,24 +143,14 @@ def run_schedule(
         lead_up,
         [one for one in rng.fired if one[0] == _TRANSACTION],
         cluster.submits,
+        cluster.reached,
+        cluster.moments,
     )
     cluster.dismantle()
     return run
 
 
-@contextmanager
-def _limits(limits: Sequence[tuple[ModuleType, str, float]]) -> Iterator[None]:
-    before = [getattr(module, name) for module, name, _ in limits]
-    for module, name, value in limits:
-        setattr(module, name, value)
-    try:
-        yield
-    finally:
-        for (module, name, _), value in zip(limits, before, strict=True):
-            setattr(module, name, value)
-
-
-def _run(cluster: SimulatedCluster, workload: Workload) -> None:
+def _run(cluster: AimedCluster, workload: Workload) -> None:
     if cluster.options.ticks:
         cluster.horizon.include_ticks(cluster.app, cluster.wall_ms)
     cluster.boot()
@@ -196,10 +158,13 @@ def _run(cluster: SimulatedCluster, workload: Workload) -> None:
     cluster.watched = cluster.options.crash > 0
     _plan_load(cluster, workload)
     _plan_faults(cluster, workload)
+    _plan_interferences(cluster, workload)
     operator = SimulatedOperator(cluster)
     if cluster.options.signal:
         EventSender(cluster)
     cluster.run_until(BOOT_MS + cluster.options.phase_ms)
+    if cluster.options.overtime_ms:
+        _run_overtime(cluster)
     heal(cluster)
     operator.resume_all()
     settle(cluster)
@@ -210,6 +175,20 @@ def _run(cluster: SimulatedCluster, workload: Workload) -> None:
         cluster.violation(Guarantee.SERIALIZABLE, text)
 
 
+def _run_overtime(cluster: SimulatedCluster) -> None:
+    """Keep the faults going while the open transactions sleep, wake and end."""
+    _revert_release(cluster)
+    end_ms = cluster.now_ms + cluster.options.overtime_ms
+    while cluster.now_ms < end_ms and not at_rest(cluster):
+        if _only_sleepers(cluster):
+            # Only a cluster without faults can be checked for leaving its sleepers alone.
+            if cluster.options.linger_ms:
+                return
+            _skip(cluster)
+        _resolve_refused_sends(cluster)
+        cluster.run_until(cluster.now_ms + SLICE_MS)
+
+
 def heal(cluster: SimulatedCluster) -> None:
     """End all faults: resume stopped processes, repair connections and restart missing roles."""
     cluster.faulty = cluster.watched = False
@@ -218,6 +197,10 @@ def heal(cluster: SimulatedCluster) -> None:
         cluster.stores.make_room(role)
     for process in list(cluster.processes.values()):
         cluster.thaw(process)
+    _revert_release(cluster)
+
+
+def _revert_release(cluster: SimulatedCluster) -> None:
     if cluster.bad_release:
         cluster.bad_release = ""
         _deployment(cluster, spared="client")
@@ -410,11 +393,7 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
     followers = [options.transactions + options.calm + 1 + n for n in range(options.followers)]
     seen: set[str] = set()
 
-    def snapshot() -> None:
-        inputs = [one.input for one in cluster.submits] or [workload.payload(options.first_example)]
-        recent = [*islice(reversed(cluster.requests), RECENT_MAX), *inputs[-RECENT_MAX:]]
-        if queries := snapshot_queries(cluster.app, recent):
-            cluster.client.snapshot(queries)
+    snapshot = partial(_snapshot, cluster, workload)
 
     def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, _ in records:
@@ -434,6 +413,34 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
         # Take the first snapshot at once, because a service can rewind to an earlier position only
         # after its first snapshot.
         cluster.plan(rng.between("snapshot", 0, busy_ms) if number else 0, snapshot)
+
+
+def _snapshot(cluster: SimulatedCluster, workload: Workload) -> None:
+    inputs = [one.input for one in cluster.submits[-RECENT_MAX:]]
+    inputs = inputs or [workload.payload(cluster.options.first_example)]
+    recent = [*islice(reversed(cluster.requests), RECENT_MAX), *inputs]
+    if queries := snapshot_queries(cluster.app, recent):
+        cluster.client.snapshot(queries)
+
+
+def _plan_interferences(cluster: AimedCluster, workload: Workload) -> None:
+    """Let a strike also add a transaction, cancel one, wake a sleeper or take a snapshot."""
+    options = cluster.options
+    first = options.transactions + options.calm + options.followers + 1
+    numbers = [*range(first, first + NEWCOMERS_MAX)]
+
+    def submit() -> None:
+        if numbers:
+            _plan_key(cluster, workload, numbers.pop(), 0)
+
+    def cancel() -> None:
+        if cluster.submits:
+            cluster.client.cancel(cluster.rng.pick("cancelled key", cluster.submits).key)
+
+    cluster.interferences += submit, partial(cluster.plan, 0, cancel), partial(_skip, cluster)
+    if options.snapshots:
+        snapshot = partial(_snapshot, cluster, workload)
+        cluster.interferences.append(partial(cluster.plan, 0, snapshot))
 
 
 def _plan_key(cluster: SimulatedCluster, workload: Workload, number: int, at_ms: int) -> bool:

@@ -36,7 +36,20 @@ class SeededRandom:
         self.seed, self._salt = seed, seed * _SEED_FACTOR
         self._without, self._only = frozenset(without), only
         self._count: dict[str, int] = {}
+        self._ranks: dict[str, int] = {}
         self.fired: list[Draw] = []
+
+    def fork(self, salt: int) -> None:
+        """Make other choices from now on."""
+        self._salt = (self._salt + salt) * _SEED_FACTOR & _MASK
+        if salt % 2:
+            self._ranks.clear()
+
+    def is_chosen(self, kind: str, share: float) -> bool:
+        """Return whether a kind is among a random share of all kinds, which some forks redraw."""
+        if kind not in self._ranks:
+            self._ranks[kind] = self._drawn(f"whether {kind}")
+        return self._ranks[kind] < share * _RANGE
 
     def hits(self, kind: str, probability: float) -> bool:
         """Return whether a fault of the given kind happens here, and if so, record the fault."""

@@ -16,6 +16,7 @@ from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.schedule import Run, run_schedule, settle
 from raytx.testing.simulation.seeded_random import Draw, SeededRandom
+from raytx.testing.simulation.situations import Reached
 from raytx.testing.simulation.storage import InitialState, empty_journals
 from raytx.testing.simulation.workload import Workload
 from raytx.testing.simulation.world import WALL_MS
@@ -77,6 +78,11 @@ class Simulator:
         """Run one schedule; the same arguments always give the same trace."""
         return run_schedule(self.workload, self.books, SeededRandom(seed, set(without)), options)
 
+    def vary(self, seed: int, variation: str) -> Run:
+        """Run a seed's own schedule with an `Options.variation`, as `raytx test` does."""
+        options = self.workload.draw(SeededRandom(seed))
+        return self.run(seed, replace(options, variation=variation))
+
     def shrink(self, run: Run) -> Run:
         """Return a run with the same violation and as few transactions and faults as possible."""
         assert run.violation is not None
@@ -135,6 +141,7 @@ class Explored:
         violation: the first failing run, or None if all guarantees held.
         marks: how often each row of the failure catalogue occurred.
         cpu_s: the CPU time used, in seconds.
+        reached: the rare situations that occurred.
     """
 
     schedules: int = 0
@@ -146,6 +153,21 @@ class Explored:
     violation: Run | None = None
     marks: Marks = field(default_factory=Marks)
     cpu_s: float = 0.0
+    reached: Reached = field(default_factory=Reached)
+
+    def count(self, run: Run) -> None:
+        """Add the results of one schedule."""
+        counts = bool(run.fired and run.worked)
+        self.schedules += counts
+        self.idle += not counts
+        self.committed += run.committed
+        self.aborted += run.aborted
+        self.faults += len(run.fired)
+        self.traces.add(run.digest)
+        self.marks.add(run.marks.counts)
+        self.reached.add(run.reached)
+        if run.violation is not None:
+            self.violation = self.violation or run
 
     def add(self, other: Explored) -> None:
         """Add the results of another series."""
@@ -158,6 +180,7 @@ class Explored:
         self.marks.add(other.marks.counts)
         self.violation = self.violation or other.violation
         self.cpu_s += other.cpu_s
+        self.reached.add(other.reached)
 
 
 def explore(
@@ -176,20 +199,9 @@ def explore(
     explored = Explored()
     began = time.process_time()
     for seed in seeds:
-        run = simulator.run(seed)
-        counts = run.fired and run.worked
-        explored.schedules += bool(counts)
-        explored.idle += not counts
-        explored.committed += run.committed
-        explored.aborted += run.aborted
-        explored.faults += len(run.fired)
-        explored.traces.add(run.digest)
-        explored.marks.add(run.marks.counts)
+        explored.count(simulator.run(seed))
         explored.cpu_s = time.process_time() - began
-        if run.violation is not None:
-            explored.violation = run
-            break
-        if until(explored):
+        if explored.violation is not None or until(explored):
             break
     return explored
 

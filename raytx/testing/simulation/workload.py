@@ -25,6 +25,7 @@ from raytx.testing.contract.rules import sample_queries, takes_snapshots
 from raytx.testing.simulation.fault_options import (
     Options,
     draw,
+    with_aim,
     with_contention,
     with_extras,
     with_waits,
@@ -108,7 +109,7 @@ class Workload:
             options = with_contention(options, rng)
         else:
             options = with_extras(options, rng)
-        return with_waits(options, rng) if has_flows else options
+        return with_aim(with_waits(options, rng) if has_flows else options, rng)
 
     def draw_saga(self, rng: SeededRandom, mix: float) -> Saga:
         """Choose the saga of one transaction.

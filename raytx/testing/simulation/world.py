@@ -24,6 +24,7 @@ from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.horizon import Horizon
 from raytx.testing.simulation.outside import Outside
 from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.situations import Reached, Situation
 from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
 
 WALL_MS = 1_700_000_000_000
@@ -110,6 +111,7 @@ class World(ABC):
         self.outside = Outside()
         self.erasures = Erasures()
         self.horizon = Horizon()
+        self.reached = Reached()
         self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
 
     @abstractmethod
@@ -119,6 +121,10 @@ class World(ABC):
     @abstractmethod
     def point(self, when: str, what: str) -> None:
         """Pass a point where the running process may crash, if the cluster is `watched`."""
+
+    def reach(self, situation: Situation) -> None:
+        """Count an occurrence of a rare situation."""
+        self.reached.situations[situation] += 1
 
     def decided(self, transaction: str, decided: Decided) -> None:
         """Record a durable decision, and check that it contradicts no earlier decision."""

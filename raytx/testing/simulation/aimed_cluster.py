@@ -1,0 +1,183 @@
+"""The cluster of a random schedule, whose faults strike at events as well as at times.
+
+An event is the sending or receiving of a kind of message, a write or sync of a store, or a
+situation. Each schedule draws which kinds of event are its targets. A target is struck less often
+each time that it occurs, so a rare kind gets nearly as many faults as a common one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.fault_options import Options, forks_of
+from raytx.testing.simulation.message_kinds import kinds_of
+from raytx.testing.simulation.probes import Probes
+from raytx.testing.simulation.process import NetworkMessage, SimulatedProcess
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.situations import Situation
+from raytx.testing.simulation.storage import InitialState
+from raytx.testing.simulation.world import Crashed
+
+# The delay between an event and its fault.
+_AFTER_MS = (0, 0, 0, 2, 5, 30, 300)
+# How long a fault lasts: for a few messages, a few retries, or beyond a short retention period.
+_LENGTHS_MS = (30, 400, 2_000, 4_000)
+# A variation strikes at one of this many events after its fork.
+_FORK_EVENTS = (1, 1, 2, 3, 5, 8, 13, 21)
+
+
+class AimedCluster(SimulatedCluster):
+    """A cluster that counts situations, and aims faults as far as its options ask for that.
+
+    Attributes:
+        moments: the times at which each kind of event occurred during the faults.
+        interferences: actions of callers and clocks, one of which may accompany any strike.
+    """
+
+    # The number of events until the strike that follows a fork.
+    _countdown = 0
+
+    def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
+        super().__init__(initial, options, rng)
+        self.moments: dict[str, list[int]] = {}
+        self.interferences: list[Callable[[], None]] = [self._age]
+        self._probes = Probes(self)
+        self._seen = Counter[str]()
+        # The planned faults that an event may bring forward.
+        self._pending: list[Callable[[], None]] = []
+        for at_ms, salt in forks_of(options.variation):
+            self.after(at_ms, None, partial(self._fork, salt))
+
+    def plan_faults(self, kind: str, count: int, fault: Callable[[], None]) -> None:
+        """Schedule faults at random times, unless a strike sets them off earlier."""
+        for _ in range(count):
+            before = len(self.rng.fired)
+            once = partial(fault)
+            super().plan_faults(kind, 1, partial(self._set_off, once))
+            if len(self.rng.fired) > before:
+                self._pending.append(once)
+
+    def _set_off(self, fault: Callable[[], None]) -> None:
+        if fault in self._pending:
+            self._pending.remove(fault)
+            fault()
+
+    def skip_to(self, wall_ms: int) -> None:
+        """Also count the events afresh, so that old flows get as many faults as new ones."""
+        if wall_ms > self.wall_ms + self.options.retention_ms:
+            self._seen = Counter({kind: count // 2 for kind, count in self._seen.items()})
+        super().skip_to(wall_ms)
+
+    def reach(self, situation: Situation) -> None:
+        super().reach(situation)
+        if self.faulty and self._is_struck(situation.value):
+            self._strike(situation.value, self._running)
+
+    def point(self, when: str, what: str) -> None:
+        super().point(when, what)
+        if self.faulty and what in self.stores.names and self._running is not None:
+            self._pass(f"{when} of {what}", when, self._running)
+
+    def send(self, message: NetworkMessage) -> None:
+        for kind in kinds_of(message) if self.faulty else ():
+            self._pass(f"sending {kind}", "before sending", message.source)
+        super().send(message)
+
+    def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
+        self._probes.arriving(process, message)
+        for kind in kinds_of(message) if self.faulty else ():
+            self._pass(f"receiving {kind}", "on receiving", process)
+        super()._receive(process, message)
+
+    def _transmit(self, message: NetworkMessage) -> None:
+        kinds = kinds_of(message) if self.faulty and self.options.delays else ()
+        late = next((kind for kind in kinds if self._is_late(kind, message)), None)
+        if late is None:
+            super()._transmit(message)
+            return
+        delay_ms = min(self._length_ms(late), self.options.late_ms)
+        self.note("delayed", f"{late} to {message.target_role} by {delay_ms} ms")
+        self._deliver_after(delay_ms, message)
+        if not self.rng.between(f"gives up {late}", 0, 2):
+            self._break(message)
+
+    def _is_late(self, kind: str, message: NetworkMessage) -> bool:
+        # The calls of a process that is starting are rare, however often others have made them.
+        caller, name = message.call.caller, f"late {kind}"
+        is_starting = not caller.serving and caller.role != "client"
+        count = 1 if is_starting else self._seen[f"sending {kind}"] + 1
+        return self.rng.is_chosen(name, 0.5) and self.rng.hits(name, self.options.delays / count)
+
+    def _fork(self, salt: int) -> None:
+        self.note("variation", str(salt))
+        self.rng.fork(salt)
+        self._countdown = self.rng.pick("fork", _FORK_EVENTS)
+
+    def _pass(self, event: str, when: str, process: SimulatedProcess) -> None:
+        """Pass an event. A strike either crashes the process just before it, or follows it."""
+        if not self._is_struck(event):
+            return
+        may_crash = process is self._running and process.role != "client"
+        if may_crash and not self.rng.between(f"before {event}", 0, 4):
+            self.note("crashes", f"{process.name} {event}")
+            self._crashed_when = when
+            raise Crashed
+        self._strike(event, process)
+
+    def _is_struck(self, event: str) -> bool:
+        self.moments.setdefault(event, []).append(self.now_ms)
+        self._seen[event] += 1
+        self._countdown -= 1
+        if self._countdown == 0:
+            return self.rng.planned("variation")
+        is_target = self.rng.is_chosen(event, self.options.strikes)
+        return is_target and self.rng.hits(event, 1 / (self._seen[event] + 1))
+
+    def _strike(self, event: str, process: SimulatedProcess | None) -> None:
+        """Harm the event's process, another one, or both, and possibly interfere as well."""
+        rng, choice = self.rng, f"strike {event}"
+        others = [one for one in self.roles.values() if one is not process]
+        other = rng.pick(choice, others) if others else None
+        blows = (self.crash, self._lose_power, self._stall, self._replace, self._isolate)
+        faults: list[Callable[[], None]] = [
+            partial(rng.pick(choice, blows), victim)
+            for victim in rng.pick(choice, ([process], [process], [process, other], [other], []))
+            if victim is not None and victim.role != "client"
+        ]
+        if not faults or not rng.between(choice, 0, 2):
+            planned = [partial(self._set_off, one) for one in self._pending]
+            faults.append(rng.pick(choice, [*self.interferences, *planned]))
+        self.note("strike", f"after {event}")
+        for fault in faults:
+            self.after(rng.pick(choice, _AFTER_MS), None, partial(self.while_faulty, fault))
+
+    def _lose_power(self, process: SimulatedProcess) -> None:
+        self.lose_writes(process.role)
+
+    def _stall(self, process: SimulatedProcess) -> None:
+        self.freeze(process, self._length_ms("stall"))
+
+    def _replace(self, process: SimulatedProcess) -> None:
+        """Start a successor beside a process, which may be paused meanwhile."""
+        if self.roles.get(process.role) is process and process.role not in self.zombies:
+            if self.rng.between("zombie frozen", 0, 1):
+                self._stall(process)
+            self.start(process.role)
+
+    def _isolate(self, process: SimulatedProcess) -> None:
+        """Lose the messages to or from a process for a while."""
+        is_deaf, role = self.rng.between("deaf", 0, 1), process.role
+        cuts = {(one, role) if is_deaf else (role, one) for one in self.roles}
+        self.note("cut", f"everything {'to' if is_deaf else 'from'} {role}")
+        self.cuts |= cuts
+        self.after(self._length_ms("cut"), None, partial(self.cuts.difference_update, cuts))
+
+    def _age(self) -> None:
+        super().skip_to(self.wall_ms + _LENGTHS_MS[-1])
+
+    def _length_ms(self, fault: str) -> int:
+        most_ms = self.rng.pick(f"length of {fault}", _LENGTHS_MS)
+        return self.rng.between(f"length of {fault}", most_ms // 3, most_ms)

@@ -1,0 +1,105 @@
+"""Shrinks the product's limits and periods for the length of one schedule."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from math import inf
+
+from raytx.actors.runtime import in_doubt, inquirer, migrator, query_server, store, unsynced, views
+from raytx.actors.runtime.locking import claims, locks, runner
+from raytx.orchestrator.core import (
+    coordinator,
+    deferrals,
+    executions,
+    finishing,
+    lanes,
+    not_yet,
+    recovery,
+)
+from raytx.orchestrator.core.flows import driver, resident_flows, signals, wake_quota
+from raytx.orchestrator.rpc import batching
+from raytx.orchestrator.shard import actor as shard_actor
+from raytx.orchestrator.shard import log_append, log_load
+from raytx.orchestrator.transaction_log import actor as log_actor
+from raytx.orchestrator.transaction_log import store as log_store
+from raytx.orchestrator.transaction_log import watermark
+from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.seeded_random import SeededRandom
+
+# Remove the query server's time limit, so that real time does not decide how many queries one job
+# answers.
+_USUAL_LIMITS = ((query_server, "TURN_S", inf),)
+# With these small limits, a few transactions reach code paths that would otherwise need thousands
+# of transactions.
+_SMALL_LIMITS = (
+    (batching, "BATCH_MAX", 2),
+    (log_append, "BATCH_MAX", 2),
+    (log_load, "BATCH_MAX", 1),
+    (recovery, "BATCH_MAX", 1),
+    (wake_quota, "BATCH_MAX", 1),
+    (resident_flows, "STAGES_MIN", 0),
+    (resident_flows, "FLOWS_MAX", 2),
+    (log_store, "REPLY_BYTES_MAX", 1),
+    (log_actor, "REPLY_BYTES_MAX", 1),
+    (watermark, "ENDED_EXEMPT_MAX", 0),
+    (inquirer, "INQUIRIES_MAX", 2),
+    (inquirer, "RECOVERED_MAX", 1),
+    (claims, "SETBACKS_MIN", 0),
+    (locks, "CHAIN_MAX", 4),
+    (store, "STATE_ENTRIES_MAX", 2),
+    (store, "PREPARED_ROWS_MAX", 1),
+    (store, "NEW_IDS_MAX", 2),
+    (views, "UNDO_MS", 20),
+    (query_server, "TURN_S", 0),
+    (query_server, "PART_QUERIES_MAX", 2),
+)
+# These shrink only at random, because each also hides the code that runs below its usual value.
+_OTHER_LIMITS = (
+    (batching, "PEER_IDLE_S", 15),
+    (log_append, "DELAY_S", 0.002),
+    (shard_actor, "BEGUN_FIRST_MS", 100),
+    (coordinator, "REUSED_KEY_MS", 10),
+    (deferrals, "BACKOFF_MS_MAX", 1_000),
+    (executions, "RESTARTS_BEFORE_STRICT", 1),
+    (executions, "CHAIN_WAIT_MS", 50),
+    (finishing, "SYNC_EVERY_MS", 20),
+    (lanes, "SIZE_MIN", 1),
+    (not_yet, "RECORD_AFTER_MS", 20),
+    (recovery, "ACTIVE_MAX", 1),
+    (driver, "SIBLINGS_WAIT_MS", 20),
+    (driver, "ROLLBACK_WAIT_MS", 20),
+    (signals, "PENDING_MS_MAX", 200),
+    (log_actor, "PURGE_EVERY_S", 1),
+    (log_actor, "PURGE_LIMIT", 1),
+    (log_store, "TAKE_BYTES_MAX", 1),
+    (log_store, "CANCELLED_DUE_MAX", 1),
+    (watermark, "WATERMARK_EVERY_MS", 20),
+    (in_doubt, "ASK_AGAIN_MS_MAX", 2_000),
+    (migrator, "HOLDERS_PER_CALL", 1),
+    (claims, "LONG_WAIT_MS", 5),
+    (runner, "SLICE_MS", 1),
+    (store, "KEYS_PAGE", 2),
+    (store, "READ_AHEAD_MAX", 1),
+    (store, "READ_TRANSACTIONS_MAX", 1),
+    (unsynced, "UNSYNCED_MESSAGES_MAX", 1),
+    (views, "UNDO_IDLE_S", 1),
+)
+
+
+@contextmanager
+def limits_of(options: Options, rng: SeededRandom) -> Iterator[None]:
+    """Set the limits of a schedule. A random one counts as a fault, so shrinking may omit it."""
+    limits = [*(_SMALL_LIMITS if options.small_limits else _USUAL_LIMITS)]
+    for module, name, least in (*_SMALL_LIMITS, *_OTHER_LIMITS):
+        kind = f"small {module.__name__.rpartition('.')[2]}.{name}"
+        if rng.hits(kind, options.random_limits):
+            limits.append((module, name, least * rng.pick(kind, (1, 1, 2, 3))))
+    before = [getattr(module, name) for module, name, _ in limits]
+    for module, name, value in limits:
+        setattr(module, name, value)
+    try:
+        yield
+    finally:
+        for (module, name, _), value in zip(limits, before, strict=True):
+            setattr(module, name, value)

@@ -1,0 +1,63 @@
+"""Names the contents of a message, so that faults can be aimed at any kind of them.
+
+The names come from the protocol's own types, so a new method, record or status needs no entry here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from raytx.orchestrator.wire.messages import BUILT_IN, Command, CommandBatch, Position, ReplyBatch
+from raytx.orchestrator.wire.records import AppendRequest, Decided, RedoReply, TakeReply
+from raytx.testing.simulation.calm_phase import APPEND, COMMANDS, INQUIRIES, REPLIES
+from raytx.testing.simulation.process import NetworkMessage
+
+_IDLE = ("poll", "nothing")
+_DECODERS: dict[str, msgspec.msgpack.Decoder[Any]] = {
+    "commands": COMMANDS,
+    "replies": REPLIES,
+    "append": APPEND,
+    "inquire": INQUIRIES,
+    "answer to inquire": COMMANDS,
+    "answer to redo": msgspec.msgpack.Decoder(RedoReply),
+    "answer to take": msgspec.msgpack.Decoder(TakeReply),
+    "answer to position": msgspec.msgpack.Decoder(Position),
+}
+
+
+def name_of(message: NetworkMessage) -> str:
+    return f"answer to {message.call.method}" if message.method == "answer" else message.method
+
+
+def content_of(message: NetworkMessage) -> Any:
+    """Return the decoded body, or None for an error or a message that nobody looks into."""
+    decoder = _DECODERS.get(name_of(message))
+    return decoder.decode(message.body) if decoder and isinstance(message.body, bytes) else None
+
+
+def kinds_of(message: NetworkMessage) -> list[str]:
+    """Return each kind of command, reply or record in a batch, or else the message's name."""
+    if message.method in _IDLE:
+        return []
+    return [*dict.fromkeys(_kinds_in(content_of(message)))] or [name_of(message)]
+
+
+def _kinds_in(content: object) -> Iterator[str]:
+    if isinstance(content, CommandBatch):
+        yield from map(_kind_of_command, content.commands)
+    elif isinstance(content, ReplyBatch):
+        yield from (f"{one.status.name} to {one.kind.name}" for one in content.replies)
+    elif isinstance(content, AppendRequest):
+        for record in (one.record for one in content.records):
+            name = type(record).__name__
+            yield f"{name} {record.decision.name}" if isinstance(record, Decided) else name
+
+
+def _kind_of_command(command: Command) -> str:
+    if not command.execution:
+        return command.kind.name
+    what = command.operation if command.operation in BUILT_IN else "a locking step"
+    return f"{command.kind.name} of {what}"

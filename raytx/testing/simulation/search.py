@@ -1,0 +1,208 @@
+"""Searches for violations: runs new schedules, and varies those that reached something rare.
+
+A variation repeats a schedule up to a moment, strikes there, and makes other choices from then on.
+Which schedules run depends only on the first seed, not on the number or speed of the processes.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from multiprocessing import get_context
+from typing import NamedTuple
+
+from raytx.orchestrator.app_code.user_code import Tracebacks
+from raytx.testing.simulation.fault_options import with_fork
+from raytx.testing.simulation.schedule import Run
+from raytx.testing.simulation.simulator import Explored
+
+BATCH = 10
+# A search starts worker processes only after this many schedules, since a short one would not gain.
+IN_PROCESS = 200
+VARIED_SHARE = 0.5
+_EXAMPLES_MAX = 8
+_UNSEEN_BATCHES_MAX = 128
+# How long before its event a variation forks. An earlier fork may also change what led to it.
+_EARLIER_MS = (0, 0, 0, 0, 5, 50, 500)
+# The parts of a violation's text that differ between schedules with the same cause.
+_DETAILS = re.compile(r"'[^']*'|[\[{(].*|\S*\d\S*")
+_WORDS_COMPARED = 8
+
+
+class Case(NamedTuple):
+    """Identifies a schedule; see `Options.variation`."""
+
+    seed: int
+    variation: str = ""
+
+    @property
+    def flags(self) -> str:
+        """The options with which a command repeats this schedule."""
+        variation = f" --variation {self.variation}" if self.variation else ""
+        return f"--first-seed {self.seed}{variation}"
+
+
+class _Example(NamedTuple):
+    """A schedule that passed, with the length of its trace and the times of its events."""
+
+    cost: int
+    case: Case
+    moments: dict[str, list[int]]
+
+
+@dataclass(slots=True)
+class Batch:
+    """The results of a few schedules."""
+
+    explored: Explored = field(default_factory=Explored)
+    passed: list[_Example] = field(default_factory=list)
+    failed: list[Run] = field(default_factory=list)
+    tracebacks: Tracebacks = field(default_factory=dict)
+
+
+def run_cases(run_one: Callable[[int, str], Run], cases: Iterable[Case]) -> Batch:
+    batch, began_s = Batch(), time.process_time()
+    for case in cases:
+        run = run_one(*case)
+        batch.explored.count(run)
+        if run.violation is None:
+            batch.passed.append(_Example(len(run.trace), case, run.moments))
+        else:
+            batch.failed.append(run)
+    batch.explored.cpu_s = time.process_time() - began_s
+    return batch
+
+
+class Search:
+    """The search in one workload.
+
+    Args:
+        run: runs a batch of schedules. It must be picklable, for the worker processes.
+        first: the first schedule. New schedules take the seeds after its own.
+        names: the words, such as names of services, that do not tell two findings apart.
+
+    Attributes:
+        findings: the first failing run of each distinct violation.
+        failures: the number of failing runs.
+        started: the number of schedules that were handed out.
+    """
+
+    def __init__(
+        self, run: Callable[[list[Case]], Batch], first: Case, names: Iterable[str] = ()
+    ) -> None:
+        self.run, self._next, self._names = run, first, set(names)
+        self.explored = Explored()
+        self.findings: dict[tuple[str, ...], Run] = {}
+        self.tracebacks: Tracebacks = {}
+        self.failures = self.started = self._batches = self._learned = 0
+        self._random = random.Random(first.seed)
+        self._unlearned: deque[list[_Example]] = deque()
+        # For each kind of event, the schedules that reached it or were varied because of it.
+        self._effort = Counter[str]()
+        self._examples: dict[str, deque[_Example]] = {}
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the results on which the next batch depends have been added."""
+        return self._learned + len(self._unlearned) >= self._needed
+
+    @property
+    def _needed(self) -> int:
+        """A batch ignores the latest batches before it, which may therefore run beside it."""
+        return self._batches - min(1 + self._batches // 10, _UNSEEN_BATCHES_MAX)
+
+    def next_cases(self, count: int) -> list[Case]:
+        while self._learned < self._needed:
+            self._learn(self._unlearned.popleft())
+        self._batches, self.started = self._batches + 1, self.started + count
+        return [
+            self._varied() if self._effort and self._random.random() < VARIED_SHARE else self._new()
+            for _ in range(count)
+        ]
+
+    def add(self, batch: Batch) -> None:
+        """Add the results of the oldest outstanding batch."""
+        self.explored.add(batch.explored)
+        self.tracebacks.update(batch.tracebacks)
+        self._unlearned.append(batch.passed)
+        self.failures += len(batch.failed)
+        for run in batch.failed:
+            self.findings.setdefault(self._kind_of(run), run)
+
+    def _kind_of(self, run: Run) -> tuple[str, ...]:
+        assert run.violation is not None
+        guarantee, text = run.violation
+        words = re.findall(r"[\w-]+", _DETAILS.sub("", text.partition("\n")[0]))
+        return guarantee, *[one for one in words if one not in self._names][:_WORDS_COMPARED]
+
+    def _learn(self, examples: Sequence[_Example]) -> None:
+        self._learned += 1
+        for example in examples:
+            for event in example.moments:
+                self._effort[event] += 1
+                self._examples.setdefault(event, deque(maxlen=_EXAMPLES_MAX)).append(example)
+
+    def _new(self) -> Case:
+        case, self._next = self._next, Case(self._next.seed + 1)
+        return case
+
+    def _varied(self) -> Case:
+        """Choose a rare kind of event, and fork a short schedule where that event occurred."""
+        draw = self._random
+        weights = [1 / (effort * effort) for effort in self._effort.values()]
+        (event,) = draw.choices(list(self._effort), weights)
+        self._effort[event] += 1
+        _, case, moments = min(draw.choices(self._examples[event], k=3), key=lambda one: one.cost)
+        at_ms = max(draw.choice(moments[event]) - draw.choice(_EARLIER_MS), 0)
+        return Case(case.seed, with_fork(case.variation, at_ms, draw.randrange(1, 10_000)))
+
+
+def run_searches(turns: Iterable[tuple[Search, int]], workers: int = 1) -> Iterator[Search]:
+    """Run a number of schedules for each turn, and yield its search once they have finished."""
+    running: deque[tuple[Search, Callable[[], Batch]]] = deque()
+    pool, started = None, 0
+
+    def finish() -> Search:
+        search, result = running.popleft()
+        search.add(result())
+        return search
+
+    with ExitStack() as stack:
+        for search, count in turns:
+            if pool is None and workers > 1 and started >= IN_PROCESS:
+                # The workers print to stderr, because stdout is reserved for the report.
+                pool = ProcessPoolExecutor(workers, get_context("spawn"), os.dup2, (2, 1))
+                stack.callback(pool.shutdown, cancel_futures=True)
+            while not search.is_ready:
+                yield finish()
+            job, started = partial(search.run, search.next_cases(count)), started + count
+            running.append((search, pool.submit(job).result if pool else job))
+            if pool is None or len(running) > 2 * workers:
+                yield finish()
+        while running:
+            yield finish()
+
+
+def by_count(
+    searches: Sequence[Search], schedules: int, batch: int = BATCH
+) -> Iterator[tuple[Search, int]]:
+    """Give each search turns for a number of schedules."""
+    for start in range(0, schedules, batch):
+        yield from ((search, min(batch, schedules - start)) for search in searches)
+
+
+def by_time(
+    searches: Sequence[Search], minutes: float, batch: int = BATCH
+) -> Iterator[tuple[Search, int]]:
+    """Give the searches equal shares of CPU time until the time is up."""
+    until_s = time.monotonic() + minutes * 60
+    while searches and time.monotonic() < until_s:
+        yield min(searches, key=lambda one: (one.explored.cpu_s, one.started)), batch

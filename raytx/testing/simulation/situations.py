@@ -1,0 +1,92 @@
+"""The rare situations that the protocol's rules exist for, and which of them a schedule reached.
+
+To add a situation, name it here and call `cluster.reach` where the simulator observes it. The
+search then aims faults at it, and the tests fail unless generated schedules reach it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+
+class Situation(StrEnum):
+    """A situation, with its description in reports."""
+
+    REDO_LOST = "a redo of a lost commit"
+    REDO_APPLIED = "a redo of a commit that was not lost"
+    REDO_OLD = "a redo below the watermark"
+    REDO_OUTDATED = "a list of redos that the log's watermark has overtaken"
+    REDO_HOLD = "a redo of a hold"
+    REDO_QUANTITY = "a redo of a quantity"
+    REDO_SEVERAL = "a redo of several commits"
+    REDO_STORED = "a restart with the stored vote of a committed transaction"
+    VOTES_REFUSED = "a decision on carried votes that the log refuses"
+
+    CHAIN = "a vote that rests on another transaction"
+    CHAIN_BROKEN = "a rollback at the head of a chain"
+    CHAIN_COMMITTED = "a commit that arrives while another entry is ahead"
+    WOUND = "a wound"
+    WOUND_IN_CHAIN = "a wound inside a chain"
+    WOUND_DECIDED = "a wound of a decided transaction"
+    DOUBTED = "a step that fails on pending writes"
+    ENTRY_SUPERSEDED = "a new shard that takes over stored locks"
+    EXECUTION_LATE = "a prepare of a replaced execution"
+
+    HELD = "a step that is refused because of a hold"
+    TOO_LITTLE = "a take of more than is left"
+    UNDO = "an undo of a failed gather"
+    RESUME_IN_FAILOVER = "a resume during a failover of its shard"
+    RESUME_OLD = "a resume below the watermark"
+    HOLD_ROLLED_BACK = "a rollback of a hold"
+    HOLD_RELOADED = "a restart of a service with holds"
+
+    ABANDONED = "a stage that abandons a step"
+    EVENT_LATE = "an event that comes too late"
+    WAKE_OLD = "a wake below the watermark"
+    FLOW_RECOVERED = "a takeover of a flow that has woken"
+    SENT_AGAIN = "a start or signal that has already taken effect"
+    DEFERRED = "a committed transaction that is deferred"
+    RESOLVED = "a step that an operator resolves"
+
+    COMMAND_EXPIRED = "a command for an expired transaction"
+    COMMAND_FENCED = "a command of a replaced shard"
+    RECORD_FENCED = "a record of a replaced shard"
+    APPEND_DROPPED = "an append that arrives after its retry"
+    TAKE_IN_PARTS = "a takeover in several parts"
+    INQUIRY_COMMITS = "a commit that answers an inquiry"
+    INQUIRY_UNKNOWN = "an inquiry about a vote that the log does not know"
+    SNAPSHOT_IN_COMMIT = "a snapshot while a commit is being applied"
+
+
+@dataclass(slots=True)
+class Reached:
+    """How often schedules reached each situation, and how much of their work met faults.
+
+    Attributes:
+        situations: the number of occurrences of each situation.
+        work: the number of "commits" and "resumes" at services.
+        under_faults: how many of those happened while faults were active.
+    """
+
+    situations: Counter[Situation] = field(default_factory=Counter)
+    work: Counter[str] = field(default_factory=Counter)
+    under_faults: Counter[str] = field(default_factory=Counter)
+
+    def add(self, other: Reached) -> None:
+        self.situations.update(other.situations)
+        self.work.update(other.work)
+        self.under_faults.update(other.under_faults)
+
+    def shares(self) -> dict[str, float]:
+        """Return the share of the commits and of the resumes that happened under faults."""
+        return {name: self.under_faults[name] / count for name, count in sorted(self.work.items())}
+
+    def __str__(self) -> str:
+        lines = [f"{self.situations[one] or 'NEVER':>8}  {one}" for one in Situation]
+        lines += [
+            f"{share:.0%} of {self.work[name]:,} {name} happened while faults were active"
+            for name, share in self.shares().items()
+        ]
+        return "\n".join(lines)
