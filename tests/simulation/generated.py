@@ -362,15 +362,16 @@ class GeneratedWorkload(Workload):
     def draw(self, rng: SeededRandom) -> Options:
         options, crowds = super().draw(rng), (1, 2, 2, 3, 3, 3, 4, 4, 6)
         if rng.between("rush", 0, 4) == 0:
-            # Long chains need one shard, no early aborts and few other faults.
-            fault = rng.pick("in the rush", ({"lose": 0.2}, {"crash": 0.01}))
+            # Long chains need few shards, no early aborts and few other faults.
+            fault = rng.pick("in the rush", ({"lose": 0.2}, {"crash": 0.01}, {"shards": 2}))
             rush = Options(
                 spread_ms=100, delay_ms=30, late_ms=400, snapshots=3, signal=1.0, **fault
             )
             options, crowds = with_aim(rush, rng), (4, 6, 8) * 8 + (12, 16) * 3 + (24, 64)
-        elif not options.calm and rng.between("few slots", 0, 3) == 0:
+        elif not options.calm and rng.between("few slots", 0, 7) == 0:
             # The lanes of after-commit steps and the quota of woken flows shrink with the slots.
-            options = replace(options, open_max=min(options.open_max, 8))
+            options = replace(options, open_max=min(options.open_max, 8), random_limits=0.8)
+            options, crowds = replace(options, transient=0.5, hang=0.5), (4, 6, 8)
         return replace(
             options,
             transactions=rng.pick("crowd", crowds),
@@ -383,6 +384,8 @@ class GeneratedWorkload(Workload):
             reloads=options.reloads or rng.pick("more reloads", (0,) * 9 + (1,)),
             migrations=rng.pick("migrations", (0,) * 8 + (1, 2)),
             erasures=rng.pick("erasures", (0, 1, 3)),
+            feed_reads=rng.pick("feed reads", (0,) * 5 + (3,)),
+            exports=rng.pick("exports", (0,) * 9 + (1,)),
         )
 
     def migrated(self, migrations: int) -> App:

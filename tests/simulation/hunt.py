@@ -19,7 +19,7 @@ from raytx.testing.simulation.search import Case, Search, by_count, by_time, run
 from simulation.generated import app, plan_of, simulator
 
 # Only SQLite can erase data, but it is several times slower than the stores in memory.
-ON_DISK_EVERY = 16
+ON_DISK_EVERY = 32
 
 
 def report(run: Run, *, on_disk: bool = False) -> str:

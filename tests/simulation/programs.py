@@ -249,6 +249,8 @@ class Carrier(Service):
     """Books at a provider, which may refuse or never decide."""
 
     name = "carrier"
+    # A void is repeated after this time, for which a schedule would otherwise idle for a minute.
+    call_ms_max = 3_000
 
     async def prepare_run(self, call: Call, program: Program) -> Result | Refused | NotYet:
         return _answer(program)

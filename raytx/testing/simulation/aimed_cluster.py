@@ -7,7 +7,7 @@ each time that it occurs, so a rare kind gets nearly as many faults as a common 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from functools import partial
 
@@ -33,7 +33,7 @@ class AimedCluster(SimulatedCluster):
     """A cluster that counts situations, and aims faults as far as its options ask for that.
 
     Attributes:
-        moments: the times at which each kind of event occurred during the faults.
+        moments: the times at which each situation and kind of message occurred during the faults.
         interferences: actions of callers and clocks, one of which may accompany any strike.
     """
 
@@ -42,7 +42,7 @@ class AimedCluster(SimulatedCluster):
 
     def __init__(self, initial: InitialState, options: Options, rng: SeededRandom) -> None:
         super().__init__(initial, options, rng)
-        self.moments: dict[str, list[int]] = {}
+        self.moments: dict[str, list[int]] = defaultdict(list)
         self.interferences: list[Callable[[], None]] = [self._age]
         self._probes = Probes(self)
         self._seen = Counter[str]()
@@ -73,13 +73,15 @@ class AimedCluster(SimulatedCluster):
 
     def reach(self, situation: Situation) -> None:
         super().reach(situation)
-        if self.faulty and self._is_struck(situation.value):
-            self._strike(situation.value, self._running)
+        if self.faulty:
+            self.moments[situation.value].append(self.now_ms)
+            if self._is_struck(situation.value):
+                self._strike(situation.value, self._running)
 
     def point(self, when: str, what: str) -> None:
         super().point(when, what)
         if self.faulty and what in self.stores.names and self._running is not None:
-            self._pass(f"{when} of {what}", when, self._running)
+            self._pass(f"{when} ({what})", when, self._running)
 
     def send(self, message: NetworkMessage) -> None:
         for kind in kinds_of(message) if self.faulty else ():
@@ -89,6 +91,7 @@ class AimedCluster(SimulatedCluster):
     def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
         self._probes.arriving(process, message)
         for kind in kinds_of(message) if self.faulty else ():
+            self.moments[kind].append(self.now_ms)
             self._pass(f"receiving {kind}", "on receiving", process)
         super()._receive(process, message)
 
@@ -128,7 +131,6 @@ class AimedCluster(SimulatedCluster):
         self._strike(event, process)
 
     def _is_struck(self, event: str) -> bool:
-        self.moments.setdefault(event, []).append(self.now_ms)
         self._seen[event] += 1
         self._countdown -= 1
         if self._countdown == 0:

@@ -11,7 +11,8 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 OPEN_MAX = 4_096
 # Schedules with contention start at one of this many sample inputs.
 EXAMPLES = 1_000
-OVERTIME_MS = 150_000
+# The faults must end well before a snapshot times out, which counts as a violation.
+OVERTIME_MS = 60_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,9 +89,14 @@ class Options:
         strikes: the share of the kinds of message, record and sync at which faults are aimed.
         delays: the probability that a message of a rare kind is late, by up to `late_ms`.
         overtime_ms: how long the faults go on after `phase_ms` while transactions are open.
+            The probabilities of crashes, losses and late messages are lower then.
         random_limits: the probability that each of raytx's internal limits and periods is small.
         variation: where the schedule departs from that of its seed, as "MS:SALT,MS:SALT". At each
             of these times a fault strikes, and the salt changes all later random choices.
+        inline: the probability that a short write runs on its actor's event loop.
+        feed_reads: how often a follower reads the change feed at random times. It also reads after
+            decisions.
+        exports: the number of exports at random times, and again after decisions.
     """
 
     shards: int = 1
@@ -153,6 +159,9 @@ class Options:
     overtime_ms: int = 0
     random_limits: float = 0.0
     variation: str = ""
+    inline: float = 0.0
+    feed_reads: int = 0
+    exports: int = 0
 
     def __str__(self) -> str:
         base = asdict(Options())
@@ -254,6 +263,7 @@ def draw(rng: SeededRandom) -> Options:
         reloads=int(maybe("reloads", 0.06, 1)),
         calm=int(maybe("calm", 0.08, 1, 2, 4)),
         apply_wait_ms=number("apply_wait", 1_000, 1_000, 1_000, 0, 20),
+        inline=maybe("inline", 0.5, 0.5, 1.0),
     )
     if maybe("overload", 0.05, 1):
         wait_ms = number("wait", 0, 0, 300, 5_000)
@@ -278,6 +288,18 @@ def with_aim(options: Options, rng: SeededRandom) -> Options:
         retention_ms=rng.pick("short retention", (options.retention_ms, 1_000)),
         # The calm phase expects the timing of the usual periods.
         random_limits=0.0 if options.calm else rng.pick("random limits", (0.0, 0.2, 0.5)),
+    )
+
+
+def in_overtime(options: Options) -> Options:
+    """Lower the rates at which a cluster survives for seconds, but would get nothing done."""
+    return replace(
+        options,
+        crash=min(options.crash, 0.001),
+        lose=min(options.lose, 0.02),
+        late=min(options.late, 0.01),
+        losses=min(options.losses, 0.03),
+        disk_error=min(options.disk_error, 0.02),
     )
 
 

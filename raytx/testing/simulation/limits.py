@@ -22,8 +22,8 @@ from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.shard import actor as shard_actor
 from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.transaction_log import actor as log_actor
+from raytx.orchestrator.transaction_log import commits, watermark
 from raytx.orchestrator.transaction_log import store as log_store
-from raytx.orchestrator.transaction_log import watermark
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.seeded_random import SeededRandom
 
@@ -75,6 +75,8 @@ _OTHER_LIMITS = (
     (log_store, "TAKE_BYTES_MAX", 1),
     (log_store, "CANCELLED_DUE_MAX", 1),
     (watermark, "WATERMARK_EVERY_MS", 20),
+    (commits, "RECORDS_MAX", 3),
+    (commits, "PAGE_BYTES_MAX", 1),
     (in_doubt, "ASK_AGAIN_MS_MAX", 2_000),
     (migrator, "HOLDERS_PER_CALL", 1),
     (claims, "LONG_WAIT_MS", 5),

@@ -28,8 +28,9 @@ from raytx.testing.contract.side_effects import collector_paused
 from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
+from raytx.testing.simulation.exceptions import exceptions_as_findings
 from raytx.testing.simulation.failure_catalogue import Marks
-from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.fault_options import Options, in_overtime
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.horizon import NEVER_MS
 from raytx.testing.simulation.invariants import findings
@@ -88,7 +89,7 @@ class Run:
         transactions: the draws of the transactions that were not omitted.
         submits: the callers' submits.
         reached: the situations that occurred.
-        moments: the times at which each kind of event occurred during the faults.
+        moments: the times at which each situation and kind of message occurred during the faults.
     """
 
     seed: int
@@ -157,6 +158,11 @@ def _run(cluster: AimedCluster, workload: Workload) -> None:
     cluster.faulty = True
     cluster.watched = cluster.options.crash > 0
     _plan_load(cluster, workload)
+    with exceptions_as_findings(cluster):
+        _run_phases(cluster, workload)
+
+
+def _run_phases(cluster: AimedCluster, workload: Workload) -> None:
     _plan_faults(cluster, workload)
     _plan_interferences(cluster, workload)
     operator = SimulatedOperator(cluster)
@@ -178,9 +184,10 @@ def _run(cluster: AimedCluster, workload: Workload) -> None:
 def _run_overtime(cluster: SimulatedCluster) -> None:
     """Keep the faults going while the open transactions sleep, wake and end."""
     _revert_release(cluster)
+    cluster.options = in_overtime(cluster.options)
     end_ms = cluster.now_ms + cluster.options.overtime_ms
     while cluster.now_ms < end_ms and not at_rest(cluster):
-        if _only_sleepers(cluster):
+        if cluster.is_serving("log") and _only_sleepers(cluster):
             # Only a cluster without faults can be checked for leaving its sleepers alone.
             if cluster.options.linger_ms:
                 return
@@ -209,6 +216,13 @@ def _revert_release(cluster: SimulatedCluster) -> None:
 
 def settle(cluster: SimulatedCluster) -> None:
     """Run until every transaction has ended, then check every guarantee."""
+    with exceptions_as_findings(cluster):
+        _run_until_rest(cluster)
+        for guarantee, text in findings(cluster):
+            cluster.violation(guarantee, text)
+
+
+def _run_until_rest(cluster: SimulatedCluster) -> None:
     end_ms, asleep_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS, 0
     while not at_rest(cluster):
         asleep_ms = asleep_ms + SLICE_MS if _only_sleepers(cluster) else 0
@@ -226,8 +240,6 @@ def settle(cluster: SimulatedCluster) -> None:
                 f"not at rest {HEAL_MS} ms after the last fault: {_unfinished(cluster)}",
             )
         cluster.run_until(cluster.now_ms + SLICE_MS)
-    for guarantee, text in findings(cluster):
-        cluster.violation(guarantee, text)
 
 
 def at_rest(cluster: SimulatedCluster) -> bool:
