@@ -92,6 +92,10 @@ class Process:
         """Return the limit for the app's code that runs in the calling thread."""
         return thread_limit()
 
+    def start_standby(self) -> None:
+        """Collect the garbage of the imports now, instead of while callers wait."""
+        self.start_serving()
+
     def start_serving(self) -> None:
         collect_garbage_rarely()
 
@@ -152,8 +156,7 @@ class Actor:
             self._process.is_shared(data) or self._process.current_run(data, run) in ("", run)
         ):
             return
-        # Collect the garbage of the imports now, instead of while callers wait.
-        self._process.start_serving()
+        self._process.start_standby()
         while True:
             self._record_changed.clear()
             try:

@@ -61,6 +61,7 @@ class SimulatedClient(SimulatedProcess):
 
     def follow(self) -> None:
         """Reconnect to the deployment's new run, as a client does after a reload."""
+        self.run = self.cluster.run
         self.loop.run(self.connection.move, self.cluster.shards, self._waiting_max)
 
     def drain(self, lease_ms: int) -> None:
@@ -148,7 +149,7 @@ class SimulatedClient(SimulatedProcess):
             # Faults last a few seconds, so there was time for many undisturbed attempts.
             cluster.violation(Guarantee.LIVE, f"a snapshot fails after the last fault: {error}")
         except DefiniteError as error:
-            if error.code == ErrorCode.STORE_REFUSED and cluster.has_refused_zombie():
+            if error.code == ErrorCode.STORE_REFUSED and cluster.has_excused_refusal():
                 return
             # A query may raise because its arguments are generated. Any other error is a bug in the
             # snapshot.

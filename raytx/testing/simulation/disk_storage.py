@@ -60,7 +60,7 @@ class DiskStores(SqlStores):
             disk.process_kill(_path(name))
 
     def save(self) -> Callable[[World], Stores]:
-        return partial(DiskStores, self.disks)
+        return partial(DiskStores, {name: _copy(disk) for name, disk in self.disks.items()})
 
     def died(self, role: str) -> None:
         if self._loses_power() or self._world.power_fails:
@@ -81,8 +81,7 @@ class DiskStores(SqlStores):
         disk = self.disks[name]
         if disk.files.identity(complete_copy_path(_path(name))):
             # The checks cannot wait for the next owner, so finish the replacement on a fork.
-            disk = disk.fork(name)
-            disk.capacity = None
+            disk = _copy(disk)
             replace_failed(disk.files, _path(name))
         return kind(_path(name), disk.files)
 
@@ -99,6 +98,13 @@ class DiskStores(SqlStores):
             self.disks[name].fail(operation, errno.EIO)
             if operation == "sync":
                 self._world.coverage.fire("failed_sync")
+
+
+def _copy(disk: SimulatedDisk) -> SimulatedDisk:
+    """Copy the files to a disk that has room."""
+    copy = disk.fork(0)
+    copy.capacity = None
+    return copy
 
 
 def _path(name: str) -> Path:

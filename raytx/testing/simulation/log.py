@@ -33,9 +33,11 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TakeRequest,
 )
+from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.calm_phase import APPEND, APPENDED
 from raytx.testing.simulation.failure_coverage import SLOW_MS
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.place import SimulatedPlace
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
 
 T = TypeVar("T")
@@ -57,7 +59,9 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     def boot(self) -> None:
         # For each append, the records whose epoch was already superseded when it first arrived.
         self._superseded: dict[SimulatedCall, list[bool]] = {}
-        self.actor = TransactionLog(LogSpec("", "", self.cluster.run, self.settings()), self)
+        # For each run that a reload has replaced, the end of the lease that holds its appends.
+        self.sealed_until_ms: dict[str, int] = {}
+        self.actor = TransactionLog(LogSpec("", "", of_start(self.run), self.settings()), self)
         self.actor._start_erasing = partial(self._start_erasing, self.actor._start_erasing)  # type: ignore[method-assign]
 
     def open_log(self, spec: LogSpec, _retention_ms: int) -> LogStore:
@@ -66,17 +70,28 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         tables = cluster.stores.open_log()
         cluster.log_epoch = tables.epoch
         branch = f"{crc32(f'{cluster.run} {self.name}'.encode()):08x}"
+        run = self.current_run("", spec.run) or spec.run
         # Treat a clock jump as elapsed time, so that more data expires during a schedule.
         self._store = LogStore(
-            tables, spec.run, cluster.options.retention_ms, clock=self.wall_ms, branch=branch
+            tables, run, cluster.options.retention_ms, clock=self.wall_ms, branch=branch
         )
         self._store.forget = partial(self._forget, self._store.forget)  # type: ignore[method-assign]
+        if cluster.stores.notes:
+            self._note_restores(SimulatedPlace(cluster.stores), self._store)
         self.wrote()
         return self._store
 
+    @property
+    def served_run(self) -> str:
+        return self._store.run
+
+    @property
+    def owns_store(self) -> bool:
+        return self.cluster.log_epoch == self._store.tables.epoch
+
     def read_log(self, _spec: LogSpec) -> LogLookups:
         cluster, tables = self.cluster, self._store.tables
-        if cluster.log_epoch == tables.epoch:
+        if self.owns_store:
             return cluster.stores.log_lookups(tables)
         # Note the stored decisions first, because the reply may include decisions of a successor
         # that died before reporting them.
@@ -150,6 +165,10 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         return "answer"
 
     def _check_fence(self, call: SimulatedCall, reply: AppendReply) -> None:
+        is_sealed = self.now_ms < self.sealed_until_ms.get(call.caller.run, 0)
+        if is_sealed and any(one.status is AppendStatus.STORED for one in reply.results):
+            text = f"the log accepts a record of {call.caller} after a reload's last check"
+            self.cluster.violation(Guarantee.FENCED, text)
         for superseded, result in zip(self._superseded[call], reply.results, strict=False):
             if superseded and result.status is not AppendStatus.FENCED:
                 self.cluster.violation(

@@ -7,9 +7,10 @@ run reuses the same ids.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from copy import deepcopy
 from dataclasses import dataclass
 from enum import StrEnum, auto
 from typing import NamedTuple
@@ -116,6 +117,7 @@ class Outside:
         held: the authorizations that `async def` handlers have made, and whether each one is
             captured. This record assumes that each handler does what its name says.
         books: the real effects of the handlers by service, if a fake provider records them.
+        on_request: called with each request of an `async def` handler that its provider accepts.
     """
 
     def __init__(self) -> None:
@@ -130,6 +132,13 @@ class Outside:
         self._arrives_ms: dict[Effect, int] = {}
         self._voided_ms: dict[Effect, int] = {}
         self._by_hand: set[Effect] = set()
+        self.on_request: Callable[[Kind, Call], None] | None = None
+
+    def copy(self) -> Outside:
+        """Return the systems as they are now, without the observer of their requests."""
+        other = Outside()
+        vars(other).update(deepcopy(vars(self) | {"on_request": None}))
+        return other
 
     def did(self, service: str, kind: Kind, call: Call) -> str:
         """Apply the request of an `async def` handler at its provider; return any problem.
@@ -137,6 +146,8 @@ class Outside:
         The provider does not remember voids, so an authorization that arrives after its void still
         holds the money.
         """
+        if self.on_request is not None:
+            self.on_request(kind, call)
         effect = Effect(service, call.transaction, call.step)
         if self._step_keys.setdefault(effect, call.key) != call.key:
             return f"{service} changed the key of {effect.transaction} {effect.step}"

@@ -115,6 +115,8 @@ def scratch_schema(
 class PostgresStores(SqlStores):
     """The stores of one cluster. If the real server had an `outage`, `close` raises that error."""
 
+    saves_a_copy = False
+
     def __init__(self, schema: Schema, world: World) -> None:
         super().__init__(world)
         self.schema, connection = schema, schema.connection

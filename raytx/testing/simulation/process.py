@@ -32,6 +32,7 @@ from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import AppendResult, Record
+from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
 from raytx.testing.simulation.event_loop import SimulatedLoop
 from raytx.testing.simulation.fault_options import Options
@@ -102,6 +103,8 @@ class Network(World):
         # The current process of each role, and any predecessor that is still alive.
         self.roles: dict[str, SimulatedProcess] = {}
         self.zombies: dict[str, SimulatedProcess] = {}
+        # The last processes of each run that a reload has replaced, by role.
+        self.replaced_runs: dict[str, dict[str, SimulatedProcess]] = {}
         # All processes that are alive, by name.
         self.processes: dict[str, SimulatedProcess] = {}
         self.cuts: set[tuple[str, str]] = set()
@@ -134,15 +137,45 @@ class Network(World):
 
     def start(self, role: str) -> None:
         """Start a process in a role. A process that still runs in that role becomes a zombie."""
-        number = self._numbers[role] = self._numbers.get(role, 0) + 1
-        process = self._make_process(role, number)
-        previous = self.roles.get(role)
+        process, previous = self._add_process(role), self.roles.get(role)
         if previous is not None and previous.alive:
             self.zombies[role], previous.is_superseded = previous, True
-        self.roles[role] = self.processes[process.name] = process
+        self.roles[role] = process
+        self.run_as(process, process.loop.run, process.boot)
+
+    def start_standby(self, role: str, run: str, app: App, bad_release: str) -> SimulatedProcess:
+        """Start a process of a reload's run, which gets its role in `replace_run`."""
+        process = self._add_process(role)
+        process.run, process.app, process.bad_release = run, app, bad_release
+        self.run_as(process, process.loop.run, process.boot)
+        return process
+
+    def replace_run(self, run: str, standbys: Mapping[str, SimulatedProcess]) -> None:
+        """Give roles to a reload's processes. The old ones still reach each other and the log."""
+        old = {role: self.roles.pop(role) for role in standbys if role in self.roles}
+        self.replaced_runs[self.run], self.run = old, run
+        for process in old.values():
+            process.is_superseded = True
+        for role, process in standbys.items():
+            self.zombies.pop(role, None)
+            if process.alive:
+                self.roles[role] = process
+            else:
+                self.start(role)
+
+    def succeed(self, lost: Network, wall_ms: int) -> None:
+        """Continue the trace, the time and the process names of a cluster that was destroyed."""
+        self.run, self.trace, self.now_ms = "restored", lost.trace, lost.now_ms
+        self.horizon, self.migrations, self._numbers = lost.horizon, lost.migrations, lost._numbers
+        self.jumped_ms += wall_ms - self.wall_ms
+
+    def _add_process(self, role: str) -> SimulatedProcess:
+        number = self._numbers[role] = self._numbers.get(role, 0) + 1
+        process = self._make_process(role, number)
+        self.processes[process.name] = process
         self._all_processes.append(process)
         self.note("start", process.name)
-        self.run_as(process, process.loop.run, process.boot)
+        return process
 
     def crash(self, process: SimulatedProcess, why: str = "killed") -> None:
         """Kill a process; its successor starts after a while."""
@@ -161,7 +194,7 @@ class Network(World):
             call.caller.fail_after(1, call)
         if self.zombies.get(process.role) is process:
             del self.zombies[process.role]
-        if process.role in self.stores.names:
+        if process.role in self.stores.names and not process.is_standby:
             self.stores.died(process.role)
         if self.roles.get(process.role) is process:
             del self.roles[process.role]
@@ -261,7 +294,8 @@ class Network(World):
                 process.held.append(action)
             elif process.alive:
                 self.run_as(process, action)
-        self.now_ms = end_ms
+        # A reload runs events from within its own event, and may have gone beyond the end.
+        self.now_ms = max(self.now_ms, end_ms)
 
     def send(self, message: NetworkMessage) -> None:
         self.point("before sending", message.method)
@@ -312,7 +346,7 @@ class Network(World):
 
     def _arrive(self, message: NetworkMessage, order: int, *, late: bool = False) -> None:
         target = message.target
-        process = self._process_of(target) if isinstance(target, str) else target
+        process = self._process_of(target, message.source) if isinstance(target, str) else target
         if process is None or not process.alive:
             self._break(message)
             return
@@ -331,7 +365,9 @@ class Network(World):
         process.handle(message)
         self.point("after handling", message.method)
 
-    def _process_of(self, role: str) -> SimulatedProcess | None:
+    def _process_of(self, role: str, caller: SimulatedProcess) -> SimulatedProcess | None:
+        if caller.run in self.replaced_runs and "log" not in (role, caller.role):
+            return self.replaced_runs[caller.run].get(role)
         zombie = self.zombies.get(role)
         if zombie is not None and self.rng.hits("to zombie", 0.4):
             return zombie
@@ -392,12 +428,15 @@ class Network(World):
                 self.crash(process, "lost power")
         self.power_fails = before
 
-    def has_refused_zombie(self) -> bool:
-        """Whether the log has refused a superseded service, whose successor registered first."""
+    def has_excused_refusal(self) -> bool:
+        """Whether services have refused to serve, but only as zombies or over a migration."""
         refused = [
             one for one in self._all_processes if getattr(one.actor, "_state", "") == "refused"
         ]
-        return bool(refused) and all(one.is_superseded for one in refused)
+        return bool(refused) and all(
+            one.is_superseded or "migrat" in one.actor._detail  # noqa: SLF001
+            for one in refused
+        )
 
     def is_zombie(self, name: str) -> bool:
         process = self.processes.get(name)
@@ -417,6 +456,7 @@ class SimulatedProcess(Process):
         self.cluster = cluster
         self.role = role
         self.name = f"{role}/{number}"
+        self.run, self.app, self.bad_release = cluster.run, cluster.app, cluster.bad_release
         self.alive = True
         self.frozen = self.serving = self.is_superseded = False
         # The time at which the process was last resumed.
@@ -439,6 +479,10 @@ class SimulatedProcess(Process):
     @property
     def now_ms(self) -> int:
         return self.cluster.now_ms
+
+    @property
+    def is_standby(self) -> bool:
+        return getattr(self.actor, "_state", "") == "standby"
 
     def boot(self) -> None:
         """Start the actor on the loop. The process may crash during startup."""
@@ -537,11 +581,14 @@ class SimulatedProcess(Process):
         return f"{self.name}#{number}" if number else self.name
 
     def load_app(self, _path: str) -> App:
-        app = with_few_attempts(self.cluster.app, self.cluster.options.attempts_max)
-        return self.cluster.horizon.deployed(released(app, self.cluster.bad_release))
+        app = with_few_attempts(self.app, self.cluster.options.attempts_max)
+        return self.cluster.horizon.deployed(released(app, self.bad_release))
 
     def is_shared(self, _data: str) -> bool:
         return False
+
+    def current_run(self, _data: str, run: str) -> str:
+        return self.cluster.run if of_start(self.cluster.run) == of_start(run) else ""
 
     def port_maker(
         self, _deployment: str, _transport: Transport, _refused: Counter[str]
@@ -556,6 +603,9 @@ class SimulatedProcess(Process):
 
     def make_watchdog(self, _stuck_after_ms: int) -> Watchdog:
         return _NO_WATCHDOG
+
+    def start_standby(self) -> None:
+        """Collect no garbage."""
 
     def start_serving(self) -> None:
         self.serving = True

@@ -73,13 +73,13 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.handled: list[tuple[Kind, Call]] = []
 
     def boot(self) -> None:
-        spec = ParticipantSpec(self.role, "", "", "", self.cluster.run, self.settings())
+        spec = ParticipantSpec(self.role, "", "", "", self.run, self.settings())
         self.actor = ServiceActor(spec, None, self)
         server = self.actor._server  # noqa: SLF001
         server.put = partial(self._put, server.put)
 
     def load_service(self, spec: ParticipantSpec) -> Participant:
-        return self.cluster.app.by_service[spec.name]
+        return self.app.by_service[spec.name]
 
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:
         operations = dict(super().load_operations(service))

@@ -73,7 +73,7 @@ class SimulatedShard(SimulatedProcess):
         # Transactions that were undecided and past their deadline when the shard took them over.
         self._overdue: set[str] = set()
         self.actor = Shard(
-            ShardSpec(index, cluster.shards, "", "", "", cluster.run, self.settings()), self
+            ShardSpec(index, cluster.shards, "", "", "", self.run, self.settings()), self
         )
         self.actor._apply = partial(self._observe, self.actor._apply)  # type: ignore[method-assign]
         relay = self.actor._relay
@@ -117,6 +117,8 @@ class SimulatedShard(SimulatedProcess):
                 if one.decided is None
                 and one.begun.deadline_ms <= self.wall_ms()
                 and one.begun.origin is None
+                # An operator's retry after a restore renews the deadline.
+                and not (one.predates_loss or one.retried_after_loss)
                 and not (one.woken_ms or (one.flow and one.flow.wakes))
             }
         return answer

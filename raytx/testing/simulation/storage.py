@@ -68,6 +68,8 @@ class Stores(ABC):
 
     # This is None if the log is a real database.
     log_journal: Journal | None = None
+    # Whether `save` makes a copy, so that the cluster can go on afterwards.
+    saves_a_copy = True
     # The sequence of the last record that the log's process has confirmed.
     last_durable = 0
 
@@ -128,6 +130,9 @@ class Stores(ABC):
     def whole_log(self) -> list[StoredRecord]:
         """Return all records as they were written, even if they were purged or erased since."""
         return self.read_records()
+
+    def inherit_log(self, records: list[StoredRecord]) -> None:  # noqa: B027 - a journal has them
+        """Take over the `whole_log` of the stores from which these were copied."""
 
     def has_written(self, name: str) -> bool:  # noqa: ARG002 - only a journal shows it
         """Return whether a service is known to have written anything since it first opened."""
@@ -288,6 +293,9 @@ class SqlStores(Stores):
     def whole_log(self) -> list[StoredRecord]:
         with closing(LogReader(self._read("log"))) as log:
             return [*self._written, *log.records_after(self.last_durable)]
+
+    def inherit_log(self, records: list[StoredRecord]) -> None:
+        self._written, self.last_durable = records, records[-1].sequence if records else 0
 
     def read_log(self, owner: LogTables | None = None) -> LogContents:  # noqa: ARG002
         contents = LogContents()
