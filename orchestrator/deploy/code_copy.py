@@ -11,6 +11,7 @@ machines get the copy from the database.
 
 import ast
 import fcntl
+import gc
 import hashlib
 import importlib.util
 import io
@@ -607,4 +608,7 @@ def _main(
 
 
 if __name__ == "__main__":
+    # This short process would spend much of its time looking for cycles in syntax trees.
+    gc.disable()
+    gc.freeze()
     _main(Reporter(int(sys.argv[-1])), *sys.argv[1:-1])

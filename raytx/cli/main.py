@@ -1,5 +1,6 @@
 """The `raytx` command: the orchestrator's commands for the shop, plus load, chaos and demo."""
 
+import gc
 import sys
 from dataclasses import dataclass
 from typing import Annotated, Any
@@ -94,6 +95,8 @@ def demo(
 
 
 def main() -> None:
+    # Collecting the imported modules at exit would take a quarter of a short command's time.
+    gc.freeze()
     cli()
 
 

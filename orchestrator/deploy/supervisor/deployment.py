@@ -12,7 +12,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -470,7 +470,7 @@ class Launcher:
         }
         if node:
             options["scheduling_strategy"] = NodeAffinitySchedulingStrategy(node, soft=True)
-        self._handles[name] = ray.remote(actor_class).options(**options).remote(spec)
+        self._handles[name] = _remote_class(actor_class).options(**options).remote(spec)
 
     def await_serving(
         self, progress: Callable[[str], None], polled: Polled = lambda _: None
@@ -580,6 +580,12 @@ class Launcher:
     @cached_property
     def _uploaded_code(self) -> str:
         return upload_folder(self._code[0])
+
+
+@cache
+def _remote_class(actor_class: type) -> Any:
+    """Wrap a class only once, because Ray disassembles and exports every new wrapper."""
+    return ray.remote(actor_class)
 
 
 def _refusal(name: str, status: dict[str, Any]) -> DefiniteError:

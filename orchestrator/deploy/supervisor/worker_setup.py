@@ -1,7 +1,7 @@
 """Applies a worker's runtime environment on a raytx head: Ray runs this file (`setup_worker_path`).
 
 Ray's own script imports Ray before it starts the worker, which takes a second. That would slow down
-every start and restart of a reload's actors, whose environment is only a few variables. Any other
+every start and restart of an actor, whose environment is at most a few variables. Any other
 environment is left to Ray's script. Like `ray_worker`, this file imports nothing from raytx.
 """
 
@@ -20,7 +20,7 @@ def main(arguments: list[str]) -> None:
     given = next((one for one in arguments if one.startswith(_CONTEXT)), "")
     context = json.loads(given.removeprefix(_CONTEXT) or "{}")
     variables = context.get("env_vars") or {}
-    if RUN in variables and not context.get("command_prefix"):
+    if not context or (RUN in variables and not context.get("command_prefix")):
         os.environ.update(variables)
         command = [one for one in arguments if not one.startswith((_CONTEXT, _LANGUAGE))]
     else:
