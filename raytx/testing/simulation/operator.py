@@ -1,4 +1,4 @@
-"""A simulated operator: retries, cancels, resolves steps, pauses, resumes and erases."""
+"""A simulated operator: retries, cancels, resolves steps, pauses, resumes, erases and exports."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.readers import plan_readers
 
 WHO, WHY = "operator", "because"
 # This delay exceeds the maximum delay of any message.
@@ -41,6 +42,7 @@ class SimulatedOperator:
         cluster.plan_faults("act", cluster.options.acts, self._act)
         if cluster.stores.log_journal is None:
             cluster.plan_faults("erasure", cluster.options.erasures, self._erase)
+        plan_readers(cluster)
 
     def stored(self, records: Iterable[tuple[Record, AppendResult]]) -> None:
         """Check appended records: no resolution contradicts the decision, and none is lost."""

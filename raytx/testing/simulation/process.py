@@ -27,7 +27,7 @@ from raytx.orchestrator.rpc.transport import CALL_S_MAX, ActorPort, MakePort
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.tables import SupersededError
-from raytx.orchestrator.storage.writer_thread import Job, Writer
+from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
 from raytx.orchestrator.wire.messages import Kind
@@ -42,6 +42,7 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.workload import released, with_few_attempts
 from raytx.testing.simulation.world import WALL_MS, Crashed, ViolationError, World
+from raytx.testing.simulation.writer import SimulatedWriter
 
 # The longest time that a caller may take to notice that its call has failed.
 BROKEN_MS = 400
@@ -599,7 +600,7 @@ class SimulatedProcess(Process):
         """Leave the logging of this process as it is."""
 
     def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
-        return _SimulatedWriter(name, failed, self)
+        return SimulatedWriter(name, failed, self.cluster, self)
 
     def make_watchdog(self, _stuck_after_ms: int) -> Watchdog:
         return _NO_WATCHDOG
@@ -631,48 +632,6 @@ class Ports(NamedTuple):
 
 class _Port(NamedTuple):
     call: Callable[[Any], Coroutine[Any, Any, bytes]]
-
-
-class _SimulatedWriter(Writer):
-    """A writer without a thread. A job takes the time of a commit, then returns its result."""
-
-    def __init__(
-        self, name: str, failed: Callable[[BaseException], None], process: SimulatedProcess
-    ) -> None:
-        self._process = process
-        super().__init__(name, failed)
-
-    def run(
-        self,
-        work: Callable[[], Any],
-        done: Callable[[Any], None],
-        *,
-        short: bool = False,
-        writes: bool = True,
-        syncs: bool = True,
-    ) -> None:
-        """Queue a job. Jobs never run inline, because that choice would depend on real time."""
-        del short, writes, syncs
-        super().run(work, done)
-
-    def _timed(self, job: Job) -> Any:
-        value = job.work()
-        self._process.wrote()
-        return value
-
-    def _start_thread(self, name: str) -> Callable[[Job | None], None]:
-        del name
-        return self._run_later
-
-    def _run_later(self, job: Job | None) -> None:
-        if job is None:
-            return
-        process = self._process
-        if process.serving:
-            delay_s = process.commit_ms() / 1_000
-            process.loop.call_later(delay_s, self._run_on_loop, job)
-        else:
-            process.loop.call_soon(self._run_on_loop, job)
 
 
 class _NoWatchdog(Watchdog):

@@ -1,0 +1,26 @@
+"""An exception in any part of a schedule is a finding."""
+
+from unittest.mock import patch
+
+import pytest
+
+from raytx.orchestrator.errors import InvariantViolation
+from raytx.testing.simulation import invariants
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.operator import SimulatedOperator
+from raytx.testing.simulation.storage import JournalStores
+from simulation.planted import is_found
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "error"),
+    [
+        (SimulatedOperator, "_act", ValueError("in a fault")),
+        (SimulatedCluster, "thaw", AssertionError("while healing")),
+        (JournalStores, "read_service", KeyError("while settling")),
+        (invariants, "_answers", InvariantViolation("in a final check")),
+    ],
+)
+def test_an_exception_is_reported_with_its_schedule(owner, name, error) -> None:
+    bug = patch.object(owner, name, side_effect=error)
+    assert is_found(bug, f"raised {type(error).__name__}: {error}", transactions=1, acts=1)
