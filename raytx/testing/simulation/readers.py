@@ -117,7 +117,7 @@ class Follower:
                 for change in islice(self._feed, limit):
                     self._take(change)
         except DefiniteError as error:
-            cluster.note("feed", error.code)
+            cluster.note("feed", str(error.code))
             if error.code == ErrorCode.POSITION_EXPIRED:
                 self._start_from_export()
             elif error.code == ErrorCode.POSITION_LOST:
