@@ -14,6 +14,9 @@ from raytx.orchestrator.wire.records import WHOLE_TRANSACTION
 # Stripe, among others, may forget an idempotency key after a day. The last hour is left for the
 # operator to follow the advice.
 KEYS_KEPT_MS: Final = 23 * 3_600_000
+RESOLVE_OTHER_STEPS: Final = (
+    "resolve each other step of this transaction that was served, because a retry sends them all"
+)
 
 
 class AdvisedCommand(msgspec.Struct, frozen=True):
@@ -45,6 +48,8 @@ class Exposure(NamedTuple):
     was_retried: bool
     open_calls: list[OpenCall]
     after_abort: list[str]
+    # The number of its steps that are parked because of the loss.
+    parked_steps: int
 
 
 def if_served(work: Exposure) -> AdvisedCommand:
@@ -69,7 +74,11 @@ def if_served(work: Exposure) -> AdvisedCommand:
 
 
 def if_not_served(work: Exposure) -> AdvisedCommand:
-    return _retry(work, "its remaining calls" if work.step == WHOLE_TRANSACTION else "the call")
+    if work.step == WHOLE_TRANSACTION:
+        return _retry(work, "its remaining calls")
+    if work.parked_steps > 1:
+        return _retry(work, "the calls of all its parked steps", RESOLVE_OTHER_STEPS)
+    return _retry(work, "the call")
 
 
 def if_cancelled(work: Exposure) -> AdvisedCommand | None:

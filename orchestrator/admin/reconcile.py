@@ -153,6 +153,7 @@ class _Finder:
             stored.checked_loss_ms >= self._loss.at_ms > 0,
             self._open_calls.get(begun.transaction, []),
             providers.after_abort.get(saga, [one.name for one in begun.after_abort]),
+            sum(one.code == ErrorCode.FAILOVER for one in stored.parked),
         )
         prefix = f"{begun.identity}-{step}-" if step else f"{begun.identity}-"
         return DoubtfulWork(
