@@ -65,6 +65,13 @@ def deploy_or_return(
             f"the new code, and run `raytx reload` again. The old code cannot return: {obstacle}"
         )
     problem = f"the new code failed to start, so the old code is running again: {why}"
+    if obstacle:
+        # For example, another service has completed its migration since the last check.
+        problem = (
+            f"the new code failed to start: {why}. The old code is deployed again, but not all of "
+            f"it is serving either: {obstacle}. Nothing is lost: fix the new code, and run `raytx "
+            "reload` again"
+        )
     return ReloadResult(problem, has_returned=True)
 
 

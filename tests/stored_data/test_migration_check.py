@@ -3,6 +3,7 @@
 from contextlib import closing
 
 import pytest
+from msgspec.structs import replace
 
 from raytx import backward_compatible
 from raytx.orchestrator.deploy.check.migration_check import MigrationTrials, one_way_warnings
@@ -45,6 +46,21 @@ def test_a_late_hold_or_entry_is_found_without_migrating_the_rest(data, late, pr
             (obstacle,) = trials.obstacles()
     assert problem in obstacle.message
     assert read.count("Z9") == 1
+
+
+def test_old_code_is_refused_once_the_deployed_code_has_completed_a_migration(tmp_path) -> None:
+    def keep(key, value):
+        return {key: value}
+
+    start(tmp_path).close()
+    place = place_at(tmp_path)
+    deployed = replace(place.record().definitions, state_migrations={"hall": ["keep"]})
+    place.write_record(replace(place.record(), definitions=deployed))
+    with closing(MigrationTrials(place, app_with(Hall()), print)) as trials:
+        assert trials.obstacles() == []
+        start(tmp_path, migrating(keep)).close()
+        (obstacle,) = trials.obstacles()
+    assert "has had the migration keep, which this code lacks" in obstacle.message
 
 
 def test_only_a_new_migration_that_is_not_backward_compatible_is_one_way(tmp_path) -> None:

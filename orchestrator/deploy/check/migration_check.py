@@ -16,6 +16,7 @@ from raytx.actors.runtime.state_migrations import (
 )
 from raytx.actors.runtime.store import value_crc
 from raytx.actors.runtime.store_reader import SnapshotState, StoreReader, checked_items
+from raytx.orchestrator.deploy.check.app_definitions import stored_definitions
 from raytx.orchestrator.deploy.check.obstacles import Obstacle
 from raytx.orchestrator.deploy.check.unapplied import PendingChanges, pending_changes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
@@ -81,6 +82,8 @@ class MigrationTrials:
 
     def __init__(self, place: Place, app: App, progress: Callable[[str], None]) -> None:
         self._place, self._services, self._progress = place, app.services, progress
+        before = stored_definitions(place)
+        self._deployed = before.state_migrations if before else {}
         # For each service with new migrations: the checksums of the entries that have `passed`, and
         # the `links` between the keys that went into a migration and those that came out.
         self._notes: dict[str, ScratchStore] = {}
@@ -89,12 +92,17 @@ class MigrationTrials:
         """Like `migration_obstacles`, but without the audits."""
         found = list(_obstacles(self._place, self._services, self._progress, self._try))
         if not found:
-            self._services = [one for one in self._services if one.name in self._notes]
+            self._services = [one for one in self._services if self._may_fail_later(one)]
         return found
 
     def close(self) -> None:
         for notes in self._notes.values():
             notes.close()
+
+    def _may_fail_later(self, service: Any) -> bool:
+        """Whether a service has new migrations, or lacks one that the deployed code may yet run."""
+        deployed = self._deployed.get(service.name, ())
+        return service.name in self._notes or len(deployed) > len(service.state_migrations)
 
     def _try(self, trial: "_Trial") -> None:
         if (notes := self._notes.get(trial.service.name)) is None:
