@@ -55,6 +55,8 @@ from simulation.programs import (
 LOCKING, COMPENSATING = ("left", "left", "right"), ("depot", "depot", "depot", "carrier")
 SAGAS = 12
 DAY_MS = 24 * 3_600_000
+# Most schedules have no restore. After the longer downtimes, providers have forgotten their keys.
+DOWNTIMES_MS = (0,) * 28 + (60_000, DAY_MS // 2, 2 * DAY_MS, 50 * DAY_MS)
 # The numbers of one block share a style, so that a schedule's transactions resemble each other.
 BLOCK = 100
 
@@ -383,6 +385,9 @@ class GeneratedWorkload(Workload):
             ticks=rng.between("ticks", 0, 9) == 0,
             reloads=options.reloads or rng.pick("more reloads", (0,) * 9 + (1,)),
             migrations=rng.pick("migrations", (0,) * 8 + (1, 2)),
+            handover=rng.between("by handover", 0, 3) > 0,
+            bad_migration=rng.pick("bad migration", ("", "", "entries", "service")),
+            restore_after_ms=0 if options.clock_jump_ms else rng.pick("downtime", DOWNTIMES_MS),
             erasures=rng.pick("erasures", (0, 1, 3)),
             feed_reads=rng.pick("feed reads", (0,) * 5 + (3,)),
             exports=rng.pick("exports", (0,) * 9 + (1,)),

@@ -66,7 +66,7 @@ class Options:
         open_max: the number of open transactions that a shard admits.
         wait_ms: how long a submit waits in the client while its shard is full.
         lookup: the probability that callers look up a transaction by its key.
-        reloads: how often the deployment is drained and restarted while its client keeps running.
+        reloads: how often the app is deployed again while its client keeps running.
         calm: the number of transactions that run after all faults have ended. None of them may need
             a retry.
         apply_wait_ms: how long an outcome waits for the services to apply it.
@@ -97,6 +97,12 @@ class Options:
         feed_reads: how often a follower reads the change feed at random times. It also reads after
             decisions.
         exports: the number of exports at random times, and again after decisions.
+        handover: whether deploys use `raytx reload`, with its check. Otherwise the deployment
+            is drained and restarted, without a check.
+        bad_migration: "entries" makes the new migrations of one service fail on some entries, and
+            "service" makes them pass their trial and fail in the service. A fix follows.
+        restore_after_ms: the time between the loss of all data and a start from a backup; 0 takes
+            no backup. Schedules on PostgreSQL take none either.
     """
 
     shards: int = 1
@@ -162,6 +168,9 @@ class Options:
     inline: float = 0.0
     feed_reads: int = 0
     exports: int = 0
+    handover: bool = False
+    bad_migration: str = ""
+    restore_after_ms: int = 0
 
     def __str__(self) -> str:
         base = asdict(Options())
@@ -261,6 +270,7 @@ def draw(rng: SeededRandom) -> Options:
         attempts_max=number("attempts", 0, 0, 0, 0, 1, 2),
         lookup=maybe("lookup", 0.1, 1.0),
         reloads=int(maybe("reloads", 0.06, 1)),
+        handover=bool(maybe("handover", 0.7, 1)),
         calm=int(maybe("calm", 0.08, 1, 2, 4)),
         apply_wait_ms=number("apply_wait", 1_000, 1_000, 1_000, 0, 20),
         inline=maybe("inline", 0.5, 0.5, 1.0),

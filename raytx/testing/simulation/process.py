@@ -168,6 +168,7 @@ class Network(World):
         """Continue the trace, the time and the process names of a cluster that was destroyed."""
         self.run, self.trace, self.now_ms = "restored", lost.trace, lost.now_ms
         self.horizon, self.migrations, self._numbers = lost.horizon, lost.migrations, lost._numbers
+        self.reached = lost.reached
         self.jumped_ms += wall_ms - self.wall_ms
 
     def _add_process(self, role: str) -> SimulatedProcess:

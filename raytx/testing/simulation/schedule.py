@@ -12,7 +12,6 @@ from itertools import chain, islice
 
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import erasures
 from raytx.orchestrator.wire.messages import ActKind, OutcomeStatus
@@ -35,6 +34,9 @@ from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.horizon import NEVER_MS
 from raytx.testing.simulation.invariants import findings
 from raytx.testing.simulation.limits import limits_of
+from raytx.testing.simulation.operations.deploys import Deploys, restart_all
+from raytx.testing.simulation.operations.handover import follow
+from raytx.testing.simulation.operations.restore import BackupAndRestore
 from raytx.testing.simulation.operator import LATER_MS, SimulatedOperator
 from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
 from raytx.testing.simulation.seeded_random import Draw, SeededRandom
@@ -165,7 +167,7 @@ def _run(cluster: AimedCluster, workload: Workload) -> None:
 def _run_phases(cluster: AimedCluster, workload: Workload) -> None:
     _plan_faults(cluster, workload)
     _plan_interferences(cluster, workload)
-    operator = SimulatedOperator(cluster)
+    operator, backup = SimulatedOperator(cluster), BackupAndRestore(cluster, workload)
     if cluster.options.signal:
         EventSender(cluster)
     cluster.run_until(BOOT_MS + cluster.options.phase_ms)
@@ -179,6 +181,17 @@ def _run_phases(cluster: AimedCluster, workload: Workload) -> None:
     aborts = (f"{txn}: {one.code}: {one.message}" for txn, one in cluster.decisions.items())
     for text in workload.wrong_errors(chain(cluster.mistakes, aborts)):
         cluster.violation(Guarantee.SERIALIZABLE, text)
+    backup.restore(partial(_run_restored, workload))
+
+
+def _run_restored(workload: Workload, cluster: SimulatedCluster) -> None:
+    """Finish the work that is open in a backup. The faults begin with the first start."""
+    cluster.faulty, cluster.watched = True, cluster.options.crash > 0
+    cluster.start_all()
+    _plan_faults(cluster, workload)
+    _run_overtime(cluster)
+    heal(cluster)
+    settle(cluster)
 
 
 def _run_overtime(cluster: SimulatedCluster) -> None:
@@ -210,8 +223,8 @@ def heal(cluster: SimulatedCluster) -> None:
 def _revert_release(cluster: SimulatedCluster) -> None:
     if cluster.bad_release:
         cluster.bad_release = ""
-        _deployment(cluster, spared="client")
-        cluster.plan(0, partial(_follow, cluster))
+        restart_all(cluster, spared="client")
+        cluster.plan(0, partial(follow, cluster))
 
 
 def settle(cluster: SimulatedCluster) -> None:
@@ -497,17 +510,17 @@ def _driver_dies(cluster: SimulatedCluster, workload: Workload, numbers: list[in
 
 
 def _plan_faults(cluster: SimulatedCluster, workload: Workload) -> None:
-    options = cluster.options
+    options, deploys = cluster.options, Deploys(cluster, workload)
     for kind, count, fault in (
         ("kill", options.kills, _kill),
         ("freeze", options.freezes, _freeze),
         ("zombie", options.zombies, _zombie),
         ("cut", options.cuts, _cut),
-        ("deployment", options.deployments, _deployment),
-        ("reload", options.reloads, _reload),
-        ("migration", options.migrations, partial(_reload, migrated=workload.migrated)),
+        ("deployment", options.deployments, restart_all),
+        ("reload", options.reloads, lambda _: deploys.deploy()),
+        ("migration", options.migrations, lambda _: deploys.deploy(migrates=True)),
         ("skip", options.skips, _skip),
-        ("release", int(bool(options.bad_release)), _release),
+        ("release", int(bool(options.bad_release)), partial(_release, deploys)),
         ("full", int(options.disk_full_ms > 0), _full),
         ("clock", int(options.clock_jump_ms > 0), _clock),
     ):
@@ -550,49 +563,10 @@ def _cut(cluster: SimulatedCluster) -> None:
     cluster.after(cluster.rng.between("cut for", 100, 4_000), None, repair)
 
 
-def _deployment(cluster: SimulatedCluster, *, spared: str = "") -> None:
-    """Kill every role except `spared` at once, and restart the deployment as a new run."""
-    cluster.run = f"run-{cluster.now_ms}"
-    if cluster.options.reshard and cluster.rng.planned("reshard"):
-        cluster.shards = cluster.rng.between("shards", 1, 3)
-        cluster.note("reshard", f"to {cluster.shards}")
-    cluster.coverage.everything_dies()
-    for process in list(cluster.processes.values()):
-        if process.role != spared:
-            cluster.crash(process)
-    for role in cluster.shard_roles:
-        start = partial(cluster.start_missing, role)
-        cluster.after(cluster.rng.between("restart", *RESTART_MS), None, start)
-
-
-def _reload(cluster: SimulatedCluster, migrated: Callable[[int], App] | None = None) -> None:
-    """Drain for a while, then restart the deployment while its client keeps running."""
-
-    def restart() -> None:
-        cluster.planned -= 1
-        if migrated is not None:
-            cluster.migrations += 1
-            cluster.app = migrated(cluster.migrations)
-            cluster.note("migration", f"number {cluster.migrations}")
-        _deployment(cluster, spared="client")
-        cluster.plan(cluster.rng.between("follow", *RESTART_MS), partial(_follow, cluster))
-
-    drain_ms = cluster.rng.pick("drain", (1, 50, 1_000))
-    cluster.note("reload", f"drains for {drain_ms} ms")
-    cluster.plan(0, lambda: cluster.client.drain(drain_ms))
-    cluster.planned += 1
-    cluster.after(drain_ms, None, restart)
-
-
-def _follow(cluster: SimulatedCluster) -> None:
-    cluster.client.follow()
-
-
-def _release(cluster: SimulatedCluster) -> None:
+def _release(deploys: Deploys, cluster: SimulatedCluster) -> None:
     """Deploy a release that breaks the flows, and wake a sleeper. `heal` reverts the release."""
-    cluster.bad_release = cluster.options.bad_release
-    cluster.note("release", f"flows {cluster.bad_release}")
-    _reload(cluster)
+    cluster.note("release", f"flows {cluster.options.bad_release}")
+    deploys.deploy(defect=cluster.options.bad_release)
     cluster.after(RESTART_MS[1], None, partial(cluster.while_faulty, partial(_skip, cluster)))
 
 

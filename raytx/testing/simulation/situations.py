@@ -59,6 +59,19 @@ class Situation(StrEnum):
     INQUIRY_UNKNOWN = "an inquiry about a vote that the log does not know"
     SNAPSHOT_IN_COMMIT = "a snapshot while a commit is being applied"
 
+    HANDOVER = "a handover with open transactions"
+    HANDOVER_OBSTACLE = "a deploy check that finds an obstacle"
+    HANDOVER_REFUSED = "a reload that is refused"
+    HANDOVER_REPEATED = "a handover that must freeze the log again"
+    KILLED_BEFORE_SWITCH = "a supervisor that is killed before the switch"
+    KILLED_AFTER_SWITCH = "a supervisor that is killed after the switch"
+    TRIAL_FAILS = "a migration that fails in its trial"
+    MIGRATION_FAILS = "a migration that fails after the handover"
+    MIGRATION_FIXED = "a deploy that fixes a failed migration"
+    SERVED_RETRIED = "served work that is retried after a restore"
+    SERVED_RESOLVED = "served work that is resolved after a restore"
+    KEY_RECOGNIZED = "a call that repeats its key from before a restore"
+
 
 @dataclass(slots=True)
 class Reached:

@@ -1,0 +1,205 @@
+"""The production `Handover` on simulated actors, with checks of what it promises."""
+
+# ruff: noqa: SLF001 - observers read the actors' state, and change none of it
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from functools import partial
+
+from raytx.orchestrator.deploy.handover import LEASE_MS, SHARD_S_MAX, Handover
+from raytx.orchestrator.deploy.record import POLL_S, START_S_MAX
+from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error
+from raytx.orchestrator.rpc.transport import service_actor
+from raytx.orchestrator.storage.place import Definitions
+from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.orchestrator.wire.runs import of_reload
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.log import SimulatedLog
+from raytx.testing.simulation.operations.releases import (
+    ON_SOME_ENTRIES,
+    PlannedMigrationError,
+    SimulatedRelease,
+)
+from raytx.testing.simulation.operations.supervisor import SimulatedCheck, SimulatedSupervisor
+from raytx.testing.simulation.place import SimulatedPlace
+from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
+from raytx.testing.simulation.situations import Situation
+
+
+def refusals(cluster: SimulatedCluster) -> dict[str, str]:
+    """Return the reason of each service that refuses to serve."""
+    actors = {
+        name: cluster.roles[name].actor for name in cluster.app.by_service if name in cluster.roles
+    }
+    return {name: one._detail for name, one in actors.items() if one._state == "refused"}
+
+
+def kill_other_runs(cluster: SimulatedCluster) -> None:
+    for process in list(cluster.processes.values()):
+        if process.run != cluster.run and process.role not in ("log", "client"):
+            cluster.crash(process, "removed")
+
+
+class SimulatedHandover(Handover[SimulatedCheck]):
+    """One attempt to deploy a release."""
+
+    def __init__(self, supervisor: SimulatedSupervisor, release: SimulatedRelease) -> None:
+        self._supervisor, self._cluster = supervisor, (cluster := supervisor.cluster)
+        super().__init__(SimulatedPlace(cluster.stores), supervisor)
+        self._old, self._new = SimulatedRelease(cluster.app, cluster.bad_release), release
+        self._old_run, self._new_run = cluster.run, of_reload(cluster.run, str(len(cluster.trace)))
+        self._roles = [*cluster.app.by_service, *cluster.shard_roles]
+        self._standbys: dict[str, SimulatedProcess] = {}
+        # The log that was last asked to hold the old run's appends, and the end of that lease.
+        self._holder: SimulatedLog | None = None
+        self._held_until_ms = 0
+
+    def attempt(self) -> str:
+        """Run the handover, and return what went wrong, or ""."""
+        self._cluster.note("handover", "begins")
+        try:
+            self.run()
+        except RaytxError as error:
+            if not self._has_switched():
+                self._cluster.reach(Situation.HANDOVER_REFUSED)
+                self._check_released()
+            return error.message
+        self._check_released()
+        return ""
+
+    def _go_on(self) -> None:
+        self._supervisor.check_alive()
+
+    def _open_check(self, progress: Callable[[str], None]) -> SimulatedCheck:
+        return SimulatedCheck(self._supervisor, self._old, self._new, progress)
+
+    def _import_app(self, checker: SimulatedCheck) -> Definitions:
+        return checker.definitions
+
+    def _create_standbys(self) -> None:
+        for role in self._roles:
+            self._standbys[role] = self._cluster.start_standby(role, self._new_run, *self._new)
+
+    def _await_standbys(self) -> None:
+        self._supervisor.step()
+        for process in self._standbys.values():
+            if process.alive and process.actor._state != "standby":
+                self._cluster.violation(Guarantee.FENCED, f"{process} starts before the handover")
+
+    def _freeze_old_shards(self, payload: bytes) -> None:
+        self._supervisor.ask(self._shards_of(self._old_run), SHARD_S_MAX, "freeze", payload)
+
+    def _freeze_new_shards(self, payload: bytes) -> None:
+        self._supervisor.ask(self._shards_of(self._new_run), SHARD_S_MAX, "freeze", payload)
+
+    def _shards_of(self, run: str) -> list[SimulatedProcess]:
+        alive = (one for one in self._cluster.processes.values() if not one.is_superseded)
+        return [one for one in alive if one.run == run and one.role.startswith("shard-")]
+
+    def _try_freeze_log(self, lease_ms: int, timeout_s: float) -> bytes | None:
+        if (log := self._cluster.log) is None:
+            return None
+        if not lease_ms:
+            self._cluster.reach(Situation.HANDOVER_REPEATED)
+        # A log that has yet to follow the previous reload ends its hold when it does.
+        self._holder = log if log.serving and log.served_run == self._old_run else None
+        self._held_until_ms = self._cluster.now_ms + LEASE_MS
+        return next(iter(self._supervisor.ask([log], timeout_s, "freeze", lease_ms)), None)
+
+    def _release_log(self) -> None:
+        self._supervisor.ask(self._current(["log"]), 0, "freeze", 0)
+
+    def _switch(self) -> None:
+        cluster = self._cluster
+        self._supervisor.step()
+        cluster.note("handover", "switches")
+        if (log := cluster.served_log()) and log.held():
+            cluster.reach(Situation.HANDOVER)
+        if self._holder is not None and self._is_log_held():
+            self._holder.sealed_until_ms[self._old_run] = self._held_until_ms
+            self._check_fits()
+        cluster.app, cluster.bad_release = self._new
+        cluster.replace_run(self._new_run, self._standbys)
+        cluster.plan(cluster.rng.between("follow", 1, RESTART_MS[1]), partial(follow, cluster))
+        self._supervisor.step()
+
+    def _has_switched(self) -> bool:
+        return self._cluster.run != self._old_run
+
+    def _kill_old_actors(self) -> None:
+        # Ray kills in the background, so the two runs can overlap.
+        cluster = self._cluster
+        for process in cluster.replaced_runs[self._old_run].values():
+            delay_ms = cluster.rng.pick("old actor's end", (0, 0, 5, 100))
+            cluster.after(delay_ms, None, partial(cluster.crash, process, "removed"))
+
+    def _wake_standbys(self, polled: Callable[[Collection[str]], None]) -> None:
+        cluster, supervisor, waiting = self._cluster, self._supervisor, self._roles
+        supervisor.ask(self._current(waiting), 0, "read_record")
+        until_s = supervisor.monotonic_s() + START_S_MAX
+        while waiting:
+            supervisor.sleep(POLL_S)
+            for name, why in refusals(cluster).items():
+                self._check_unforeseeable(name, why)
+                cluster.reach(Situation.MIGRATION_FAILS)
+                raise config_error(why)
+            if supervisor.monotonic_s() > until_s:
+                cluster.violation(Guarantee.LIVE, f"{waiting} do not serve after a reload")
+            waiting = [role for role in waiting if not cluster.is_serving(role)]
+            polled([one if one in cluster.shard_roles else service_actor(one) for one in waiting])
+
+    def _kill_other_runs(self) -> None:
+        self._supervisor.check_alive()
+        kill_other_runs(self._cluster)
+
+    def _current(self, roles: Iterable[str]) -> list[SimulatedProcess]:
+        return [self._cluster.roles[role] for role in roles if role in self._cluster.roles]
+
+    def _is_log_held(self) -> bool:
+        """Whether neither a restart nor the lease's end can have let the old run append again."""
+        log, cluster = self._holder, self._cluster
+        is_same = log is not None and log is cluster.log and log.owns_store
+        return is_same and cluster.now_ms < self._held_until_ms
+
+    def _check_fits(self) -> None:
+        """Check, without the deploy check's help, that the release breaks no open flow."""
+        if self._old.defect:
+            return
+        for txn, stored in self._cluster.stores.read_log().held().items():
+            if _is_broken_by(self._new.defect, stored):
+                text = f"a reload is accepted, although the flow of {txn} is {self._new.defect}"
+                self._cluster.violation(Guarantee.INTACT, text)
+
+    def _check_unforeseeable(self, service: str, why: str) -> None:
+        """Check that the trial saw every entry of a service whose changes all pass the log."""
+        is_in_the_data = f"{PlannedMigrationError.__name__}: {ON_SOME_ENTRIES}" in why
+        if is_in_the_data and service in self._cluster.app.serializable and self._is_log_held():
+            text = f"a migration has passed its trial, but fails on the same data: {why}"
+            self._cluster.violation(Guarantee.INTACT, text)
+
+    def _check_released(self) -> None:
+        """Check that nobody has to wait for a lease after the handover has ended."""
+        cluster = self._cluster
+        self._supervisor.sleep(POLL_S)
+        for one in self._current(["log", *cluster.shard_roles]):
+            gate = one.actor._appends if one.role == "log" else one.actor._submits._gate
+            # A process that was stopped gets its calls late, and in any order.
+            if gate.is_closed and not one.frozen and not one.continued_ms:
+                cluster.violation(Guarantee.EFFICIENT, f"{one} holds requests after a handover")
+
+
+def follow(cluster: SimulatedCluster) -> None:
+    cluster.client.follow()
+
+
+def _is_broken_by(defect: str, stored: StoredTransaction) -> bool:
+    if not defect or not stored.begun.is_flow or stored.flow is None:
+        return False
+    if defect == "missing":
+        return True
+    # The first stage of a delayed flow is its delay, for which the function has not run.
+    has_run = len(stored.flow.stages) > (stored.begun.start_ms > 0)
+    is_broken = any(one.code == ErrorCode.REPLAY for one in stored.parked)
+    return has_run and stored.decided is None and not is_broken

@@ -1,0 +1,69 @@
+"""A provider that outlives a restore, and that forgets an idempotency key after a day."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raytx.actors.runtime.operation import Call
+from raytx.orchestrator.wire.messages import Kind
+
+KEYS_KEPT_MS = 24 * 3_600_000
+
+
+class ProviderRequest(NamedTuple):
+    """A request that a provider has accepted.
+
+    `work` names what the customer pays for. Unlike the call's keys, raytx has no part in that name.
+    """
+
+    wall_ms: int
+    kind: Kind
+    call: Call
+    work: str
+
+
+class Payments:
+    """The effects of `async def` handlers: a prepare authorizes, and a commit captures."""
+
+    def __init__(self, before_restore: list[ProviderRequest]) -> None:
+        # Whether the latest authorization of each `Call.key` is captured.
+        self._is_captured: dict[str, bool] = {}
+        # The idempotency key of each piece of work that is paid or performed.
+        self._served: dict[str, str] = {}
+        self._keys: set[str] = set()
+        # Only these keys expire. The clock also skips days between two attempts of one call.
+        self._old_keys_ms: dict[str, int] = {}
+        for request in before_restore:
+            self.apply(request)
+        self._keys.clear()
+        self._old_keys_ms = {one.call.request_key: one.wall_ms for one in reversed(before_restore)}
+
+    def has_served(self, key_prefix: str) -> bool:
+        return any(key.startswith(key_prefix) for key in self._served.values())
+
+    def recognizes(self, request: ProviderRequest) -> bool:
+        """Whether the request repeats one from before the restore, whose key is still known."""
+        seen_ms = self._old_keys_ms.get(request.call.request_key)
+        return seen_ms is not None and request.wall_ms - seen_ms < KEYS_KEPT_MS
+
+    def apply(self, request: ProviderRequest) -> str:
+        """Carry a request out, and return the harm that it does, or ""."""
+        _, kind, call, work = request
+        is_repeat = call.request_key in self._keys or self.recognizes(request)
+        self._keys.add(call.request_key)
+        if is_repeat:
+            return ""
+        if kind is Kind.ROLLBACK:
+            is_captured = self._is_captured.pop(call.key, False)
+            return f"the captured payment for {work} is voided" if is_captured else ""
+        if kind is Kind.PREPARE:
+            self._is_captured[call.key] = False
+            return ""
+        if kind is Kind.COMMIT:
+            if self._is_captured.get(call.key) is not False:
+                return ""
+            self._is_captured[call.key] = True
+        if work in self._served:
+            return f"{work} is {'charged' if kind is Kind.COMMIT else 'performed'} twice"
+        self._served[work] = call.request_key
+        return ""

@@ -1,0 +1,71 @@
+"""The releases that a simulated operator deploys, some of which have a migration that fails."""
+
+from __future__ import annotations
+
+from asyncio import events
+from collections.abc import Mapping
+from copy import copy
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any, NamedTuple
+from zlib import crc32
+
+from raytx.actors.runtime.state_migrations import StateMigration
+from raytx.orchestrator.runtime.app import App
+from raytx.testing.simulation.event_loop import SimulatedLoop
+from raytx.testing.simulation.workload import released
+
+# The values of `Options.bad_migration`.
+ON_SOME_ENTRIES, IN_THE_SERVICE = "entries", "service"
+# `ON_SOME_ENTRIES` fails on one entry in this many, so that a trial may pass and the next one fail.
+_ENTRIES_PER_FAILURE = 4
+
+
+class SimulatedRelease(NamedTuple):
+    """An app, and the defect of its flows; see `Options.bad_release`."""
+
+    app: App
+    defect: str = ""
+
+    @property
+    def code(self) -> App:
+        return released(self.app, self.defect)
+
+
+class PlannedMigrationError(Exception):
+    """The simulator has made a migration fail."""
+
+
+@lru_cache(maxsize=64)
+def with_flaw(first: App, later: App, flawed_service: str = "", flaw: str = "") -> App:
+    """Return a later release of an app, in which the new migrations of one service have a flaw."""
+    services = []
+    for service in later.services:
+        known, listed = len(migrations_of(first, service.name)), migrations_of(later, service.name)
+        own = flaw if service.name == flawed_service else ""
+        changed: Any = copy(service)
+        changed.state_migrations = listed[:known] + [_edited(one, own) for one in listed[known:]]
+        services.append(changed)
+    return replace(later, services=services)
+
+
+def migrations_of(app: App, service: str) -> list[StateMigration]:
+    return list(getattr(app.by_service[service], "state_migrations", ()))
+
+
+def _edited(migration: StateMigration, flaw: str) -> StateMigration:
+    """Add a flaw. The result has no attributes, so a fixed release has the same migration."""
+
+    class Migration:
+        def __call__(self, key: str, value: Any) -> Mapping[str, Any]:
+            if _fails(flaw, f"{key} {value}"):
+                raise PlannedMigrationError(flaw)
+            return migration(key, value)
+
+    return Migration()
+
+
+def _fails(flaw: str, entry: str) -> bool:
+    if flaw == IN_THE_SERVICE:
+        return isinstance(events._get_running_loop(), SimulatedLoop)  # noqa: SLF001 - it does not raise
+    return flaw == ON_SOME_ENTRIES and crc32(entry.encode()) % _ENTRIES_PER_FAILURE == 0
