@@ -208,7 +208,10 @@ class Transaction(msgspec.Struct, eq=False):
         return {name for name, one in self.steps.items() if one.phase >= _FINISHING}
 
     def remove_step(self, name: str) -> None:
-        self.counts.add(self.steps.pop(name), -1)
+        progress = self.steps.pop(name)
+        # Even a step that has voted may be waiting, for the answer to a repeated prepare.
+        progress.stop_awaiting()
+        self.counts.add(progress, -1)
 
     def count_logged_votes(self, change: int) -> None:
         self.counts.votes_in_log += change

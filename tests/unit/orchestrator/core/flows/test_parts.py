@@ -9,6 +9,7 @@ from pydantic import BaseModel
 
 from raytx import Abort, Flow, StepError, StepFailed
 from raytx.actors.runtime.quantities import AMOUNT_MAX
+from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import Kind
 from unit.actors.scripted_services import Script
@@ -410,3 +411,21 @@ def test_a_slow_transaction_does_not_delay_those_that_share_no_key_with_it():
     bench.submit(both=["left: add tea 1; add milk 1"], milk=["left: add milk 1"])
     bench.wait(1_100)
     assert (bench.said("both"), bench.said("milk")) == (None, [])
+
+
+def test_a_part_that_ends_while_a_prepare_is_repeated_leaves_no_step_counted_as_waiting():
+    async def function(tx, _):
+        await tx.gather(step(tx, "left: put a 1", name="a"), step(tx, "left: put b 1", name="b"))
+        await tx.sleep(timedelta(days=1))
+
+    bench, delayed = bench_of(function), []
+    # The second prepare overtakes the first, and the vote on its copy overtakes the first vote.
+    bench.holds = lambda command: command.step == "a" and command.stores_vote
+    bench.submit("it", it=[])
+    bench.loses = lambda reply: reply.step == "a" and not delayed.append(reply)
+    bench.release()
+    copy = Effects()
+    copy.commands["left"] += [one for _, one in bench.sent if one.step == "b"][-1:]
+    bench.run(copy)
+    bench.run(bench.core.receive(delayed[-1:], bench.now_ms))
+    assert (bench.core.open_count, bench.core.service_limits.services["left"].waiting) == (0, 0)
