@@ -19,6 +19,7 @@ from raytx.cli.options import Json, option
 from raytx.cli.output import EXIT_BAD, print_plain
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl, find_url, has_password, is_url
+from raytx.orchestrator.storage.system import processor_count
 
 if TYPE_CHECKING:
     from raytx.testing.run_all import CheckPlan, Results
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 PARTS = ("contract", "sweep", "simulator")
 # The seconds between progress reports when stderr is not a terminal.
 PROGRESS_S = 60.0
+WORKERS_MAX = 64
 
 Target = Annotated[
     str,
@@ -51,6 +53,9 @@ class Effort:
     first_seed: Annotated[
         int, typer.Option(min=0, help="First seed; a seed always gives the same schedule.")
     ] = 0
+    variation: Annotated[
+        str, option("FORKS", "Vary the first seed's schedule, as a replay command specifies.")
+    ] = ""
     pairs: Annotated[
         str, typer.Option(help="Pairs of crashes to try for each outcome: a number, or all.")
     ] = "200"
@@ -58,8 +63,13 @@ class Effort:
         ",".join(PARTS)
     )
     workers: Annotated[
-        int, typer.Option(min=1, max=64, help="Processes that run schedules in parallel.")
-    ] = 1
+        int | None,
+        typer.Option(
+            min=1,
+            max=WORKERS_MAX,
+            help="Processes that run schedules; by default one per core, or 1 with --postgres.",
+        ),
+    ] = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,12 +118,13 @@ def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False
         effort.minutes,
         _pairs(effort.pairs),
         _parts(effort.only),
-        effort.workers,
+        effort.workers or (1 if setup.postgres else min(processor_count(), WORKERS_MAX)),
         setup.disk,
         _database(setup.postgres, on_disk=setup.disk),
         setup.ignore_key or (),
         setup.ignore_attribute or (),
         setup.schema,
+        effort.variation,
     )
     with interrupted_by_sigterm():
         results = _run(plan)
@@ -128,7 +139,7 @@ def _run(plan: CheckPlan) -> Results:
     from raytx.testing.run_all import run_all  # noqa: PLC0415
 
     err = Console(emoji=False, stderr=True)
-    seeds = f"seeds {plan.first_seed} to {plan.first_seed + plan.seeds - 1}"
+    seeds = f"{plan.seeds:,} schedules from seed {plan.first_seed}"
     budget = f"{plan.minutes:g} minutes" if plan.minutes else seeds
     heading = f"{plan.target}: {', '.join(plan.parts)}"
     if "simulator" in plan.parts:

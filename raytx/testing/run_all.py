@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 import time
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from concurrent.futures import ProcessPoolExecutor
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import import_module
-from itertools import islice, product, starmap
-from multiprocessing import get_context
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -39,16 +34,27 @@ from raytx.testing.contract.check import check_app, services_of
 from raytx.testing.contract.events import bodies_of
 from raytx.testing.contract.report import ContractReport
 from raytx.testing.simulation.crash_sweep import SweepReport, TrialResult, sweep
+from raytx.testing.simulation.fault_options import forks_of
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.schedule import Run
-from raytx.testing.simulation.simulator import Explored, OpeningError, Simulator, explore, tell
+from raytx.testing.simulation.search import (
+    BATCH,
+    Batch,
+    Case,
+    Search,
+    by_count,
+    by_time,
+    run_cases,
+    run_searches,
+)
+from raytx.testing.simulation.simulator import Explored, OpeningError, Simulator, tell
 from raytx.testing.simulation.workload import Workload, flows_of
 from raytx.testing.simulation.world import ViolationError
 
-T = TypeVar("T")
-# The number of schedules per job. It is small, so that progress is visible and all workers stay
-# busy.
-CHUNK = 50
+# The search in a saga ends after this many failing schedules. A common bug fails most of them.
+FAILURES_MAX = 5
+# Each batch of schedules on PostgreSQL creates a schema, so these batches are larger.
+POSTGRES_BATCH = 50
 # This callback receives a saga's name and a line that describes the progress of its test.
 Progress = Callable[[str, str], None]
 
@@ -73,6 +79,7 @@ class CheckPlan:
     ignore_keys: Sequence[str] = ()
     ignore_attributes: Sequence[str] = ()
     schema: Path | None = None
+    variation: str = ""
 
 
 @dataclass(slots=True)
@@ -82,8 +89,9 @@ class Results:
     contracts: list[ContractReport] = field(default_factory=list)
     sweeps: dict[str, SweepReport] = field(default_factory=dict)
     explored: dict[str, Explored] = field(default_factory=dict)
-    # The saga and the schedule of the first violation, reduced to as few faults as possible.
-    shrunk: tuple[str, Run] | None = None
+    # The saga and the schedule of each distinct violation, reduced to few faults. The
+    # case repeats the original schedule.
+    shrunk: list[tuple[str, Run, Case]] = field(default_factory=list)
     elapsed_s: dict[str, float] = field(default_factory=dict)
     # The tracebacks of exceptions in the app's code, whether or not they made a check fail.
     tracebacks: Tracebacks = field(default_factory=dict)
@@ -92,7 +100,7 @@ class Results:
     def ok(self) -> bool:
         return (
             all(report.ok for report in self.contracts)
-            and self.shrunk is None
+            and not self.shrunk
             and all(report.violation is None for report in self.sweeps.values())
         )
 
@@ -138,7 +146,7 @@ def find_sagas(plan: CheckPlan) -> tuple[App, str, list[str]]:
 
 
 def run_all(plan: CheckPlan, progress: Progress = lambda _saga, _line: None) -> Results:
-    """Run a plan, up to the first violation that the sweep or the simulator finds.
+    """Run a plan. The schedules run only if the contract check and the sweep find nothing.
 
     Raises:
         DefiniteError: E_CONFIG or E_SAGA_DEFINITION; E_SERVICE_ERROR if the app's code raised
@@ -172,6 +180,7 @@ def _app_errors_reported(plan: CheckPlan) -> Iterator[Tracebacks]:
 def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     app, path, names = find_sagas(plan)
     _check_database_options(plan, app)
+    forks_of(plan.variation)
     for flow in flows_of(app):
         for event in flow.events if flow.name in names else ():
             # Fail early if an event has no sample bodies, because every wait for it would merely
@@ -235,61 +244,36 @@ def _check_contracts(plan: CheckPlan, app: App, sagas: list[str]) -> list[Contra
 def _run_schedules(
     plan: CheckPlan, path: str, sagas: list[str], progress: Progress, results: Results
 ) -> None:
-    chunks = _chunks(plan, sagas, results.explored)
-    for saga, found, tracebacks in _map(partial(_explore_seeds, plan, path), chunks, plan.workers):
-        results.tracebacks.update(tracebacks)
-        explored = results.explored.setdefault(saga, Explored())
-        explored.add(found)
+    first, services = Case(plan.first_seed, plan.variation), load_app(path).by_service
+    searches = {Search(partial(_run_batch, plan, path, one), first, services): one for one in sagas}
+    batch = POSTGRES_BATCH if plan.postgres else BATCH
+    if plan.minutes:
+        turns = by_time([*searches], plan.minutes, batch, FAILURES_MAX)
+    else:
+        turns = by_count([*searches], plan.seeds, batch, FAILURES_MAX)
+    for search in run_searches(turns, plan.workers):
+        saga = searches[search]
+        results.tracebacks.update(search.tracebacks)
+        explored = results.explored[saga] = search.explored
         rate = f"{_rate(explored):,.0f} per CPU second"
         progress(
             saga, f"{saga}: {explored.schedules:,} schedules, {rate}, {explored.faults:,} faults"
         )
-        if found.violation is not None:
-            with _simulator(plan, path, saga) as simulator:
-                results.shrunk = (saga, simulator.shrink(found.violation))
-            return
+    # Sagas that share a service may all have found the same violation.
+    found = {
+        kind: (saga, run)
+        for search, saga in reversed(searches.items())
+        for kind, run in search.findings.items()
+    }
+    for saga, run in found.values():
+        progress(saga, f"{saga}: shrinking the schedule of seed {run.seed}")
+        with _simulator(plan, path, saga) as simulator:
+            results.shrunk.append((saga, simulator.shrink(run), Case.of(run)))
 
 
-def _chunks(
-    plan: CheckPlan, sagas: list[str], explored: Mapping[str, Explored]
-) -> Iterator[tuple[str, range]]:
-    """Alternate between the sagas until the seeds or the time run out."""
-    if not plan.minutes:
-        seeds = range(plan.first_seed, plan.first_seed + plan.seeds)
-        for start, saga in product(range(0, plan.seeds, CHUNK), sagas):
-            yield saga, seeds[start : start + CHUNK]
-        return
-    until_s = time.monotonic() + plan.minutes * 60
-    starts = dict.fromkeys(sagas, plan.first_seed)
-    while sagas and time.monotonic() < until_s:
-        # Give each saga the same CPU time, without waiting for another saga's first results.
-        spent_s = {saga: explored[saga].cpu_s if saga in explored else 0.0 for saga in sagas}
-        saga = min(sagas, key=lambda one: (spent_s[one], starts[one]))
-        yield saga, range(starts[saga], starts[saga] + CHUNK)
-        starts[saga] += CHUNK
-
-
-def _map(function: Callable[..., T], jobs: Iterator[tuple[Any, ...]], workers: int) -> Iterator[T]:
-    """Like `starmap`, but in worker processes.
-
-    `Executor.map` is not used, because it would consume all jobs at once.
-    """
-    if workers == 1:
-        yield from starmap(function, jobs)
-        return
-    # The workers print to stderr, because stdout is reserved for the report.
-    with ProcessPoolExecutor(workers, get_context("spawn"), os.dup2, (2, 1)) as pool:
-        waiting = deque(pool.submit(function, *job) for job in islice(jobs, 2 * workers))
-        while waiting:
-            yield waiting.popleft().result()
-            waiting.extend(pool.submit(function, *job) for job in islice(jobs, 1))
-
-
-def _explore_seeds(
-    plan: CheckPlan, path: str, saga: str, seeds: range
-) -> tuple[str, Explored, Tracebacks]:
+def _run_batch(plan: CheckPlan, path: str, saga: str, cases: list[Case]) -> Batch:
     with _app_errors_reported(plan) as tracebacks, _simulator(plan, path, saga) as simulator:
-        return saga, explore(simulator, seeds), tracebacks
+        return replace(run_cases(simulator.vary, cases, FAILURES_MAX), tracebacks=tracebacks)
 
 
 @contextmanager
@@ -343,7 +327,8 @@ def render(plan: CheckPlan, done: Results) -> RenderableType:
         row("sweep", name, "", _outcomes(swept), 1 if swept.violation else 0)
     for name, explored in done.explored.items():
         schedules = f"{explored.schedules:,} schedules"
-        row("simulator", name, schedules, _explored(explored), 1 if explored.violation else 0)
+        found = sum(saga == name for saga, _, _ in done.shrunk) or int(bool(explored.violation))
+        row("simulator", name, schedules, _explored(explored), found)
     notes = [f"note: {r.service}: {note}" for r in done.contracts if r.ok for note in r.notes]
     lines = [*notes, *_violations(plan, done), *_with_headings(done.tracebacks)]
     return Group(table, *map(Text, lines))
@@ -376,6 +361,8 @@ def to_json(plan: CheckPlan, done: Results) -> dict[str, Any]:
                 "committed": e.committed,
                 "aborted": e.aborted,
                 "faults": e.faults,
+                "situations": dict(e.reached.situations),
+                "share_under_faults": e.reached.shares(),
                 "cpu_s": round(e.cpu_s, 1),
                 "schedules_per_s": round(_rate(e), 1),
                 "ok": e.violation is None,
@@ -408,6 +395,7 @@ def _outcomes(swept: SweepReport) -> str:
 def _explored(e: Explored) -> str:
     return (
         f"{_rate(e):,.0f} per CPU second; {len(e.traces):,} distinct traces; {e.faults:,} faults; "
+        f"{len(e.reached.situations)} kinds of rare situation; "
         f"{e.committed:,} committed, {e.aborted:,} aborted; {e.idle:,} had no outcome or no fault "
         "and are not counted"
     )
@@ -423,10 +411,9 @@ def _violations(plan: CheckPlan, done: Results) -> list[str]:
                 f"{name}, crash sweep: {swept.violation.trial} {where}\n"
                 f"{_failure(swept.violation)}\n{_replay(plan, options)}"
             )
-    if done.shrunk is not None:
-        name, run = done.shrunk
+    for name, run, case in done.shrunk:
         disk = " --disk" if plan.on_disk else ""
-        options = f"--only simulator --first-seed {run.seed} --seeds 1{disk}"
+        options = f"--only simulator {case.flags} --seeds 1{disk}"
         violations.append(
             f"{name}, seed {run.seed}: {run.options}\n"
             f"with the faults {run.fired}\n{_failure(run)}\n{_replay(plan, options)}"

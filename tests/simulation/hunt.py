@@ -23,7 +23,7 @@ ON_DISK_EVERY = 32
 
 
 def report(run: Run, *, on_disk: bool = False) -> str:
-    command = _replay(run)
+    command = replay_command(run)
     run = simulator(on_disk=on_disk).shrink(run)
     inputs = {(one.key, one.saga, decode_plain(one.input)["number"]) for one in run.submits}
     plans = [f"{key}, {saga}: {plan_of(saga, number)}" for key, saga, number in sorted(inputs)]
@@ -31,8 +31,8 @@ def report(run: Run, *, on_disk: bool = False) -> str:
     return "\n".join([tell(run.trace), *plans, faults, ": ".join(run.violation or ()), command])
 
 
-def _replay(run: Run) -> str:
-    flags = Case(run.seed, run.options.variation).flags
+def replay_command(run: Run) -> str:
+    flags = Case.of(run).flags
     return f"replay: python -m tests.simulation.hunt {flags} --minutes 0"
 
 
@@ -66,7 +66,7 @@ def hunt(
         for run in list(search.findings.values())[told:]:
             told += 1
             print(f"seed {run.seed} fails after {found.cpu_s:.0f} CPU s:", ": ".join(run.violation))
-            print(_replay(run), flush=True)
+            print(replay_command(run), flush=True)
         if told and not keep_going:
             break
     print(found.reached)

@@ -16,6 +16,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from multiprocessing import get_context
 from typing import NamedTuple
 
@@ -43,6 +44,10 @@ class Case(NamedTuple):
     seed: int
     variation: str = ""
 
+    @classmethod
+    def of(cls, run: Run) -> Case:
+        return cls(run.seed, run.options.variation)
+
     @property
     def flags(self) -> str:
         """The options with which a command repeats this schedule."""
@@ -68,7 +73,9 @@ class Batch:
     tracebacks: Tracebacks = field(default_factory=dict)
 
 
-def run_cases(run_one: Callable[[int, str], Run], cases: Iterable[Case]) -> Batch:
+def run_cases(
+    run_one: Callable[[int, str], Run], cases: Iterable[Case], failures_max: float = inf
+) -> Batch:
     batch, began_s = Batch(), time.process_time()
     for case in cases:
         run = run_one(*case)
@@ -77,6 +84,8 @@ def run_cases(run_one: Callable[[int, str], Run], cases: Iterable[Case]) -> Batc
             batch.passed.append(_Example(len(run.trace), case, run.moments))
         else:
             batch.failed.append(run)
+        if len(batch.failed) >= failures_max:
+            break
     batch.explored.cpu_s = time.process_time() - began_s
     return batch
 
@@ -107,7 +116,7 @@ class Search:
         self._unlearned: deque[list[_Example]] = deque()
         # For each kind of event, the schedules that reached it or were varied because of it.
         self._effort = Counter[str]()
-        self._examples: dict[str, deque[_Example]] = {}
+        self._examples: dict[str, list[_Example]] = {}
 
     @property
     def is_ready(self) -> bool:
@@ -144,11 +153,15 @@ class Search:
         return guarantee, *[one for one in words if one not in self._names][:_WORDS_COMPARED]
 
     def _learn(self, examples: Sequence[_Example]) -> None:
+        """Keep a few recent and short examples of each kind of event."""
         self._learned += 1
         for example in examples:
             for event in example.moments:
                 self._effort[event] += 1
-                self._examples.setdefault(event, deque(maxlen=_EXAMPLES_MAX)).append(example)
+                kept = self._examples.setdefault(event, [])
+                kept.append(example)
+                if len(kept) > _EXAMPLES_MAX:
+                    kept.remove(max(kept[:3], key=lambda one: one.cost))
 
     def _new(self) -> Case:
         case, self._next = self._next, Case(self._next.seed + 1)
@@ -157,10 +170,14 @@ class Search:
     def _varied(self) -> Case:
         """Choose a rare kind of event, and fork a short schedule where that event occurred."""
         draw = self._random
-        weights = [1 / (effort * effort) for effort in self._effort.values()]
+        costs = (
+            effort * min(one.cost for one in self._examples[event])
+            for event, effort in self._effort.items()
+        )
+        weights = [1 / (cost * cost) for cost in costs]
         (event,) = draw.choices(list(self._effort), weights)
         self._effort[event] += 1
-        _, case, moments = min(draw.choices(self._examples[event], k=3), key=lambda one: one.cost)
+        _, case, moments = min(draw.choices(self._examples[event], k=4), key=lambda one: one.cost)
         at_ms = max(draw.choice(moments[event]) - draw.choice(_EARLIER_MS), 0)
         return Case(case.seed, with_fork(case.variation, at_ms, draw.randrange(1, 10_000)))
 
@@ -192,17 +209,19 @@ def run_searches(turns: Iterable[tuple[Search, int]], workers: int = 1) -> Itera
 
 
 def by_count(
-    searches: Sequence[Search], schedules: int, batch: int = BATCH
+    searches: Sequence[Search], schedules: int, batch: int = BATCH, failures_max: float = inf
 ) -> Iterator[tuple[Search, int]]:
-    """Give each search turns for a number of schedules."""
+    """Give each search turns for a number of schedules, unless too many of them fail."""
     for start in range(0, schedules, batch):
-        yield from ((search, min(batch, schedules - start)) for search in searches)
+        count = min(batch, schedules - start)
+        yield from ((one, count) for one in searches if one.failures < failures_max)
 
 
 def by_time(
-    searches: Sequence[Search], minutes: float, batch: int = BATCH
+    searches: Sequence[Search], minutes: float, batch: int = BATCH, failures_max: float = inf
 ) -> Iterator[tuple[Search, int]]:
     """Give the searches equal shares of CPU time until the time is up."""
     until_s = time.monotonic() + minutes * 60
     while searches and time.monotonic() < until_s:
         yield min(searches, key=lambda one: (one.explored.cpu_s, one.started)), batch
+        searches = [one for one in searches if one.failures < failures_max]

@@ -1,0 +1,114 @@
+"""Aimed faults, variations, and the search that chooses them."""
+
+import json
+import shlex
+from dataclasses import replace
+from functools import partial
+from unittest.mock import patch
+
+import pytest
+from typer.testing import CliRunner
+
+from raytx.cli.main import cli
+from raytx.orchestrator.rpc import batching
+from raytx.testing import Options, Simulator, Workload
+from raytx.testing.simulation import schedule, search
+from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.schedule import Run
+from raytx.testing.simulation.search import Case, Search, by_count, run_cases, run_searches
+from simulation.trips import app
+
+
+@pytest.fixture
+def trips() -> Simulator:
+    return Simulator(Workload(app, "book_trip"))
+
+
+def made_up(seed: int, variation: str, violation: tuple[str, str] | None = None) -> Run:
+    """Return a run without simulating it. Only seed 3 has a rare event."""
+    moments = {"common": [10]} | ({"rare": [700]} if (seed, variation) == (3, "") else {})
+    trace, options = [(seed, variation, "")], Options(variation=variation)
+    return Run(seed, options, [], 0, 0, True, trace, violation, moments=moments)
+
+
+def searched(run_one, schedules: int, workers: int = 1) -> Search:
+    found = Search(partial(run_cases, run_one), Case(0), ["left", "right"])
+    list(run_searches(by_count([found], schedules), workers))
+    return found
+
+
+def test_faults_strike_at_messages_records_and_syncs(trips) -> None:
+    options = Options(strikes=0.3, delays=0.5, late_ms=400)
+    struck = {kind for seed in range(12) for kind, _ in trips.run(seed, options).fired}
+    for part in ("sending PREPARE", "receiving ", "Begun", "write and sync", "late "):
+        assert any(part in kind for kind in struck), part
+
+
+def test_faults_last_until_the_work_has_ended(trips) -> None:
+    runs = (trips.run(0, Options(phase_ms=1, overtime_ms=ms)) for ms in (0, 60_000))
+    assert [run.reached.shares() for run in runs] == [{"commits": 0}, {"commits": 1}]
+
+
+def test_random_limits_are_listed_as_faults_and_restored(trips) -> None:
+    usual = batching.BATCH_MAX
+    assert ("small batching.BATCH_MAX", 1) in trips.run(0, Options(random_limits=1.0)).fired
+    assert usual == batching.BATCH_MAX
+
+
+def test_a_variation_departs_from_its_schedule_only_at_its_fork(trips) -> None:
+    options = Options(transactions=2, delay_ms=30)
+    plain, varied = (trips.run(1, replace(options, variation=one)) for one in ("", "90:5"))
+    fork = varied.trace.index((90, "variation", "5"))
+    assert varied.trace[:fork] == plain.trace[:fork]
+    assert varied.trace[fork + 1 :] != plain.trace[fork:]
+    assert varied.fired == [("variation", 1)]
+    assert trips.run(1, varied.options).digest == varied.digest
+
+
+def test_most_variations_go_to_the_schedule_with_a_rare_event() -> None:
+    cases = []
+    searched(lambda *case: cases.append(case) or made_up(*case), 100)
+    varied = [seed for seed, variation in cases if variation]
+    assert len(set(cases)) == 100
+    assert varied.count(3) > len(varied) / 2 > 10
+
+
+def test_the_search_goes_on_and_keeps_one_run_of_each_violation() -> None:
+    texts = {1: "left lost key 'a' of 01f", 2: "right lost key 'b' of 02e", 15: "left hangs"}
+
+    def run_one(seed: int, variation: str) -> Run:
+        return made_up(seed, variation, ("K", texts[seed]) if seed in texts else None)
+
+    found = searched(run_one, 30)
+    assert ([run.seed for run in found.findings.values()], found.failures) == ([1, 15], 3)
+
+
+def test_the_number_of_workers_does_not_change_the_schedules() -> None:
+    one, two = (searched(made_up, 2 * search.IN_PROCESS, workers) for workers in (1, 2))
+    assert one.explored.traces == two.explored.traces
+
+
+def test_a_short_search_starts_no_processes() -> None:
+    with patch.object(search, "ProcessPoolExecutor") as pool:
+        searched(made_up, search.IN_PROCESS, workers=8)
+    pool.assert_not_called()
+
+
+def test_the_printed_command_repeats_a_violation_of_a_varied_schedule() -> None:
+    def findings(cluster):
+        return [(Guarantee.KEPT, "it was varied")] * bool(cluster.options.variation)
+
+    def violation(command: str) -> str:
+        result = CliRunner().invoke(cli, [*shlex.split(command), "--json"])
+        (text,) = json.loads(result.stdout)["violations"]
+        return text
+
+    with patch.object(schedule, "findings", findings), patch("raytx.testing.run_all.BATCH", 1):
+        text = violation("test simulation.trips:book_trip --only simulator --seeds 6")
+        assert violation(text.partition("replay: raytx ")[2]) == text
+
+
+def test_a_malformed_variation_is_refused() -> None:
+    result = CliRunner().invoke(cli, ["test", "simulation.trips:app", "--variation", "7"])
+    assert result.exit_code == 2
+    assert "variation: '7' is not of the form" in result.stderr
