@@ -59,6 +59,7 @@ DAY_MS = 24 * 3_600_000
 DOWNTIMES_MS = (0,) * 28 + (60_000, DAY_MS // 2, 2 * DAY_MS, 50 * DAY_MS)
 # The numbers of one block share a style, so that a schedule's transactions resemble each other.
 BLOCK = 100
+RUSHES = (4, 6, 8) * 16 + (12, 16) * 3 + (24, 64)
 
 
 class Input(BaseModel):
@@ -363,17 +364,17 @@ class GeneratedWorkload(Workload):
 
     def draw(self, rng: SeededRandom) -> Options:
         options, crowds = super().draw(rng), (1, 2, 2, 3, 3, 3, 4, 4, 6)
-        if rng.between("rush", 0, 4) == 0:
+        if rng.between("rush", 0, 5) == 0:
             # Long chains need few shards, no early aborts and few other faults.
             fault = rng.pick("in the rush", ({"lose": 0.2}, {"crash": 0.01}, {"shards": 2}))
             rush = Options(
                 spread_ms=100, delay_ms=30, late_ms=400, snapshots=3, signal=1.0, **fault
             )
-            options, crowds = with_aim(rush, rng), (4, 6, 8) * 8 + (12, 16) * 3 + (24, 64)
-        elif not options.calm and rng.between("few slots", 0, 7) == 0:
+            options, crowds = replace(with_aim(rush, rng), spread_ms=100), RUSHES
+        elif not options.calm and rng.between("few slots", 0, 9) == 0:
             # The lanes of after-commit steps and the quota of woken flows shrink with the slots.
             options = replace(options, open_max=min(options.open_max, 8), random_limits=0.8)
-            options, crowds = replace(options, transient=0.5, hang=0.5), (4, 6, 8)
+            options, crowds = replace(options, transient=1.0, spread_ms=0), (4, 6, 8)
         return replace(
             options,
             transactions=rng.pick("crowd", crowds),

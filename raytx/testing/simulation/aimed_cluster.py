@@ -7,7 +7,7 @@ each time that it occurs, so a rare kind gets nearly as many faults as a common 
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable
 from functools import partial
 
@@ -27,6 +27,7 @@ _AFTER_MS = (0, 0, 0, 2, 5, 30, 300)
 _LENGTHS_MS = (30, 400, 2_000, 4_000)
 # A variation strikes at one of this many events after its fork.
 _FORK_EVENTS = (1, 1, 2, 3, 5, 8, 13, 21)
+_BUSY_EVENTS = 24
 
 
 class AimedCluster(SimulatedCluster):
@@ -46,6 +47,8 @@ class AimedCluster(SimulatedCluster):
         self.interferences: list[Callable[[], None]] = [self._age]
         self._probes = Probes(self)
         self._seen = Counter[str]()
+        # The roles that took part in the latest events, which are the ones worth harming.
+        self._busy = deque[str](maxlen=_BUSY_EVENTS)
         # The planned faults that an event may bring forward.
         self._pending: list[Callable[[], None]] = []
         for at_ms, salt in forks_of(options.variation):
@@ -121,6 +124,7 @@ class AimedCluster(SimulatedCluster):
 
     def _pass(self, event: str, when: str, process: SimulatedProcess) -> None:
         """Pass an event. A strike either crashes the process just before it, or follows it."""
+        self._busy.append(process.role)
         if not self._is_struck(event):
             return
         may_crash = process is self._running and process.role != "client"
@@ -141,7 +145,9 @@ class AimedCluster(SimulatedCluster):
     def _strike(self, event: str, process: SimulatedProcess | None) -> None:
         """Harm the event's process, another one, or both, and possibly interfere as well."""
         rng, choice = self.rng, f"strike {event}"
-        others = [one for one in self.roles.values() if one is not process]
+        others = [
+            one for one in self.roles.values() if one is not process and one.role in self._busy
+        ]
         other = rng.pick(choice, others) if others else None
         blows = (self.crash, self._lose_power, self._stall, self._replace, self._isolate)
         faults: list[Callable[[], None]] = [

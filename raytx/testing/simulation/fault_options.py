@@ -287,7 +287,15 @@ def with_aim(options: Options, rng: SeededRandom) -> Options:
     if not rng.between("aimed", 0, 7):
         return options
     # Under all of these at once, few transactions would get far enough to meet a rare event.
-    harsh = (*_FAULTS, "deadline_ms", "cancel", "decline", "slow_disk_ms")
+    harsh = (
+        *_FAULTS,
+        "deadline_ms",
+        "cancel",
+        "decline",
+        "slow_disk_ms",
+        "attempts_max",
+        "breaker_failures",
+    )
     plain = Options()
     spared = {name: getattr(plain, name) for name in harsh if rng.between(f"spare {name}", 0, 2)}
     return replace(
@@ -296,6 +304,9 @@ def with_aim(options: Options, rng: SeededRandom) -> Options:
         strikes=rng.pick("strikes", (0.02, 0.05, 0.1)),
         delays=rng.pick("delays", (0.0, 0.1, 0.3, 0.6)),
         retention_ms=rng.pick("short retention", (options.retention_ms, 1_000)),
+        # Later transactions bring the services a watermark that has passed the earlier ones.
+        spread_ms=rng.pick("long spread", (options.spread_ms, options.spread_ms, 4_000)),
+        snapshots=min(options.snapshots, 2),
         # The calm phase expects the timing of the usual periods.
         random_limits=0.0 if options.calm else rng.pick("random limits", (0.0, 0.2, 0.5)),
     )

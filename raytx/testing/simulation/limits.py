@@ -96,7 +96,7 @@ def limits_of(options: Options, rng: SeededRandom) -> Iterator[None]:
     for module, name, least in (*_SMALL_LIMITS, *_OTHER_LIMITS):
         kind = f"small {module.__name__.rpartition('.')[2]}.{name}"
         if rng.hits(kind, options.random_limits):
-            limits.append((module, name, least * rng.pick(kind, (1, 1, 2, 3))))
+            limits.append((module, name, least * rng.pick(kind, (1, 1, 1, 1, 2, 3))))
     before = [getattr(module, name) for module, name, _ in limits]
     for module, name, value in limits:
         setattr(module, name, value)

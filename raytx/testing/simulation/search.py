@@ -24,12 +24,15 @@ from raytx.orchestrator.app_code.user_code import Tracebacks
 from raytx.testing.simulation.fault_options import with_fork
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.simulator import Explored
+from raytx.testing.simulation.situations import Situation
 
 BATCH = 10
 # A search starts worker processes only after this many schedules, since a short one would not gain.
 IN_PROCESS = 200
 VARIED_SHARE = 0.5
 _EXAMPLES_MAX = 8
+# A rare situation deserves more variations than an equally rare kind of message.
+_NAMED = frozenset(Situation)
 _UNSEEN_BATCHES_MAX = 128
 # How long before its event a variation forks. An earlier fork may also change what led to it.
 _EARLIER_MS = (0, 0, 0, 0, 5, 50, 500)
@@ -171,7 +174,7 @@ class Search:
         """Choose a rare kind of event, and fork a short schedule where that event occurred."""
         draw = self._random
         costs = (
-            effort * min(one.cost for one in self._examples[event])
+            effort * min(one.cost for one in self._examples[event]) * (1 if event in _NAMED else 2)
             for event, effort in self._effort.items()
         )
         weights = [1 / (cost * cost) for cost in costs]
