@@ -10,7 +10,7 @@ from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.locking.locks import Entry, LockTable
 from raytx.actors.runtime.state import encode_quantity
 from raytx.orchestrator.wire.messages import Command, Kind, LockWait, Reply, Status
-from raytx.testing.simulation.needless_waits import NEEDLESS_WAIT, NeedlessWait, WaitCheck
+from raytx.testing.simulation.needless_waits import EXPECTED, NeedlessWait, WaitCheck
 from simulation.planted import is_found, small_runs
 
 
@@ -39,7 +39,7 @@ def test_a_planted_wait_is_found(owner, name, wrong, why) -> None:
 
 def test_an_expected_wait_is_counted_but_is_no_finding() -> None:
     runs = small_runs(transactions=6, mix=1.0)
-    run = next(run for run in runs if any(what == NEEDLESS_WAIT for _, what, _ in run.trace))
+    run = next(run for run in runs if run.reached.situations.keys() & EXPECTED.values())
     assert run.violation is None
 
 

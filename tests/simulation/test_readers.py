@@ -8,6 +8,7 @@ from raytx.actors.runtime import settled_state
 from raytx.orchestrator.client.changes import Change, Changes
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log import commits, positions
+from simulation.generated import simulator
 from simulation.planted import is_found, small_runs
 
 
@@ -48,5 +49,6 @@ def test_a_follower_whose_position_has_expired_goes_on_from_an_export() -> None:
     for run in small_runs(feed_reads=1, retention_ms=1_000, spread_ms=5_000, phase_ms=100):
         assert run.violation is None
         if any(who == ErrorCode.POSITION_EXPIRED for _, _, who in run.trace):
+            assert simulator().run(run.seed, run.options).digest == run.digest
             return
     pytest.fail("no position has expired")

@@ -19,10 +19,9 @@ from raytx.actors.runtime.state import decode_value
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
 from raytx.testing.simulation.footprints import Footprint
+from raytx.testing.simulation.situations import Situation
 
 Committed = Callable[[str], bytes | None]
-# The name under which a trace shows an expected needless wait.
-NEEDLESS_WAIT = "needless wait"
 
 
 class NeedlessWait(StrEnum):
@@ -36,7 +35,11 @@ class NeedlessWait(StrEnum):
 
 
 # A take that may not fit reads its key, which causes these waits. They are only counted.
-EXPECTED = frozenset({NeedlessWait.CANNOT_FIT, NeedlessWait.FITS, NeedlessWait.FITS_BESIDE_HOLD})
+EXPECTED = {
+    NeedlessWait.CANNOT_FIT: Situation.WAIT_CANNOT_FIT,
+    NeedlessWait.FITS: Situation.WAIT_FITS,
+    NeedlessWait.FITS_BESIDE_HOLD: Situation.WAIT_BESIDE_HOLD,
+}
 
 
 @dataclass(slots=True)

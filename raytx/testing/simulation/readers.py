@@ -22,6 +22,7 @@ from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.isolation import TakenExport, differences_of_export
 from raytx.testing.simulation.place import SimulatedPlace
+from raytx.testing.simulation.situations import Situation
 
 # The delays between a decision and a read. The short ones come before the services apply it.
 _READ_AFTER_MS = (0, 0, 2, 30, 300, 3_000)
@@ -69,6 +70,8 @@ class Exporter:
                 raise
             states = {name: _load(target / one.file) for name, one in made.services.items()}
         cluster.note("export", f"at position {made.position}")
+        if cluster.applied.keys() - cluster.ended.keys():
+            cluster.reach(Situation.EXPORT_IN_COMMIT)
         # The log has crashed before its sync, so a power cut could still lose this position.
         if made.position <= cluster.stores.last_durable:
             self.taken.append(TakenExport(cluster.app, made.position, made.changes_after, states))
@@ -119,6 +122,7 @@ class Follower:
         except DefiniteError as error:
             cluster.note("feed", str(error.code))
             if error.code == ErrorCode.POSITION_EXPIRED:
+                cluster.reach(Situation.POSITION_EXPIRED)
                 self._start_from_export()
             elif error.code == ErrorCode.POSITION_LOST:
                 self._go_back(error.message.rpartition(" ")[2])

@@ -59,6 +59,12 @@ class Situation(StrEnum):
     INQUIRY_UNKNOWN = "an inquiry about a vote that the log does not know"
     SNAPSHOT_IN_COMMIT = "a snapshot while a commit is being applied"
 
+    POSITION_EXPIRED = "a follower of the feed whose position has expired"
+    EXPORT_IN_COMMIT = "an export while a commit is being applied"
+    WAIT_CANNOT_FIT = "a needless wait (expected) of a take that cannot fit"
+    WAIT_FITS = "a needless wait (expected) of a take that fits"
+    WAIT_BESIDE_HOLD = "a needless wait (expected) of a take beside a resumed hold"
+
     HANDOVER = "a handover with open transactions"
     HANDOVER_OBSTACLE = "a deploy check that finds an obstacle"
     HANDOVER_REFUSED = "a reload that is refused"

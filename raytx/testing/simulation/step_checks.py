@@ -23,7 +23,7 @@ from raytx.orchestrator.storage.tables import ALL_ROWS, key_range
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
 from raytx.testing.simulation.footprints import Footprint
 from raytx.testing.simulation.guarantees import Guarantee
-from raytx.testing.simulation.needless_waits import EXPECTED, NEEDLESS_WAIT, WaitCheck
+from raytx.testing.simulation.needless_waits import EXPECTED, WaitCheck
 from raytx.testing.simulation.world import World
 
 Handle = Callable[[Work, ServiceBatch, Runs], Reply | None]
@@ -100,7 +100,7 @@ class StepChecks:
                 self._report(Guarantee.EFFICIENT, f"lets {txn} wait, although {why}")
             elif (txn, why) not in self._counted_waits:
                 self._counted_waits.add((txn, why))
-                self._world.note(NEEDLESS_WAIT, why.value)
+                self._world.reach(EXPECTED[why])
 
     def _check_chains(self, locks: LockTable, batch: ServiceBatch) -> None:
         """Check that two steps that hold conflicting locks are in one chain, and in its order."""
