@@ -353,7 +353,22 @@ flow = Flow(
     example=_example,
 )
 hourly = Schedule("hourly", flow, cron="0 * * * *", input=lambda at: _example(BLOCK * at.hour))
-app = App(flow.services, [flow, *map(_saga, range(SAGAS))], schedules=[hourly])
+# Without some stock, most transactions that take a quantity would abort at once.
+_STOCK = Program(ops=[Op("q add", key, None, 6) for key in ("q0", "q1")])
+stock = Saga(
+    name="stock",
+    input=Input,
+    steps=[
+        Step(name=one, service=one, operation="run", request=lambda _: _STOCK)
+        for one in ("left", "right")
+    ],
+)
+app = App(
+    flow.services,
+    [flow, *map(_saga, range(SAGAS)), stock],
+    [("stock", _example(0))],
+    schedules=[hourly],
+)
 
 
 class GeneratedWorkload(Workload):
@@ -374,7 +389,10 @@ class GeneratedWorkload(Workload):
         elif not options.calm and rng.between("few slots", 0, 9) == 0:
             # The lanes of after-commit steps and the quota of woken flows shrink with the slots.
             options = replace(options, open_max=min(options.open_max, 8), random_limits=0.8)
-            options, crowds = replace(options, transient=1.0, spread_ms=0), (4, 6, 8)
+            options, crowds = (
+                replace(options, outage_ms=rng.pick("outage", (3_000, 8_000))),
+                (4, 6, 8),
+            )
         return replace(
             options,
             transactions=rng.pick("crowd", crowds),

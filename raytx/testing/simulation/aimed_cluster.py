@@ -13,7 +13,7 @@ from functools import partial
 
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.fault_options import Options, forks_of
-from raytx.testing.simulation.message_kinds import kinds_of
+from raytx.testing.simulation.message_kinds import content_of, kinds_of, work_in
 from raytx.testing.simulation.probes import Probes
 from raytx.testing.simulation.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -26,7 +26,7 @@ _AFTER_MS = (0, 0, 0, 2, 5, 30, 300)
 # How long a fault lasts: for a few messages, a few retries, or beyond a short retention period.
 _LENGTHS_MS = (30, 400, 2_000, 4_000)
 # A variation strikes at one of this many events after its fork.
-_FORK_EVENTS = (1, 1, 2, 3, 5, 8, 13, 21)
+_FORK_EVENTS = (1, 1, 1, 2, 3, 5, 8, 20)
 _BUSY_EVENTS = 24
 
 
@@ -92,47 +92,62 @@ class AimedCluster(SimulatedCluster):
         super().send(message)
 
     def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
-        self._probes.arriving(process, message)
         for kind in kinds_of(message) if self.faulty else ():
             self.moments[kind].append(self.now_ms)
-            self._pass(f"receiving {kind}", "on receiving", process)
+            if not self._pass(f"receiving {kind}", "on receiving", process, message):
+                return
+        self._probes.arriving(process, message)
         super()._receive(process, message)
 
     def _transmit(self, message: NetworkMessage) -> None:
-        kinds = kinds_of(message) if self.faulty and self.options.delays else ()
-        late = next((kind for kind in kinds if self._is_late(kind, message)), None)
-        if late is None:
-            super()._transmit(message)
-            return
-        delay_ms = min(self._length_ms(late), self.options.late_ms)
-        self.note("delayed", f"{late} to {message.target_role} by {delay_ms} ms")
-        self._deliver_after(delay_ms, message)
-        if not self.rng.between(f"gives up {late}", 0, 2):
-            self._break(message)
+        for kind in kinds_of(message) if self.faulty and self.options.delays else ():
+            if self._is_late(kind, message):
+                self._delay(kind, message)
+                return
+        super()._transmit(message)
 
     def _is_late(self, kind: str, message: NetworkMessage) -> bool:
-        # The calls of a process that is starting are rare, however often others have made them.
-        caller, name = message.call.caller, f"late {kind}"
-        is_starting = not caller.serving and caller.role != "client"
-        count = 1 if is_starting else self._seen[f"sending {kind}"] + 1
-        return self.rng.is_chosen(name, 0.5) and self.rng.hits(name, self.options.delays / count)
+        caller, name, chance = message.call.caller, f"late {kind}", self.options.delays
+        # A process recovers only once, so its work is rare however often others have recovered.
+        if not caller.serving and caller.role != "client" and work_in(content_of(message)):
+            return self.rng.hits(name, chance)
+        count = self._seen[f"sending {kind}"] + 1
+        return self.rng.is_chosen(name, 0.3) and self.rng.hits(name, chance / count)
+
+    def _delay(self, kind: str, message: NetworkMessage) -> None:
+        delay_ms = min(self._length_ms(kind), self.options.late_ms)
+        self.note("delayed", f"{kind} to {message.target_role} by {delay_ms} ms")
+        self._deliver_after(delay_ms, message)
+        if not self.rng.between(f"gives up {kind}", 0, 3):
+            self._break(message)
 
     def _fork(self, salt: int) -> None:
         self.note("variation", str(salt))
         self.rng.fork(salt)
         self._countdown = self.rng.pick("fork", _FORK_EVENTS)
 
-    def _pass(self, event: str, when: str, process: SimulatedProcess) -> None:
-        """Pass an event. A strike either crashes the process just before it, or follows it."""
+    def _pass(
+        self,
+        event: str,
+        when: str,
+        process: SimulatedProcess,
+        message: NetworkMessage | None = None,
+    ) -> bool:
+        """Pass an event; return False if a strike holds back the message that was arriving."""
         self._busy.append(process.role)
         if not self._is_struck(event):
-            return
+            return True
+        if message is not None and not self.rng.between(f"instead of {event}", 0, 2):
+            self._delay(event, message)
+            self._strike(event, None)
+            return False
         may_crash = process is self._running and process.role != "client"
         if may_crash and not self.rng.between(f"before {event}", 0, 4):
             self.note("crashes", f"{process.name} {event}")
             self._crashed_when = when
             raise Crashed
         self._strike(event, process)
+        return True
 
     def _is_struck(self, event: str) -> bool:
         self._seen[event] += 1
@@ -158,7 +173,7 @@ class AimedCluster(SimulatedCluster):
         if not faults or not rng.between(choice, 0, 2):
             planned = [partial(self._set_off, one) for one in self._pending]
             faults.append(rng.pick(choice, [*self.interferences, *planned]))
-        self.note("strike", f"after {event}")
+        self.note("strike", f"at {event}")
         for fault in faults:
             self.after(rng.pick(choice, _AFTER_MS), None, partial(self.while_faulty, fault))
 

@@ -103,6 +103,7 @@ class Options:
             "service" makes them pass their trial and fail in the service. A fix follows.
         restore_after_ms: the time between the loss of all data and a start from a backup; 0 takes
             no backup. Schedules on PostgreSQL take none either.
+        outage_ms: for how long from the start every step after a decision answers `NotYet`.
     """
 
     shards: int = 1
@@ -171,6 +172,7 @@ class Options:
     handover: bool = False
     bad_migration: str = ""
     restore_after_ms: int = 0
+    outage_ms: int = 0
 
     def __str__(self) -> str:
         base = asdict(Options())
@@ -294,6 +296,7 @@ def with_aim(options: Options, rng: SeededRandom) -> Options:
         "decline",
         "slow_disk_ms",
         "attempts_max",
+        "bad_release",
         "breaker_failures",
     )
     plain = Options()
@@ -302,7 +305,7 @@ def with_aim(options: Options, rng: SeededRandom) -> Options:
         options,
         **spared,
         strikes=rng.pick("strikes", (0.02, 0.05, 0.1)),
-        delays=rng.pick("delays", (0.0, 0.1, 0.3, 0.6)),
+        delays=rng.pick("delays", (0.0, 0.2, 0.5, 0.7)),
         retention_ms=rng.pick("short retention", (options.retention_ms, 1_000)),
         # Later transactions bring the services a watermark that has passed the earlier ones.
         spread_ms=rng.pick("long spread", (options.spread_ms, options.spread_ms, 4_000)),

@@ -10,7 +10,14 @@ from typing import Any
 
 import msgspec
 
-from raytx.orchestrator.wire.messages import BUILT_IN, Command, CommandBatch, Position, ReplyBatch
+from raytx.orchestrator.wire.messages import (
+    BUILT_IN,
+    Command,
+    CommandBatch,
+    Position,
+    ReplyBatch,
+    Wire,
+)
 from raytx.orchestrator.wire.records import AppendRequest, Decided, RedoReply, TakeReply
 from raytx.testing.simulation.calm_phase import APPEND, COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.process import NetworkMessage
@@ -42,7 +49,16 @@ def kinds_of(message: NetworkMessage) -> list[str]:
     """Return each kind of command, reply or record in a batch, or else the message's name."""
     if message.method in _IDLE:
         return []
-    return [*dict.fromkeys(_kinds_in(content_of(message)))] or [name_of(message)]
+    content, name = content_of(message), name_of(message)
+    kinds = dict.fromkeys(_kinds_in(content))
+    return [*kinds] or [f"{name} with {one}" for one in work_in(content)] or [name]
+
+
+def work_in(content: object) -> list[str]:
+    """Name the fields of a message that list transactions, votes or the like, and are not empty."""
+    fields = msgspec.structs.asdict(content) if isinstance(content, Wire) else {}
+    lists = ((name, one) for name, one in fields.items() if one and isinstance(one, list))
+    return [name for name, items in lists if isinstance(items[0], Wire)]
 
 
 def _kinds_in(content: object) -> Iterator[str]:

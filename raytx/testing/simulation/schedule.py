@@ -462,7 +462,9 @@ def _plan_interferences(cluster: AimedCluster, workload: Workload) -> None:
         if cluster.submits:
             cluster.client.cancel(cluster.rng.pick("cancelled key", cluster.submits).key)
 
-    cluster.interferences += submit, partial(cluster.plan, 0, cancel), partial(_skip, cluster)
+    cluster.interferences += submit, submit, partial(_skip, cluster)
+    if options.cancel or options.acts:
+        cluster.interferences.append(partial(cluster.plan, 0, cancel))
     if options.snapshots:
         snapshot = partial(_snapshot, cluster, workload)
         cluster.interferences.append(partial(cluster.plan, 0, snapshot))

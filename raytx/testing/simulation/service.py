@@ -84,7 +84,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:
         operations = dict(super().load_operations(service))
         for name, inner in operations.items():
-            if inner.asks or inner.locks or self.cluster.refusals:
+            if inner.asks or inner.locks or self.cluster.refusals or self.cluster.options.outage_ms:
                 real = self._with_observed_handlers(inner) if inner.is_async else inner
                 operations[name] = _SimulatedOperation(**inner.parts(), inner=real, service=self)
         return operations
@@ -523,8 +523,10 @@ class _SimulatedOperation(Operation):
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
         self.inner.finish(command, state, request, result)
 
-    def _refusal(self, command: Command) -> Refused | None:
+    def _refusal(self, command: Command) -> Refused | NotYet | None:
         cluster = self.service.cluster
+        if command.kind is Kind.PERFORM and cluster.now_ms < cluster.options.outage_ms:
+            return NotYet("a simulated outage")
         if command.kind is not Kind.PREPARE or command.step not in cluster.refusals:
             return None
         cluster.refused.add(command.step)
