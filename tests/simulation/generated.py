@@ -59,6 +59,8 @@ DAY_MS = 24 * 3_600_000
 DOWNTIMES_MS = (0,) * 28 + (60_000, DAY_MS // 2, 2 * DAY_MS, 50 * DAY_MS)
 # The numbers of one block share a style, so that a schedule's transactions resemble each other.
 BLOCK = 100
+# Every flow from this number on has an after-commit step.
+REPORTING = BLOCK * 2_000_000
 RUSHES = (4, 6, 8) * 16 + (12, 16) * 3 + (24, 64)
 
 
@@ -283,7 +285,7 @@ async def _run(tx: Tx, data: Input) -> list[int]:
         with suppress(*(StepError, WaitTimeout) * stage.catches):
             await getattr(run, stage.kind)(stage, index)
         agreed((one.counter for one in run.results), loops=data.number % 2 == 0)
-    if any(task.service == "depot" for task in run.plan.tasks):
+    if data.number >= REPORTING or any(task.service == "depot" for task in run.plan.tasks):
         tx.after_commit("depot.receipt", Receipt(transaction=tx.transaction, holds=run.holds))
     return [one.digest for one in run.results]
 
@@ -390,14 +392,15 @@ class GeneratedWorkload(Workload):
             # The lanes of after-commit steps and the quota of woken flows shrink with the slots.
             options = replace(options, open_max=min(options.open_max, 8), random_limits=0.8)
             options, crowds = (
-                replace(options, outage_ms=rng.pick("outage", (3_000, 8_000))),
+                replace(options, outage_ms=rng.pick("outage", (5_000, 12_000))),
                 (4, 6, 8),
             )
+        first = REPORTING if options.outage_ms else 0
         return replace(
             options,
             transactions=rng.pick("crowd", crowds),
-            first_example=BLOCK * rng.between("block", 0, 1_000_000),
-            mix=rng.pick("share of sagas", (0.0, 0.5, 0.5, 1.0)),
+            first_example=first + BLOCK * rng.between("block", 0, 1_000_000),
+            mix=0.0 if first else rng.pick("share of sagas", (0.0, 0.0, 0.5, 0.5, 1.0)),
             # At the usual rates, hardly any transaction with this many steps would commit.
             decline=options.decline / 4,
             transient=options.transient / 2,

@@ -65,12 +65,12 @@ def test_a_variation_departs_from_its_schedule_only_at_its_fork(trips) -> None:
     assert trips.run(1, varied.options).digest == varied.digest
 
 
-def test_most_variations_go_to_the_schedule_with_a_rare_event() -> None:
+def test_the_schedule_with_a_rare_event_is_varied_most() -> None:
     cases = []
     searched(lambda *case: cases.append(case) or made_up(*case), 100)
     varied = [seed for seed, variation in cases if variation]
     assert len(set(cases)) == 100
-    assert varied.count(3) > len(varied) / 2 > 10
+    assert varied.count(3) > 3 * max(varied.count(seed) for seed in {*varied} - {3})
 
 
 def test_the_search_goes_on_and_keeps_one_run_of_each_violation() -> None:

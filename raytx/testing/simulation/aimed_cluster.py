@@ -13,7 +13,7 @@ from functools import partial
 
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.fault_options import Options, forks_of
-from raytx.testing.simulation.message_kinds import content_of, kinds_of, work_in
+from raytx.testing.simulation.message_kinds import content_of, kinds_of, name_of, work_in
 from raytx.testing.simulation.probes import Probes
 from raytx.testing.simulation.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -88,13 +88,21 @@ class AimedCluster(SimulatedCluster):
 
     def send(self, message: NetworkMessage) -> None:
         for kind in kinds_of(message) if self.faulty else ():
-            self._pass(f"sending {kind}", "before sending", message.source)
+            self._pass(
+                f"sending {kind}",
+                "before sending",
+                message.source,
+                has_work=kind != name_of(message),
+            )
         super().send(message)
 
     def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
         for kind in kinds_of(message) if self.faulty else ():
             self.moments[kind].append(self.now_ms)
-            if not self._pass(f"receiving {kind}", "on receiving", process, message):
+            has_work = kind != name_of(message)
+            if not self._pass(
+                f"receiving {kind}", "on receiving", process, message, has_work=has_work
+            ):
                 return
         self._probes.arriving(process, message)
         super()._receive(process, message)
@@ -132,10 +140,12 @@ class AimedCluster(SimulatedCluster):
         when: str,
         process: SimulatedProcess,
         message: NetworkMessage | None = None,
+        *,
+        has_work: bool = False,
     ) -> bool:
         """Pass an event; return False if a strike holds back the message that was arriving."""
         self._busy.append(process.role)
-        if not self._is_struck(event):
+        if not self._is_struck(event, has_work=has_work):
             return True
         if message is not None and not self.rng.between(f"instead of {event}", 0, 2):
             self._delay(event, message)
@@ -149,12 +159,13 @@ class AimedCluster(SimulatedCluster):
         self._strike(event, process)
         return True
 
-    def _is_struck(self, event: str) -> bool:
+    def _is_struck(self, event: str, *, has_work: bool = True) -> bool:
         self._seen[event] += 1
         self._countdown -= 1
         if self._countdown == 0:
             return self.rng.planned("variation")
-        is_target = self.rng.is_chosen(event, self.options.strikes)
+        # Every restart causes many routine events, which would otherwise draw most strikes.
+        is_target = self.rng.is_chosen(event, self.options.strikes / (1 if has_work else 5))
         return is_target and self.rng.hits(event, 1 / (self._seen[event] + 1))
 
     def _strike(self, event: str, process: SimulatedProcess | None) -> None:
@@ -164,7 +175,14 @@ class AimedCluster(SimulatedCluster):
             one for one in self.roles.values() if one is not process and one.role in self._busy
         ]
         other = rng.pick(choice, others) if others else None
-        blows = (self.crash, self._lose_power, self._stall, self._replace, self._isolate)
+        blows = (
+            self.crash,
+            self.crash,
+            self._lose_power,
+            self._stall,
+            self._replace,
+            self._isolate,
+        )
         faults: list[Callable[[], None]] = [
             partial(rng.pick(choice, blows), victim)
             for victim in rng.pick(choice, ([process], [process], [process, other], [other], []))

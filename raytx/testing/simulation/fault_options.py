@@ -297,14 +297,15 @@ def with_aim(options: Options, rng: SeededRandom) -> Options:
         "slow_disk_ms",
         "attempts_max",
         "bad_release",
+        "linger_ms",
         "breaker_failures",
     )
     plain = Options()
     spared = {name: getattr(plain, name) for name in harsh if rng.between(f"spare {name}", 0, 2)}
     return replace(
-        options,
-        **spared,
-        strikes=rng.pick("strikes", (0.02, 0.05, 0.1)),
+        replace(options, **spared),
+        losses=rng.pick("aimed losses", (0.0, 0.0, 0.0, 0.03, 0.1)),
+        strikes=rng.pick("strikes", (0.04, 0.1, 0.2)),
         delays=rng.pick("delays", (0.0, 0.2, 0.5, 0.7)),
         retention_ms=rng.pick("short retention", (options.retention_ms, 1_000)),
         # Later transactions bring the services a watermark that has passed the earlier ones.

@@ -31,6 +31,7 @@ BATCH = 10
 IN_PROCESS = 200
 VARIED_SHARE = 0.5
 _EXAMPLES_MAX = 8
+_CHEAP_VARIATIONS = 4
 # A rare situation deserves more variations than an equally rare kind of message.
 _NAMED = frozenset(Situation)
 _UNSEEN_BATCHES_MAX = 128
@@ -119,6 +120,7 @@ class Search:
         self._unlearned: deque[list[_Example]] = deque()
         # For each kind of event, the schedules that reached it or were varied because of it.
         self._effort = Counter[str]()
+        self._variations = Counter[int]()
         self._examples: dict[str, list[_Example]] = {}
 
     @property
@@ -164,7 +166,7 @@ class Search:
                 kept = self._examples.setdefault(event, [])
                 kept.append(example)
                 if len(kept) > _EXAMPLES_MAX:
-                    kept.remove(max(kept[:3], key=lambda one: one.cost))
+                    kept.remove(max(kept[:3], key=self._price))
 
     def _new(self) -> Case:
         case, self._next = self._next, Case(self._next.seed + 1)
@@ -173,16 +175,21 @@ class Search:
     def _varied(self) -> Case:
         """Choose a rare kind of event, and fork a short schedule where that event occurred."""
         draw = self._random
-        costs = (
-            effort * min(one.cost for one in self._examples[event]) * (1 if event in _NAMED else 2)
-            for event, effort in self._effort.items()
+        best = {event: min(kept, key=self._price) for event, kept in self._examples.items()}
+        prices = (
+            self._effort[event] * self._price(one) * (1 if event in _NAMED else 2)
+            for event, one in best.items()
         )
-        weights = [1 / (cost * cost) for cost in costs]
-        (event,) = draw.choices(list(self._effort), weights)
+        (event,) = draw.choices(list(best), [1 / (price * price) for price in prices])
+        _, case, moments = best[event]
         self._effort[event] += 1
-        _, case, moments = min(draw.choices(self._examples[event], k=4), key=lambda one: one.cost)
+        self._variations[case.seed] += 1
         at_ms = max(draw.choice(moments[event]) - draw.choice(_EARLIER_MS), 0)
         return Case(case.seed, with_fork(case.variation, at_ms, draw.randrange(1, 10_000)))
+
+    def _price(self, example: _Example) -> int:
+        """The price rises with each variation, or a seed with many rare events would get all."""
+        return example.cost * (_CHEAP_VARIATIONS + self._variations[example.case.seed])
 
 
 def run_searches(turns: Iterable[tuple[Search, int]], workers: int = 1) -> Iterator[Search]:
