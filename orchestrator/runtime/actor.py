@@ -239,10 +239,12 @@ class Actor:
             log_event("store_unavailable", level="ERROR", service=service, message=failure)
         self._detail = f"the database is temporarily unavailable: {failure}"
 
-    async def _confirm_regularly(self, confirm: Callable[[], Awaitable[object]]) -> None:
+    async def _confirm_regularly(
+        self, confirm: Callable[[], Awaitable[object]], every_s: float = CONFIRM_EVERY_S
+    ) -> None:
         """Check ownership even when idle, in case a successor took over or a failover occurred."""
         while True:
-            await asyncio.sleep(CONFIRM_EVERY_S)
+            await asyncio.sleep(every_s)
             await confirm()
 
     def _failed(self, error: BaseException) -> None:

@@ -99,6 +99,9 @@ _REJECTED = OutcomeStatus.REJECTED
 # For this long after a crash, the shard stores Begun before it runs a transaction's code. If that
 # code crashes the shard again, the next shard finds the record and can quarantine the transaction.
 BEGUN_FIRST_MS = 60_000
+# Without a failover, an idle shard loses its partitions only to a predecessor that was slow to
+# start. That is rare, but nobody else would finish the transactions that the predecessor leaves.
+CONFIRM_LOCAL_EVERY_S = 60.0
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 # Bound to globals for speed, because they are compared with every command.
 _PREPARE, _WORKING = Kind.PREPARE, Status.WORKING
@@ -355,7 +358,8 @@ class Shard(Actor):
             self._start_timers(app, taken.deployment)
         if is_shared:
             self._spawn(self._confirm())
-            self._spawn(self._confirm_regularly(self._confirm))
+        every_s = CONFIRM_EVERY_S if is_shared else CONFIRM_LOCAL_EVERY_S
+        self._spawn(self._confirm_regularly(self._confirm, every_s))
 
     def _start_timers(self, app: App, deployment: str) -> None:
         self._spawn(self._poll_sleepers(has_flows=any(isinstance(one, Flow) for one in app.sagas)))
@@ -612,7 +616,7 @@ class Shard(Actor):
             self._spawn(self._ask_owner(partition))
 
     async def _confirm(self) -> None:
-        """Exit after a failover even when idle, because ended transactions may be open again."""
+        """Exit even when idle if the partitions are lost, since they may have open transactions."""
         if self._core.epochs:
             await self._ask_owner(min(self._core.epochs), refused=False)
 

@@ -241,3 +241,18 @@ def test_a_message_fault_is_counted_under_the_matching_catalogue_entries(
     assert marked(cluster) & {"request_lost", "reply_lost", "very_late_message"} == rows - {
         "repeated_prepare"
     }
+
+
+def test_an_idle_shard_notices_that_a_dead_predecessor_has_taken_its_partitions() -> None:
+    cluster = running()
+    idle = cluster.roles.pop("shard-0")
+    # A predecessor that was slow to start takes the partitions last, and begins a transaction.
+    cluster.start("shard-0")
+    submit(cluster, "left open")
+    while not cluster.log.contents.held():
+        cluster.run_until(cluster.now_ms + 1)
+    slow, cluster.roles["shard-0"] = cluster.roles["shard-0"], idle
+    cluster.crash(slow)
+    cluster.crash(cluster.client)
+    settle(cluster)
+    assert not idle.alive

@@ -301,7 +301,9 @@ class Network(World):
 
     def send(self, message: NetworkMessage) -> None:
         self.point("before sending", message.method)
-        if self.calm is not None:
+        # Unlike a service, a shard asks for the owner regularly.
+        is_regular = message.method == "owner" and message.source.role.startswith("shard-")
+        if self.calm is not None and not is_regular:
             self.calm.sent(message.method, message.body)
         self._transmit(message)
 
