@@ -46,6 +46,9 @@ _ARRIVALS = frozenset(
         "query",
         "relayed",
         "move_schedule",
+        "freeze",
+        "read_record",
+        "follow_reload",
     }
 )
 

@@ -7,7 +7,7 @@ afterwards: the provider keeps the requests that it had got by then, and the res
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import replace
@@ -18,11 +18,20 @@ from raytx.actors.runtime.operation import Call
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
 from raytx.orchestrator.admin.reconcile import DoubtfulWork, reconciliation
+from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
+from raytx.orchestrator.transaction_log.lost_work import RESENT_EVENTS_MS
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import ActKind, Kind, Parent
-from raytx.orchestrator.wire.records import Act, AppendResult, Record
+from raytx.orchestrator.wire.records import (
+    Act,
+    AppendResult,
+    AppendStatus,
+    Record,
+    Signalled,
+    StoredTransaction,
+)
 from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
@@ -33,7 +42,7 @@ from raytx.testing.simulation.place import SimulatedPlace
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.situations import Situation
 from raytx.testing.simulation.storage import InitialState
-from raytx.testing.simulation.workload import Workload
+from raytx.testing.simulation.workload import Signal, Workload
 
 LOOK_EVERY_MS = 400
 # The operator cancels work that no provider has served, if it is parked after this many retries.
@@ -60,7 +69,8 @@ class BackupAndRestore:
         self._lost, self._workload = cluster, workload
         self._backup: _Backup | None = None
         self._requests: list[ProviderRequest] = []
-        self._appends_left = cluster.rng.between("backup", 1, 2 * cluster.options.transactions)
+        appends = cluster.rng.pick("backup", (2, 2, 5)) * cluster.options.transactions
+        self._appends_left = cluster.rng.between("backup", 1, appends)
         is_wanted = cluster.options.restore_after_ms and cluster.stores.saves_a_copy
         if is_wanted and cluster.rng.planned("restore"):
             cluster.on_stored.append(self._stored)
@@ -79,6 +89,7 @@ class BackupAndRestore:
                 "restore", f"of a backup that is {cluster.wall_ms - backup.wall_ms} ms old"
             )
             _Reconciler(cluster, Payments(requests))
+            _resend_events(lost, cluster)
             run(cluster)
 
     def _stored(self, _records: Iterable[tuple[Record, AppendResult]]) -> None:
@@ -105,12 +116,13 @@ class BackupAndRestore:
         self._requests.append(_request(self._lost, kind, call))
 
     @contextmanager
-    def _restored(self, backup: _Backup, wall_ms: int) -> Iterator[SimulatedCluster]:
+    def _restored(self, backup: _Backup, wall_ms: int) -> Iterator[_RestoredCluster]:
         lost = self._lost
         # The advice is good for an hour, so neither the clock nor a late command may outrun it.
         options = replace(lost.options, skips=0, clock_jump_ms=0, late=0.0, delays=0.0)
+        # The operator's own process is never killed, which only `deployments` would do.
         cluster = _RestoredCluster(
-            backup.state, replace(options, migrations=0, variation=""), lost.rng
+            backup.state, replace(options, migrations=0, deployments=0, variation=""), lost.rng
         )
         vars(cluster).update(backup.history)
         cluster.stores.inherit_log(backup.records)
@@ -127,6 +139,27 @@ class BackupAndRestore:
 
 
 class _RestoredCluster(AimedCluster):
+    """A cluster whose only caller is the operator."""
+
+    events_sent = 0
+
+    @property
+    def has_commands_under_way(self) -> bool:
+        # An event for a parked flow may wait until the operator has dealt with that flow.
+        return bool(self.client.waiting > self.events_sent - len(self.signals))
+
+    def send_event(self, signal: Signal) -> None:
+        self.events_sent += 1
+        self.client.signal(signal)
+
+    def _choose_service_faults(self) -> Mapping[str, FaultSettings]:
+        """Inject no refusals at providers, which repeat their answer to a key that they know."""
+        calling = {one.name for one in self.app.services if one.external_operations()}
+        return {
+            name: faults.model_copy(update={"decline": 0.0}) if name in calling else faults
+            for name, faults in super()._choose_service_faults().items()
+        }
+
     def has_requests_under_way(self) -> bool:
         """Keep the clock from skipping while a command of the operator may be sent again."""
         return bool(self.client and self.client.waiting)
@@ -135,9 +168,9 @@ class _RestoredCluster(AimedCluster):
 class _Reconciler:
     """An operator who looks parked work up at the provider, and runs the advised command."""
 
-    def __init__(self, cluster: SimulatedCluster, payments: Payments) -> None:
+    def __init__(self, cluster: _RestoredCluster, payments: Payments) -> None:
         self._cluster, self._payments = cluster, payments
-        self._retries = Counter[str]()
+        self._retries, self._restored_ms = Counter[str](), cluster.wall_ms
         cluster.outside.on_request = self._check_request
         cluster.after(BOOT_MS, None, self._look)
         cluster.after(BOOT_MS, None, self._end_pauses)
@@ -156,9 +189,22 @@ class _Reconciler:
         request = _request(self._cluster, kind, call)
         if self._payments.recognizes(request):
             self._cluster.reach(Situation.KEY_RECOGNIZED)
-        if harm := self._payments.apply(request):
+        if (harm := self._payments.apply(request)) and not self._has_missed_event(call):
             text = f"after a restore, {harm}, although the operator has followed the advice"
             self._cluster.violation(Guarantee.EXACTLY_ONCE, f"{text} for {call.transaction}")
+
+    def _has_missed_event(self, call: Call) -> bool:
+        """Whether the work follows a wait for an event that has outlasted the week of doubt.
+
+        raytx then assumes that the lost run waited as well; see docs/how-to/back-up.md.
+        """
+        return any(
+            (wait := one.flow.stages[woken.stage].wait) and wait.event
+            for one in _with_ancestors(self._cluster, call.transaction)
+            if one.flow
+            for woken in one.flow.wakes
+            if woken.at_ms > self._restored_ms + RESENT_EVENTS_MS
+        )
 
     def _look(self) -> None:
         cluster = self._cluster
@@ -175,7 +221,7 @@ class _Reconciler:
     def _has_work(self) -> bool:
         """Whether work is parked, and the earlier commands and parkings have reached the log."""
         cluster, log = self._cluster, self._cluster.served_log()
-        if log is None or cluster.client is None or cluster.client.waiting:
+        if log is None or cluster.has_commands_under_way:
             return False
         for shard in map(cluster.roles.get, cluster.shard_roles):
             if not isinstance(shard, SimulatedShard) or not shard.serving or shard.unlogged:
@@ -204,6 +250,27 @@ class _Reconciler:
         self._cluster.run_as(client, act)
 
 
+def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
+    """Send each flow the events that it got in the lost run, as the manual asks of an operator."""
+    events: dict[str, list[Signalled]] = {}
+    for one in lost.stores.whole_log():
+        if isinstance(event := one.record, Signalled) and event.origin is None:
+            events.setdefault(_lineage(lost, event.transaction), []).append(event)
+
+    def resend(txn: str) -> None:
+        for one in events.pop(_lineage(cluster, txn), ()):
+            cluster.plan(0, partial(cluster.send_event, Signal(txn, one.event, one.item, one.body)))
+
+    def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
+        for record, result in records:
+            if result.status is AppendStatus.STORED and record.transaction and events:
+                resend(record.transaction)
+
+    cluster.on_stored.append(stored)
+    for txn in cluster.stores.read_log().held():
+        resend(txn)
+
+
 def _request(cluster: SimulatedCluster, kind: Kind, call: Call) -> ProviderRequest:
     return ProviderRequest(
         cluster.wall_ms, kind, call, f"{_lineage(cluster, call.transaction)} {call.step}"
@@ -212,9 +279,15 @@ def _request(cluster: SimulatedCluster, kind: Kind, call: Call) -> ProviderReque
 
 def _lineage(cluster: SimulatedCluster, transaction: str) -> str:
     """Name a transaction by what caused it, which stays the same if it begins again."""
+    first, *started = [one.begun for one in _with_ancestors(cluster, transaction)]
+    steps = (one.origin.step for one in started if isinstance(one.origin, Parent))
+    return "/".join([first.key if first.origin else first.transaction, *steps])
+
+
+def _with_ancestors(cluster: SimulatedCluster, transaction: str) -> list[StoredTransaction]:
     log = cluster.served_log()
-    stored = cluster.ended.get(transaction) or (log and log.transactions.get(transaction))
-    begun = (stored or cluster.stores.read_log().transactions[transaction]).begun
-    if isinstance(begun.origin, Parent):
-        return f"{_lineage(cluster, begun.origin.transaction)}/{begun.origin.step}"
-    return transaction if begun.origin is None else begun.key
+    known = cluster.ended.get(transaction) or (log.transactions.get(transaction) if log else None)
+    stored = known or cluster.stores.read_log().transactions[transaction]
+    if isinstance(parent := stored.begun.origin, Parent):
+        return [*_with_ancestors(cluster, parent.transaction), stored]
+    return [stored]

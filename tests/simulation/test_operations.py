@@ -1,0 +1,148 @@
+"""Bugs that are planted in reloads, migrations and restores, and that schedules must find."""
+
+from datetime import timedelta
+from functools import cache
+from unittest.mock import patch
+
+import pytest
+
+from raytx import App, Flow, Tx
+from raytx.actors.runtime.migrator import Migrator
+from raytx.orchestrator.admin import loss_advice
+from raytx.orchestrator.deploy.check import release_check
+from raytx.orchestrator.deploy.check.migration_check import MigrationTrials
+from raytx.orchestrator.deploy.check.replay_check import FlowReplay
+from raytx.orchestrator.deploy.handover import Handover
+from raytx.orchestrator.shard import relay
+from raytx.orchestrator.transaction_log.lost_work import LastLoss
+from raytx.testing import Options, Simulator, Workload
+from simulation.generated import DAY_MS, Input
+from simulation.programs import Carrier, Machine, Op, Program, Receipt
+
+SEEDS_MAX = 300
+RELOAD = {"handover": True, "transactions": 4, "spread_ms": 200, "phase_ms": 200}
+CHANGE = RELOAD | {"bad_release": "changed", "transactions": 1, "spread_ms": 0, "delay_ms": 30}
+MIGRATION = RELOAD | {"migrations": 1, "bad_migration": "entries"}
+RESTORE = {"restore_after_ms": 2 * DAY_MS, "phase_ms": 100}
+
+
+async def _count(tx: Tx, data: Input) -> None:
+    await tx.step("desk.run", Program(ops=[Op("add", f"a{data.number}")]))
+
+
+async def _wait(tx: Tx, data: Input) -> None:
+    for _ in range(3):
+        await _count(tx, data)
+    await tx.sleep(timedelta(days=1))
+
+
+async def _renew(tx: Tx, data: Input) -> None:
+    await tx.step("carrier.run", Program())
+    await tx.sleep(timedelta(seconds=1))
+    for _ in range(2):
+        tx.after_commit("carrier.receipt", Receipt(transaction="", holds=[]))
+    if not data.number:
+        tx.start("renew", Input(number=1), key="next")
+
+
+@cache
+def _app(migrations: int) -> App:
+    services = [Machine("desk", migrations), Carrier()]
+    same = {"input": Input, "services": services, "example": lambda number: {"number": number}}
+    return App(
+        services, [Flow(name=f.__name__[1:], run=f, **same) for f in (_count, _wait, _renew)]
+    )
+
+
+class Migrating(Workload):
+    def migrated(self, migrations: int) -> App:
+        return _app(migrations)
+
+
+def assert_found(bug, flow: str, options: dict, sign: str) -> None:
+    simulator = Simulator(Migrating(_app(0), flow))
+    with bug:
+        runs = (simulator.run(seed, Options(**options)) for seed in range(SEEDS_MAX))
+        run = next(run for run in runs if run.violation and sign in run.violation[1])
+    assert simulator.run(run.seed, run.options).violation is None
+
+
+_freeze_log, _try, _replace_state = (
+    Handover._freeze_log,
+    MigrationTrials._try,
+    Migrator._replace_state,
+)
+
+
+def _freeze_briefly(self, lease_ms):
+    return _freeze_log(self, min(lease_ms, 1))
+
+
+def _try_once(self, trial):
+    if trial.service.name not in self._notes:
+        _try(self, trial)
+
+
+def _record_first(self, pending, held):
+    _replace_state(self, (), held)
+    _replace_state(self, pending, held)
+
+
+def _ignore_progress(_log, ids):
+    return dict.fromkeys(ids, (0, 0))
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "sign"),
+    [
+        (FlowReplay, "_replay", lambda _: None, "a reload is accepted"),
+        (release_check, "progress_of", _ignore_progress, "a reload is accepted"),
+        (Handover, "_freeze_log", _freeze_briefly, "after a reload's last check"),
+        (Handover, "_clean_up", lambda _: None, "holds requests after a handover"),
+    ],
+)
+def test_a_bug_in_the_handover_is_found(owner, name, wrong, sign) -> None:
+    assert_found(patch.object(owner, name, wrong), "wait", CHANGE, sign)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "flaw", "sign"),
+    [
+        (MigrationTrials, "_try", _try_once, "entries", "has passed its trial"),
+        (
+            Migrator,
+            "_replace_state",
+            _record_first,
+            "service",
+            "records a migration that has failed",
+        ),
+    ],
+)
+def test_a_bug_around_a_failing_migration_is_found(owner, name, wrong, flaw, sign) -> None:
+    assert_found(
+        patch.object(owner, name, wrong), "count", MIGRATION | {"bad_migration": flaw}, sign
+    )
+
+
+def _cancel(work):
+    return loss_advice.if_cancelled(work) or loss_advice.if_not_served(work)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "sign"),
+    [
+        (loss_advice, "if_served", _cancel, "is voided"),
+        (loss_advice, "KEYS_KEPT_MS", 3 * DAY_MS, "twice, although"),
+        (LastLoss, "is_in_doubt", lambda *_: False, "twice, although"),
+    ],
+)
+def test_a_bug_after_a_restore_is_found(owner, name, wrong, sign) -> None:
+    assert_found(patch.object(owner, name, wrong), "renew", RESTORE, sign)
+
+
+def test_a_child_whose_keys_change_in_a_restore_is_found() -> None:
+    identities = (f"{number:032x}" for number in range(1 << 32))
+    bug = patch.object(relay, "child_identity", lambda *_: next(identities))
+    assert_found(
+        bug, "renew", RESTORE | {"restore_after_ms": 60_000}, "/start run is charged twice"
+    )
