@@ -129,6 +129,8 @@ class RemoteLog:
         while taken.has_more:
             rest = replace(request, after=taken.open[-1].begun.transaction)
             part = _TAKE.decode(await self._take.call(encode(rest)))
+            if not part.epochs:
+                return part
             if part.epochs != taken.epochs:
                 raise unreachable_error("the partitions changed owner during the takeover")
             taken = replace(part, open=taken.open + part.open)

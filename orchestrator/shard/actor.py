@@ -327,8 +327,8 @@ class Shard(Actor):
                 "superseded",
                 level="WARNING",
                 code=ErrorCode.FENCED,
-                message="the log belongs to another run of the deployment, so this process is "
-                "exiting",
+                message="the log belongs to another run of the deployment, or another process has "
+                "taken over this shard, so this process is exiting",
             )
             self._process.end(SupersededError("another process has taken over this shard"))
         self._core.watermark_ms = taken.watermark_ms

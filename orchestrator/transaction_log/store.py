@@ -223,9 +223,11 @@ class LogStore:
 
         Nothing changes for a partition that the incarnation already owns. A shard of another run
         gets no partitions, because it was started by an earlier `raytx up`, perhaps with a
-        different number of shards.
+        different number of shards. Nor does an incarnation that was replaced between two parts of
+        its takeover, because two of them could otherwise interrupt each other forever.
         """
-        if request.deployment_run != self.run:
+        latest = self._memory.shards.get(request.shard, _NO_SHARD).incarnation
+        if request.deployment_run != self.run or (request.after and latest != request.incarnation):
             return TakeReply(SCHEMA_VERSION, [], [], self._watermark.ms, 0, self._watermark.exempt)
         return self._on_reserved_space(lambda: self._take(request, now_ms))
 

@@ -93,7 +93,7 @@ async def test_open_transactions_are_loaded_in_parts(log, monkeypatch) -> None:
         log.append(Woken(txn, 0, NOW + WEEKS_MS))
 
     async def take(payload):
-        if sizes and rivals:
+        while sizes and rivals:
             log.take(rivals.pop())
         answer = encode(log.store.take(actor._TAKE.decode(payload), NOW))
         sizes.append(len(answer))
@@ -101,6 +101,10 @@ async def test_open_transactions_are_loaded_in_parts(log, monkeypatch) -> None:
 
     remote = RemoteLog(lambda *_: SimpleNamespace(call=take))
     request = TakeRequest(1, 0, "second", [7], 1, "run")
+    assert (await remote.take(request)).epochs == []
+    assert log.store.owner(7).incarnation == "rival"
+    # A late copy of the first request can win the partition back
+    sizes[:], rivals[:] = [], ["second", "rival"]
     # The first part may be stale once another incarnation has owned the partition
     with pytest.raises(IndefiniteError, match="changed owner"):
         await remote.take(request)

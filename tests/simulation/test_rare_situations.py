@@ -256,3 +256,19 @@ def test_an_idle_shard_notices_that_a_dead_predecessor_has_taken_its_partitions(
     cluster.crash(cluster.client)
     settle(cluster)
     assert not idle.alive
+
+
+def test_one_of_two_processes_that_take_a_shard_in_parts_gives_up(monkeypatch) -> None:
+    monkeypatch.setattr("raytx.orchestrator.transaction_log.store.TAKE_BYTES_MAX", 1)
+    cluster = running()
+    for key in "abcd":
+        submit(cluster, key)
+    while len(cluster.log.contents.held()) < 4:
+        cluster.run_until(cluster.now_ms + 1)
+    cluster.crash(cluster.roles["shard-0"])
+    cluster.start("shard-0")
+    cluster.start("shard-0")
+    cluster.run_until(cluster.now_ms + 1_000)
+    assert cluster.is_serving("shard-0")
+    assert not cluster.zombies
+    settle(cluster)
