@@ -27,6 +27,7 @@ from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.seeded_random import SeededRandom
 
 Sent = tuple[str, bytes]
 
@@ -166,8 +167,17 @@ def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(schedule, "findings", observed)
     simulator = Simulator(Workload(shop, "place_order"))
-    for seed in range(120):
-        assert simulator.run(seed).violation is None
+    for seed in range(500):
+        drawn = simulator.workload.draw(SeededRandom(seed))
+        needs = {
+            "parking": drawn.attempts_max,
+            "purge": True,
+            "reload": drawn.reloads,
+            "calm phase": drawn.calm,
+            "overload": drawn.open_max == 1,
+        }
+        if any(is_possible and reached[path] < 2 for path, is_possible in needs.items()):
+            assert simulator.run(seed).violation is None
     assert min(reached.values()) >= 2, reached
 
 

@@ -13,10 +13,12 @@ from raytx.actors.runtime.locking.locks import Entry, LockTable
 from raytx.actors.runtime.migrator import Migrator
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
+from raytx.testing.simulation.situations import Situation
 from simulation import programs
 from simulation.generated import Input, simulator
 from simulation.hunt import report
 from simulation.programs import Machine, Op, Program
+from simulation.witnesses import witnesses
 
 CROWD = {"transactions": 8, "mix": 0.5, "delay_ms": 30, "ticks": False}
 # Any change of timing reshuffles the schedules, so a search needs room for many failures. The
@@ -85,7 +87,11 @@ def test_a_key_that_one_step_deletes_and_the_next_restores_changes_no_range() ->
     assert (run.violation, run.committed) == (None, 6)
 
 
-def test_a_few_schedules_cover_every_situation(monkeypatch) -> None:
+def test_generated_schedules_reach_every_situation() -> None:
+    assert {one for run in witnesses() for one in run.reached.situations} == set(Situation)
+
+
+def test_a_few_schedules_give_every_check_something_to_compare(monkeypatch) -> None:
     reached, findings, loop = Counter[str](), schedule.findings, programs._loop
 
     def observed(cluster):

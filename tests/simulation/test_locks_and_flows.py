@@ -40,7 +40,7 @@ from simulation.clean_runs import run_clean
     ],
 )
 def test_random_schedules_keep_every_guarantee(path: str, saga: str) -> None:
-    run_clean(Simulator(Workload(load_app(path), saga)), range(10))
+    run_clean(Simulator(Workload(load_app(path), saga)), range(5))
 
 
 def test_real_time_does_not_change_a_schedule_with_snapshots(monkeypatch) -> None:

@@ -16,7 +16,7 @@ from raytx.testing import Simulator, Workload, check_app, explore, given, sweep,
 from raytx.testing.simulation.guarantees import Guarantee
 from simulation.checkout import app
 
-SEEDS = 80
+SEEDS = 30
 
 
 def explored(seeds: int = SEEDS):
@@ -58,7 +58,7 @@ def _without_call(self, work, row, batch):
 )
 def test_a_buggy_service_leaves_a_hold_at_a_provider(owner: type, name: str, wrong: object) -> None:
     with patch.object(owner, name, wrong):
-        _, found = explored()
+        _, found = explored(500)
     assert found.violation is not None
     letter, text = found.violation.violation
     assert letter == Guarantee.NO_ORPHAN

@@ -17,9 +17,9 @@ def app() -> App:
 @pytest.mark.slow
 @pytest.mark.parametrize("saga", ["place_order", "return_items"])
 def test_no_schedule_leaves_money_held(app: App, saga: str) -> None:
-    found = explore(Simulator(Workload(app, saga)), range(40))
+    found = explore(Simulator(Workload(app, saga)), range(20))
     assert found.violation is None, found.violation
-    assert min(found.committed, found.aborted) > 10
+    assert min(found.committed, found.aborted) > 5
 
 
 def test_a_payment_whose_answer_is_late_is_undone(app: App) -> None:

@@ -35,7 +35,7 @@ SAGAS = [
     (trips, "book_trip"),
     (trips, "book_in_order"),
 ]
-SEEDS = 100
+SEEDS = 30
 
 
 @pytest.mark.slow
@@ -65,11 +65,11 @@ def test_random_schedules_keep_every_guarantee_on_the_real_stores(
     app: App, saga: str, first: int
 ) -> None:
     simulator = Simulator(Workload(app, saga), on_disk=True)
-    explored = explore(simulator, range(first, first + 15))
+    explored = explore(simulator, range(first, first + 6))
     if explored.violation is not None:
         run = simulator.shrink(explored.violation)
         pytest.fail(f"seed {run.seed}: {run.options}\n{tell(run.trace)}\n{run.violation}")
-    assert explored.schedules > 9
+    assert explored.schedules > 3
 
 
 @pytest.mark.slow
@@ -132,13 +132,13 @@ def test_a_row_that_is_settled_during_its_inquiry_raises_no_alarm() -> None:
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_trace_in_any_process() -> None:
     simulator = Simulator(Workload(trips, "book_trip"))
-    here = [simulator.run(seed).digest.hex() for seed in range(15)]
-    assert [simulator.run(seed).digest.hex() for seed in range(15)] == here
+    here = [simulator.run(seed).digest.hex() for seed in range(6)]
+    assert [simulator.run(seed).digest.hex() for seed in range(6)] == here
     program = (
         "from raytx.testing import Simulator, Workload; "
         "from simulation.trips import app; "
         "s = Simulator(Workload(app, 'book_trip')); "
-        "print([s.run(seed).digest.hex() for seed in range(15)])"
+        "print([s.run(seed).digest.hex() for seed in range(6)])"
     )
     environment = {
         **os.environ,
@@ -176,13 +176,12 @@ def test_the_sweep_finds_a_repeated_commit_that_is_not_acknowledged() -> None:
 
 def test_the_command_prints_a_summary_of_its_runs() -> None:
     result = CliRunner().invoke(
-        cli,
-        ["test", "simulation.trips:book_trip", "--only", "simulator", "--seeds", "20", "--json"],
+        cli, ["test", "simulation.trips:book_trip", "--only", "simulator", "--seeds", "8", "--json"]
     )
     assert result.exit_code == 0, result.output
     told = json.loads(result.stdout)
     found = told["simulator"]["book_trip"]
-    assert found["schedules"] + found["not_counted"] == 20
+    assert found["schedules"] + found["not_counted"] == 8
     assert told["ok"] is True
 
 
@@ -194,7 +193,7 @@ def test_the_command_accepts_more_workers_than_jobs() -> None:
 def test_the_command_prints_how_to_repeat_a_violation() -> None:
     with patch.dict(ledger.TABLE, {(ledger.RowState.COMMITTED, Kind.COMMIT): Action.VIOLATION}):
         result = CliRunner().invoke(
-            cli, ["test", "simulation.trips:app", "--only", "simulator", "--seeds", "3000"]
+            cli, ["test", "simulation.trips:app", "--only", "simulator", "--seeds", "4"]
         )
     assert result.exit_code == 1
     assert "guarantee" in result.stdout

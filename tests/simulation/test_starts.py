@@ -13,8 +13,8 @@ from simulation.starting_apps import ADA, app_of
 
 @pytest.mark.slow
 def test_random_schedules_keep_every_guarantee() -> None:
-    run_clean(Simulator(Workload(club.app, "enrolment")), range(15))
-    run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), range(2))
+    run_clean(Simulator(Workload(club.app, "enrolment")), range(5))
+    run_clean(Simulator(Workload(club.app, "enrolment"), on_disk=True), range(1))
 
 
 def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> None:

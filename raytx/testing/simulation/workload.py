@@ -105,10 +105,13 @@ class Workload:
     def draw(self, rng: SeededRandom) -> Options:
         """Choose one schedule's options, including any options for the app's locks and flows."""
         options, has_flows = draw(rng), bool(flows_of(self.app))
-        if has_flows or self.app.serializable:
-            options = with_contention(options, rng)
-        else:
-            options = with_extras(options, rng)
+        if not has_flows and not self.app.serializable:
+            # These services sync every batch, and have fewer states for a strike to find.
+            aimed = with_aim(with_extras(options, rng), rng)
+            return replace(
+                aimed, strikes=aimed.strikes / 2, losses=min(aimed.losses, options.losses)
+            )
+        options = with_contention(options, rng)
         return with_aim(with_waits(options, rng) if has_flows else options, rng)
 
     def draw_saga(self, rng: SeededRandom, mix: float) -> Saga:

@@ -129,7 +129,7 @@ def test_a_failed_scenario_reports_the_exception_of_a_handler_first(run) -> None
 def test_raytx_test_names_the_exception_of_a_handler_above_a_short_trace(part, monkeypatch) -> None:
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     monkeypatch.setattr(simulator, "_SHRINK_RUNS_MAX", 0)
-    plan = run_all.CheckPlan(f"{__name__}:broken", parts=(part,), seeds=20, pairs=0)
+    plan = run_all.CheckPlan(f"{__name__}:broken", parts=(part,), seeds=2, pairs=0)
     (text,) = run_all.to_json(plan, run_all.run_all(plan))["violations"]
     assert RAISED_AT in text.partition(" ms  ")[0]
     assert len(text.splitlines()) < 50

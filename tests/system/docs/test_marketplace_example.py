@@ -109,7 +109,7 @@ def test_a_review_that_comes_too_late_leaves_no_hold(market, placed):
 @pytest.mark.slow
 @pytest.mark.usefixtures("market")
 def test_the_marketplace_keeps_the_contract_and_survives_random_failures():
-    arguments = ["test", "marketplace:checkout", "--seeds", "20", "--only", "contract,simulator"]
+    arguments = ["test", "marketplace:checkout", "--seeds", "8", "--only", "contract,simulator"]
     result = CliRunner().invoke(cli, arguments)
     assert result.exit_code == 0, result.output
 

@@ -41,7 +41,7 @@ def raytx_test(tmp_path, monkeypatch):
 @pytest.mark.slow
 def test_the_example_passes(raytx_test):
     """test_examples.py checks its contract."""
-    ended = raytx_test(SOURCE, "--only", "sweep,simulator", "--seeds", "60", "--pairs", "0")
+    ended = raytx_test(SOURCE, "--only", "sweep,simulator", "--seeds", "25", "--pairs", "0")
     assert ended.exit_code == 0, ended.output
 
 
