@@ -201,6 +201,9 @@ class TransactionLog(Actor):
     async def freeze(self, lease_ms: int) -> bytes:
         """Hold appends back for a reload, and return the last record's number; 0 ends the hold."""
         writer = await self._serving()
+        # No shard may have reported the previous reload yet. Its held appends must be refused, and
+        # a late report must not end this hold.
+        await self.follow_reload()
         self._appends.close_for(lease_ms)
         # A group runs its jobs before its appends, so only a second job follows every append.
         await writer.call(lambda _: None)

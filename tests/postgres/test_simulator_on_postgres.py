@@ -65,6 +65,9 @@ def test_schedules_and_trials_start_from_the_same_state_and_find_a_broken_engine
         first = simulator.run(1, options)
         assert first.violation is None
         assert first.marks.counts["66"], "no predecessor has lost its claim"
+        reload = simulator.run(1, Options(reloads=1, handover=True, phase_ms=10))
+        assert reload.violation is None
+        assert any(what == "handover" for _, what, _ in reload.trace)
         sweep = Sweep(simulator.workload, simulator.books)
         at_commits = [
             one for one in sweep.singles() if "sync" in sweep.base.points[one.crashes[0] - 1]

@@ -11,10 +11,12 @@ import pytest
 from raytx.orchestrator.wire.ids import epoch_of, partition_of_key
 from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, OutcomeStatus
 from raytx.orchestrator.wire.records import RECORD_SCHEMA, TakeRequest, encode
+from raytx.orchestrator.wire.runs import of_reload
 from raytx.testing import given
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import ROWS
 from raytx.testing.simulation.fault_options import Options
+from raytx.testing.simulation.operations.supervisor import SimulatedSupervisor
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall
 from raytx.testing.simulation.schedule import BOOT_MS, settle
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -256,6 +258,20 @@ def test_an_idle_shard_notices_that_a_dead_predecessor_has_taken_its_partitions(
     cluster.crash(cluster.client)
     settle(cluster)
     assert not idle.alive
+
+
+def test_the_end_of_a_later_handover_releases_no_append_of_a_replaced_run() -> None:
+    cluster = running()
+    supervisor, last_record = SimulatedSupervisor(cluster), cluster.log.contents.last_record
+    supervisor.ask([cluster.log], 1, "freeze", 10_000)
+    submit(cluster, "unchecked")
+    supervisor.sleep(0.2)
+    assert cluster.roles["shard-0"].appending
+    # The record names a new run, but none of its shards has told the log yet.
+    cluster.run = of_reload(cluster.run, "new")
+    supervisor.ask([cluster.log], 1, "freeze", 0)
+    supervisor.sleep(0.2)
+    assert cluster.log.contents.last_record == last_record
 
 
 def test_one_of_two_processes_that_take_a_shard_in_parts_gives_up(monkeypatch) -> None:

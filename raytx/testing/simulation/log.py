@@ -82,10 +82,6 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         return self._store
 
     @property
-    def served_run(self) -> str:
-        return self._store.run
-
-    @property
     def owns_store(self) -> bool:
         return self.cluster.log_epoch == self._store.tables.epoch
 

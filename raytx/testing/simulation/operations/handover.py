@@ -103,9 +103,7 @@ class SimulatedHandover(Handover[SimulatedCheck]):
             return None
         if not lease_ms:
             self._cluster.reach(Situation.HANDOVER_REPEATED)
-        # A log that has yet to follow the previous reload ends its hold when it does.
-        self._holder = log if log.serving and log.served_run == self._old_run else None
-        self._held_until_ms = self._cluster.now_ms + LEASE_MS
+        self._holder, self._held_until_ms = log, self._cluster.now_ms + LEASE_MS
         return next(iter(self._supervisor.ask([log], timeout_s, "freeze", lease_ms)), None)
 
     def _release_log(self) -> None:
