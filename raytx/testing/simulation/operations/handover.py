@@ -181,7 +181,9 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         """Check that nobody has to wait for a lease after the handover has ended."""
         cluster = self._cluster
         self._supervisor.sleep(POLL_S)
-        for one in self._current(["log", *cluster.shard_roles]):
+        # The new shards may have used a zombie that has taken the store from the current log.
+        is_used = cluster.is_serving("log") and cluster.log.owns_store
+        for one in self._current(["log"] * is_used + cluster.shard_roles):
             gate = one.actor._appends if one.role == "log" else one.actor._submits._gate
             # A process that was stopped gets its calls late, and in any order.
             if gate.is_closed and not one.frozen and not one.continued_ms:
