@@ -176,7 +176,8 @@ def _run_phases(cluster: AimedCluster, workload: Workload) -> None:
     heal(cluster)
     operator.resume_all()
     settle(cluster)
-    if cluster.options.calm:
+    # Every variation would repeat the calm phase of its seed, with the same transactions.
+    if cluster.options.calm and not cluster.options.variation:
         _run_calm_phase(cluster, workload)
     aborts = (f"{txn}: {one.code}: {one.message}" for txn, one in cluster.decisions.items())
     for text in workload.wrong_errors(chain(cluster.mistakes, aborts)):
