@@ -18,7 +18,7 @@ from raytx.actors.runtime.operation import (
     definition_error,
     operation_names,
 )
-from raytx.actors.runtime.quantities import TooLittle
+from raytx.actors.runtime.quantities import Hold, TooLittle
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.state import State
 from raytx.actors.runtime.state_migrations import StateMigration, check_migrations
@@ -38,6 +38,7 @@ from raytx.orchestrator.storage.tables import StoreSnapshot
 
 __all__ = [
     "Call",
+    "Hold",
     "NotYet",
     "Operation",
     "Refused",

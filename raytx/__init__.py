@@ -9,6 +9,7 @@ if TYPE_CHECKING:
     from raytx.actors.runtime.state_migrations import backward_compatible
     from raytx.actors.service import (
         Call,
+        Hold,
         NotYet,
         Refused,
         SerializableService,
@@ -77,6 +78,7 @@ __all__ = [
     "FaultSettings",
     "Flow",
     "Handle",
+    "Hold",
     "HttpService",
     "IndefiniteError",
     "InvariantViolation",
@@ -122,7 +124,16 @@ old_names.install()
 # project. The public names that are not listed here come from `raytx.orchestrator`.
 _LATER = {
     **dict.fromkeys(
-        ("Call", "NotYet", "Refused", "SerializableService", "Service", "State", "TooLittle"),
+        (
+            "Call",
+            "Hold",
+            "NotYet",
+            "Refused",
+            "SerializableService",
+            "Service",
+            "State",
+            "TooLittle",
+        ),
         "raytx.actors.service",
     ),
     "HttpService": "raytx.actors.http_service",

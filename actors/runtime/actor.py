@@ -199,7 +199,7 @@ class ServiceActor(Actor):
                 self._store,
                 self._writer,
                 self._runner.quarantine,
-                held=self._runner.held,
+                holds=self._runner.holds,
             )
         name, server, position = self._spec.name, self._query_server, batch.position
         if position is None:

@@ -17,6 +17,7 @@ from pydantic import BaseModel, ValidationError
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.cache import LruCache
 from raytx.actors.runtime.ledger import Action, Fence, Key, Row, RowState, decide, reply_for
+from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.locks import LockRow, LockTable
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.provider import Provider
@@ -234,9 +235,8 @@ class BatchRunner:
             return outcomes
         return [Handled(one.work, not_yet_durable(one.reply)) for one in outcomes]
 
-    def held(self, key: str) -> int:
-        """Return the value of `State.held` for a query."""
-        return 0 if self.locks is None else self.locks.holds.amount(key)
+    def holds(self) -> Holds | None:
+        return None if self.locks is None else self.locks.holds
 
     def open_keys(self, limit: int) -> list[Key]:
         """Return the oldest steps that await a decision. Newer ones can be read from the store."""

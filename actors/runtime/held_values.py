@@ -34,7 +34,7 @@ class HeldValues:
         self._committed: dict[str, int] = {}
         for hold in self.rows:
             for step in hold.earlier:
-                for key in (*step.writes, *step.taken, *step.deltas):
+                for key in (*step.writes, *step.deltas):
                     self._holders.setdefault(key, {})[hold.row.transaction] = None
                 for key, delta in step.deltas.items():
                     self._deltas.setdefault(key, {})[delta] = None

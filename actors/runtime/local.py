@@ -16,6 +16,7 @@ from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.batch import Handled, Work, call_outside
 from raytx.actors.runtime.ledger import Key, RowState
 from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.locking.stored_form import completed
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
@@ -104,7 +105,7 @@ class LocalService:
     def query(self, name: str, request: bytes) -> bytes:
         return self._queries[name].reply(
             QueryState(
-                self.store.value, self.store.sorted_keys, self.store.scan, self._runner.held
+                self.store.value, self.store.sorted_keys, self.store.scan, self._runner.holds()
             ),
             request,
         )
@@ -184,9 +185,10 @@ class JournalReader:
             yield StepState(transaction, step, operation, _STATE_NAMES[state])
 
     def locks(self, transaction: str | None = None) -> Iterator[LockedStep]:
-        for columns in self._contents.lock_rows(None if transaction is None else [transaction]):
-            lock = lock_of(columns)
-            assert lock is not None, f"the checksum of lock row {columns[:2]} does not match"
+        rows = self._contents.lock_rows(None if transaction is None else [transaction])
+        locks = list(map(lock_of, rows))
+        assert None not in locks, "the checksum of a lock row does not match"
+        for lock in completed(filter(None, locks)):
             yield from locked_steps(lock)
 
     def audit(self) -> ServiceAudit:

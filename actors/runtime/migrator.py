@@ -33,8 +33,8 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Position, first_execution
-from raytx.orchestrator.wire.records import FlowRecords
+from raytx.orchestrator.wire.messages import HOLD, Command, Inquiry, Kind, Position, first_execution
+from raytx.orchestrator.wire.records import NO_PART, FlowRecords
 
 LOG_EVERY_S: Final = 5.0
 HOLDERS_PER_CALL: Final = 500
@@ -91,15 +91,14 @@ class Migrator:
             await self._writer.result(partial(runner.check_applied, redo))
 
     async def _live_holds(self) -> list[LockRow]:
-        """Return the holds that may commit. The others stay unchanged until their rollback."""
-        rows = await self._writer.result(lambda: list(self._store.lock_rows()))
-        holds = {lock.row.transaction: lock for lock in rows if lock.is_hold}
-        ids = list(holds)
+        """Return the stored rows of the holds that may commit. The others await their rollback."""
+        stored = await self._writer.result(partial(self._store.stored_lock_rows, None))
+        rows = [lock for lock in stored if lock.row.operation == HOLD]
+        ids, aborted = [lock.row.transaction for lock in rows if lock.is_hold], set[str]()
         for start in range(0, len(ids), HOLDERS_PER_CALL):
             ask = partial(self._owner.aborted, ids[start : start + HOLDERS_PER_CALL])
-            for transaction in await call_until_answered(ask):
-                del holds[transaction]
-        return list(holds.values())
+            aborted.update(await call_until_answered(ask))
+        return [lock for lock in rows if lock.row.transaction not in aborted]
 
     async def _finish_locking_steps(
         self, runner: BatchRunner, retention: Retention, now_ms: int
@@ -191,7 +190,15 @@ def _decisions(
     for one in sorted(inquiries, key=lambda one: one.transaction not in committed):
         decided = committed.get(one.transaction, 0)
         kind, execution = (Kind.COMMIT, decided) if decided else (Kind.ROLLBACK, one.execution)
-        held = flows[one.transaction].held_execution if one.transaction in flows else 0
+        held = flows[one.transaction].held_part if one.transaction in flows else NO_PART
         yield Command(
-            one.transaction, one.step, kind, 0, one.epoch, "", execution=execution, held=held
+            one.transaction,
+            one.step,
+            kind,
+            0,
+            one.epoch,
+            "",
+            execution=execution,
+            held=held.execution,
+            unsettled=held.unsettled,
         )

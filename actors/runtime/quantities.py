@@ -1,6 +1,8 @@
-"""The checks and the error of `State.take` and `State.add`."""
+"""The checks and the error of `State.take` and `State.add`, and the items of `State.holds`."""
 
-from typing import Any, Final
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, Final, NamedTuple, Self
 
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import redact
@@ -11,6 +13,20 @@ KEY_SHOWN_CHARS_MAX: Final = 256
 AMOUNT_MAX: Final = 2**63 - 1
 
 
+class Hold(NamedTuple):
+    """What one waiting flow has reserved of one key.
+
+    Attributes:
+        key: the key in the service's state.
+        amount: the most that the flow may remove from the quantity, or 1 if it has written the key.
+        transaction: the flow's transaction id.
+    """
+
+    key: str
+    amount: int
+    transaction: str
+
+
 class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reason that it is
     """`State.take` found less than it needs, and has changed nothing.
 
@@ -19,18 +35,36 @@ class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reas
     Attributes:
         key: the key of the quantity.
         needed: the amount that the handler tried to take.
-        value: the quantity, including the part that other flows hold.
         held: the part of the quantity that other flows hold.
     """
 
     def __init__(self, key: str, needed: int, value: int, held: int = 0) -> None:
-        super().__init__(key, needed, value, held)
-        self.key, self.needed, self.value, self.held = key, needed, value, held
+        super().__init__(key, needed)
+        self.key, self.needed, self._value, self.held = key, needed, value, held
+        self._lock: Callable[[], None] | None = None
+
+    @cached_property
+    def value(self) -> int:
+        """The quantity, including the part that other flows hold.
+
+        Using this attribute reads the key, so the step waits for running takes and adds.
+        """
+        if self._lock is not None:
+            self._lock()
+        return self._value
+
+    def __reduce__(self) -> tuple[type[Self], tuple[str, int, int, int]]:
+        return type(self), (self.key, self.needed, self.value, self.held)
 
     def __str__(self) -> str:
-        held = f", of which {self.held} {_verb(self.held)} held" if self.held else ""
-        needed = f"{self.needed} {_verb(self.needed)} needed"
-        return f"key {shown(self.key)!r} has {self.value}{held}; {needed}"
+        held = f" ({self.held} {_verb(self.held)} held)" if self.held else ""
+        return f"key {shown(self.key)!r} has fewer than {self.needed} available{held}"
+
+
+def with_lock(error: TooLittle, lock: Callable[[], None]) -> TooLittle:
+    """Make an error lock its key before it reveals the value."""
+    error._lock = lock  # noqa: SLF001 - hidden from the app, not from this module
+    return error
 
 
 class AmountError(Exception):
@@ -61,6 +95,22 @@ def check_amount(method: str, key: str, amount: Any) -> None:
         raise AmountValueError(
             f"{call}: a step can {method} at most {AMOUNT_MAX}: use a larger unit"
         )
+
+
+def check_floor(key: str, floor: Any) -> None:
+    if floor is None or (
+        type(floor) is not bool and isinstance(floor, int) and abs(floor) <= AMOUNT_MAX
+    ):
+        return
+    call = f"state.take({shown(key)!r}, ...)"
+    if type(floor) is int:
+        raise AmountValueError(
+            f"{call}: `floor` must be within {AMOUNT_MAX} of 0: pass None for no floor at all"
+        )
+    raise AmountTypeError(
+        f"{call}: `floor` must be an int or None, not {type(floor).__name__}: count in whole "
+        "units, such as cents"
+    )
 
 
 def checked_quantity(method: str, key: str, value: Any) -> int:

@@ -9,6 +9,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
+from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of_query
 from raytx.actors.runtime.query import Query, find_query
 from raytx.actors.runtime.state import QueryState, State
@@ -80,9 +81,9 @@ class QueryServer:
         writer: Writer,
         quarantine: Quarantine | None = None,
         *,
-        held: Callable[[str], int] | None = None,
+        holds: Callable[[], Holds | None] = lambda: None,
     ) -> None:
-        self._service, self._queries, self._held = service, queries, held
+        self._service, self._queries, self._holds = service, queries, holds
         self._store, self._writer, self._quarantine = store, writer, quarantine
         self._calls: deque[_Call] = deque()
         # The views of snapshots whose remaining parts have not been requested yet, each with its
@@ -192,7 +193,7 @@ class QueryServer:
     def _committed(self) -> QueryState:
         store = self._store
         return QueryState(
-            store.value_for_query, store.sorted_keys, store.scan_for_query, self._held
+            store.value_for_query, store.sorted_keys, store.scan_for_query, self._holds()
         )
 
     def _finish_job(self, served: int) -> None:

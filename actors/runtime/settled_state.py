@@ -10,6 +10,7 @@ import msgspec
 from raytx.actors.runtime.ledger import Row, RowState
 from raytx.actors.runtime.locking.changes import decided_writes
 from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.locking.stored_form import completed
 from raytx.actors.runtime.state import BatchState, paged
 from raytx.actors.runtime.store import decode_lock, lock_of, row_of
 from raytx.actors.runtime.store_reader import checked_items
@@ -49,7 +50,7 @@ def settle_copy(
         raise store.damaged("a lock row is damaged")
     carried = unapplied_votes(service.name, store, votes)
     store.close()
-    _apply(copy, decided_writes(filter(None, locks), committing, _layer(copy).value))
+    _apply(copy, decided_writes(completed(filter(None, locks)), committing, _layer(copy).value))
     for rows in carried:
         _apply(copy, decided_writes(rows, committing, _layer(copy).value))
     new_context, operations = context_maker(), service.bound

@@ -14,7 +14,14 @@ import msgspec
 from msgspec import to_builtins
 from ormsgpack import packb
 
-from raytx.actors.runtime.quantities import TooLittle, check_amount, checked_quantity
+from raytx.actors.runtime.locking.holds import Holds
+from raytx.actors.runtime.quantities import (
+    Hold,
+    TooLittle,
+    check_amount,
+    check_floor,
+    checked_quantity,
+)
 from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.storage.tables import ALL_ROWS, ANY_LENGTH, key_range
 from raytx.orchestrator.values.value_types import (
@@ -93,21 +100,29 @@ class State(MutableMapping[str, Any]):
         most = ALL_ROWS if limit is None else min(limit, ALL_ROWS)
         return islice(self._scan(prefix, after, most, reverse=reverse), most)
 
-    def take(self, key: str, amount: int) -> None:
+    def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         """Subtract from a quantity, which is an `int` under an ordinary key.
 
-        In a `SerializableService`, takes and adds of one key do not wait for each other, and a flow
-        that waits holds only the amount that it has taken. An absent key counts as 0.
+        In a `SerializableService`, a take does not read its key. It waits for other takes and adds
+        only if they can change its answer, or it can change theirs. A flow that waits holds only
+        the amount that it may remove. An absent key counts as 0.
+
+        Args:
+            key: the key of the quantity.
+            amount: how much to subtract. Taking 0 always succeeds.
+            floor: the least that must remain, such as -500 for a credit limit. With None, there is
+                never too little.
 
         Raises:
-            TooLittle: the quantity, without the amounts that other flows hold, is less than
-                `amount`. Unless the handler catches it, the step is refused with E_TOO_LITTLE.
-            TypeError, ValueError: the amount or the key's value is not an `int`, or the amount is
-                negative.
+            TooLittle: the quantity, without the amounts that other flows hold, would fall below
+                `floor`. Unless the handler catches it, the step is refused with E_TOO_LITTLE.
+            TypeError, ValueError: the amount, the floor or the key's value is not an `int`, or the
+                amount is negative.
         """
         check_amount("take", key := checked_key(key), amount)
+        check_floor(key, floor)
         value = checked_quantity("take", key, self.get(key, 0))
-        if value < amount:
+        if amount and floor is not None and value - amount < floor:
             raise TooLittle(key, amount, value)
         self[key] = value - amount
 
@@ -122,13 +137,25 @@ class State(MutableMapping[str, Any]):
         self[key] = checked_quantity("add", key, self.get(key, 0)) + amount
 
     def held(self, key: str) -> int:
-        """Return how much of a quantity waiting flows have taken, or 1 if one has written the key.
+        """Return how much of a quantity waiting flows may remove, or 1 if one has written the key.
 
         The key's value still includes that amount, and the running flow's own hold does not count.
         This call takes no lock. It returns 0 in a snapshot, and outside a `SerializableService`.
         """
         checked_key(key)
         return 0
+
+    def holds(self, prefix: str = "") -> list[Hold]:
+        """In a query, list the holds on the keys that start with a prefix, in key order.
+
+        A key's amounts add up to `held(key)`; holds that remove nothing are left out. This call
+        takes no lock. The list is empty in a snapshot, and outside a `SerializableService`.
+
+        Raises:
+            RuntimeError: the caller is a step, whose result must not depend on who is waiting.
+        """
+        _checked_bound("prefix", prefix, "holds")
+        return []
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
@@ -142,12 +169,12 @@ class State(MutableMapping[str, Any]):
         )
 
 
-def _checked_bound(name: str, text: object) -> str:
+def _checked_bound(name: str, text: object, method: str = "scan") -> str:
     if not isinstance(text, str):
-        raise TypeError(f"state.scan: `{name}` must be text; got {text!r}: write str({name})")
+        raise TypeError(f"state.{method}: `{name}` must be text; got {text!r}: write str({name})")
     if not (text.isascii() or is_encodable(text)):
         raise ValueError(
-            f"state.scan: `{name}` contains an unpaired surrogate character: remove it"
+            f"state.{method}: `{name}` contains an unpaired surrogate character: remove it"
         )
     return str.__str__(text)
 
@@ -340,25 +367,29 @@ def decoded(items: Items) -> Pairs:
 
 
 class QueryState(State):
-    """The state of a query or an audit; see `BatchState` and `State.held` for the arguments."""
+    """The state of a query or an audit; see `BatchState` for the arguments."""
 
-    __slots__ = ("_held", "_stored")
+    __slots__ = ("_holds", "_stored")
 
     def __init__(
         self,
         read: Callable[[str], bytes | None],
         keys: Callable[[], Iterable[str]],
         scan: Scan | None = None,
-        held: Callable[[str], int] | None = None,
+        holds: Holds | None = None,
     ) -> None:
-        self._stored, self._held = BatchState(read, keys, ANY_LENGTH, scan), held
+        self._stored, self._holds = BatchState(read, keys, ANY_LENGTH, scan), holds
 
-    def take(self, key: str, amount: int) -> None:  # noqa: ARG002 - see `State`
+    def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:  # noqa: ARG002 - see `State`
         _refuse_write(key)
 
     def held(self, key: str) -> int:
         key = checked_key(key)
-        return 0 if self._held is None else self._held(key)
+        return 0 if self._holds is None else self._holds.amount(key)
+
+    def holds(self, prefix: str = "") -> list[Hold]:
+        prefix = _checked_bound("prefix", prefix, "holds")
+        return [] if self._holds is None else self._holds.listed(prefix)
 
     def end(self) -> None:
         """Reject any further use of this state, because the query's view of the data has ended."""
@@ -404,6 +435,12 @@ class OperationState(State):
         self._batch, self._written, self._stored = batch, batch.writes, batch.stored
         self._writes: dict[str, bytes | None] = {}
         self._index: list[str] | None = None
+
+    def holds(self, prefix: str = "") -> list[Hold]:
+        raise RuntimeError(
+            f"state.holds({prefix!r}) works only in a query: in a step, use state.held(key), or "
+            "let state.take check that there is enough"
+        )
 
     def merge(self) -> None:
         """Add the writes to the batch, once the operation has succeeded."""
@@ -514,7 +551,7 @@ class _Ended:
 
     __slots__ = ()
     __getitem__ = __setitem__ = __delitem__ = __contains__ = __iter__ = refuse_late_use
-    get = held = _scan = refuse_late_use
+    get = held = holds = _scan = refuse_late_use
 
 
 class _EndedQueryState(_Ended, QueryState):

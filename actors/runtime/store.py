@@ -17,6 +17,7 @@ import msgspec
 from raytx.actors.runtime.cache import KeyGuesser, LruCache, RecentIds
 from raytx.actors.runtime.ledger import Key, Row, RowState
 from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.locking.stored_form import completed
 from raytx.actors.runtime.open_rows import OpenRows
 from raytx.actors.runtime.state import Items, paged
 from raytx.orchestrator.storage.tables import (
@@ -103,6 +104,11 @@ def lock_of(columns: Columns) -> LockRow | None:
         return None
 
 
+def intact_locks(rows: Iterable[Columns]) -> list[LockRow]:
+    """Decode and complete all lock rows of some transactions, leaving out damaged ones."""
+    return completed(filter(None, map(lock_of, rows)))
+
+
 class Store:
     """A service's store, open for its only writer; used from one thread.
 
@@ -145,6 +151,9 @@ class Store:
         return self.open_rows.counted_to is None
 
     def lock_rows(self, transactions: Sequence[str] | None = None) -> list[LockRow]:
+        return completed(self.stored_lock_rows(transactions))
+
+    def stored_lock_rows(self, transactions: Sequence[str] | None) -> list[LockRow]:
         found = []
         for columns in self.tables.lock_rows(transactions):
             lock = lock_of(columns)

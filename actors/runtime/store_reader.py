@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from raytx.actors.runtime.ledger import Row, RowState
 from raytx.actors.runtime.locking.locks import EXCLUSIVE, INSERT, SHARED, LockRow
 from raytx.actors.runtime.state import QueryState, State, paged
-from raytx.actors.runtime.store import lock_of, row_of, value_crc
+from raytx.actors.runtime.store import intact_locks, lock_of, row_of, value_crc
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.runtime.participant import (
     LedgerRow,
@@ -91,7 +91,7 @@ class StoreReader:
         Damaged rows are reported by `audit`.
         """
         rows = load_lock_rows(self._sql, None if transaction is None else [transaction])
-        return chain.from_iterable(map(locked_steps, filter(None, map(lock_of, rows))))
+        return chain.from_iterable(map(locked_steps, intact_locks(rows)))
 
     def state(self) -> State:
         """The service's state. It is read on demand, so use it before closing the reader."""
@@ -230,7 +230,9 @@ def locked_steps(lock: LockRow) -> list[LockedStep]:
 
 def lock_modes(lock: LockRow) -> dict[str | None, str]:
     """Return the value of `LockedStep.locks`."""
-    modes: dict[str | None, str] = dict.fromkeys(lock.taken, "quantity")
+    modes: dict[str | None, str] = dict.fromkeys(
+        (*lock.deltas, *lock.least, *lock.below), "quantity"
+    )
     modes |= {key: _MODE_NAMES[mode] for key, mode in lock.modes.items()}
     modes |= dict.fromkeys(lock.writes, _MODE_NAMES[EXCLUSIVE])
     if lock.ranges:

@@ -344,12 +344,22 @@ def refuse_stock(units: Mapping[str, int], stock: Mapping[str, Any]) -> Refused:
     """Refuse an order, given the available units of some SKUs; None stands for an unknown SKU."""
     unknown = [sku for sku, available in stock.items() if available is None]
     if unknown:
-        return Refused(RefusalCode.UNKNOWN_SKU, f"never received into stock: {_listed(unknown)}")
+        return refuse_unknown(unknown)
     short = [
         f"{sku} is short by {quantity - available} (ordered {quantity}, available {available})"
         for sku, available in stock.items()
         if (quantity := units[sku]) > available
     ]
+    return Refused(RefusalCode.OUT_OF_STOCK, _listed(short))
+
+
+def refuse_unknown(skus: list[str]) -> Refused:
+    return Refused(RefusalCode.UNKNOWN_SKU, f"never received into stock: {_listed(skus)}")
+
+
+def refuse_short(units: Mapping[str, int], skus: list[str]) -> Refused:
+    """Refuse an order without saying how many units are left."""
+    short = [f"{sku} is short (ordered {units[sku]})" for sku in skus]
     return Refused(RefusalCode.OUT_OF_STOCK, _listed(short))
 
 

@@ -13,7 +13,8 @@ from dataclasses import replace
 from typing import Any
 
 from raytx.actors import shop
-from raytx.actors.accounting import check_account, refuse_currency, refuse_funds, refuse_unknown
+from raytx.actors.accounting import check_account, refuse_currency, refuse_unknown
+from raytx.actors.models import RefusalCode
 from raytx.actors.service import NotYet, Refused, SerializableService, State, TooLittle
 from raytx.actors.shop import inventory, notification, payment, shipping
 from raytx.actors.shop.examples import OPENING
@@ -40,14 +41,20 @@ class Inventory(SerializableService):
         if order in state:
             return inventory.refuse_duplicate(request.order_id)
         units = inventory.sum_units(request.lines)
-        available: dict[str, int | None] = {}
+        short = []
         for sku, quantity in units.items():
             try:
                 state.take(f"stock/{sku}", quantity)
-            except TooLittle as short:
-                available[sku] = short.value - short.held if short.key in state else None
-        if available:
-            return inventory.refuse_stock(units, available)
+            except TooLittle:
+                short.append(sku)
+        if short:
+            # Reading the stock itself would make other orders wait for this one.
+            unknown = [sku for sku in short if f"received/{sku}" not in state]
+            return (
+                inventory.refuse_unknown(unknown)
+                if unknown
+                else inventory.refuse_short(units, short)
+            )
         state[order] = inventory.sold_order(request, units)
         return inventory.Reserved(warehouse=WAREHOUSE, allocation=list(units.items()))
 
@@ -76,7 +83,7 @@ class Inventory(SerializableService):
     ) -> inventory.Stock | Refused:
         key = f"stock/{request.sku}"
         if (on_hand := state.get(key)) is None:
-            return inventory.refuse_stock({}, {request.sku: None})
+            return inventory.refuse_unknown([request.sku])
         reserved = state.held(key)
         return inventory.Stock(on_hand=on_hand, reserved=reserved, available=on_hand - reserved)
 
@@ -102,8 +109,9 @@ class Payment(SerializableService):
             return refusal
         try:
             state.take(f"balance/{name}", request.amount_minor)
-        except TooLittle as short:
-            return refuse_funds(name, short.needed - short.value + short.held, currency)
+        except TooLittle:
+            message = f"account {name} has fewer than {request.amount_minor} {currency} minor units"
+            return Refused(RefusalCode.INSUFFICIENT_FUNDS, message)
         return payment.record_payment(state, request, payment.CAPTURED)
 
     def transact_refund(

@@ -32,6 +32,7 @@ from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import (
+    NO_PART,
     WAKE_CANCELLED,
     WAKE_DEADLINE_MS,
     WAKE_SIGNALLED,
@@ -45,7 +46,6 @@ from raytx.orchestrator.wire.records import (
     LoggedStep,
     Parked,
     ParkedKind,
-    Part,
     Resolved,
     Sent,
     Signalled,
@@ -457,7 +457,7 @@ def _flow_event(record: Staged | Signalled | Woken) -> str:
     if isinstance(record, Signalled):
         sender = f" from {redact(record.sender)}" if record.sender else ""
         return f"event {event_name(record.event, record.item)}{sender}"
-    part = record.part or Part(0, [])
+    part = record.part or NO_PART
     held = [one.step.name for one in part.steps if not one.answer.code]
     lists = {
         "roll back ": record.abandoned,

@@ -90,8 +90,9 @@ class Delivery:
                 is_speculative,
                 restarts,
                 may_skip_sync,
-                txn.held_execution,
+                txn.held.execution,
                 "" if origin is None else origin.identity,
+                txn.held.unsettled,
             )
         )
 

@@ -41,7 +41,7 @@ from raytx.orchestrator.wire.messages import (
     LockWait,
     first_execution,
 )
-from raytx.orchestrator.wire.records import Decided
+from raytx.orchestrator.wire.records import Decided, Part
 
 # After this many restarts, a transaction becomes STRICT, so that its results no longer change.
 RESTARTS_BEFORE_STRICT = 8
@@ -223,13 +223,13 @@ class Executions:
         self._end_execution(txn, max(caution, ended.caution), None)
         txn.driver.proceed(txn)
 
-    def hold(self, txn: Transaction, execution: int) -> None:
+    def hold(self, txn: Transaction, part: Part) -> None:
         """End the execution of a part that the log has stored, so that its entries become holds."""
         ended = execution_of(txn)
-        txn.note_held(execution)
-        assert ended.number == execution, "a part keeps its locks until it is logged"
+        txn.note_held(part)
+        assert ended.number == part.execution, "a part keeps its locks until it is logged"
         self._release(txn, ended)
-        txn.begin_execution(execution + 1)
+        txn.begin_execution(part.execution + 1)
         for progress in ended.sent:
             txn.remove_step(progress.step.name)
 
@@ -274,13 +274,23 @@ class Executions:
             step = progress.step
             effects.urgent.add(step.service)
             effects.commands[step.service].append(
-                release_command(txn.id, step.name, txn.epoch, ended.number, txn.held_execution)
+                release_command(txn.id, step.name, txn.epoch, ended.number, txn.held)
             )
 
 
-def release_command(transaction: str, step: str, epoch: int, execution: int, held: int) -> Command:
+def release_command(transaction: str, step: str, epoch: int, execution: int, held: Part) -> Command:
     """Return the rollback that drops an execution's entry or, if it is `held`, makes it a hold."""
-    return Command(transaction, step, Kind.ROLLBACK, 0, epoch, "", execution=execution, held=held)
+    return Command(
+        transaction,
+        step,
+        Kind.ROLLBACK,
+        0,
+        epoch,
+        "",
+        execution=execution,
+        held=held.execution,
+        unsettled=held.unsettled,
+    )
 
 
 def _is_first(execution: Execution) -> bool:

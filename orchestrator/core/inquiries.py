@@ -13,7 +13,14 @@ from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction, fate_of
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, epoch_of_execution
-from raytx.orchestrator.wire.records import Begun, Decided, FlowRecords, StoredTransaction
+from raytx.orchestrator.wire.records import (
+    NO_PART,
+    Begun,
+    Decided,
+    FlowRecords,
+    Part,
+    StoredTransaction,
+)
 
 
 def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
@@ -29,7 +36,7 @@ def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
         resolved = progress.resolved if progress else inquiry.step in txn.resolved_steps
         return _identified(settle(inquiry, txn.decided, txn.epoch, resolved=resolved), txn.begun)
     if _is_orphan(txn, inquiry):
-        return _release(inquiry, txn.epoch, txn.held_execution)
+        return _release(inquiry, txn.epoch, txn.held)
     progress = txn.steps.get(inquiry.step)
     if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
         # The flow has abandoned this step.
@@ -45,7 +52,7 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
         # A sleeper needs no locks, so its entry is an orphan or a hold. The holds of a cancelled
         # sleeper are rolled back when the sleeper wakes.
         is_over = inquiry.execution or _may_roll_back(records, inquiry.step)
-        command = _release(inquiry, epoch, records.held_execution) if is_over else None
+        command = _release(inquiry, epoch, records.held_part) if is_over else None
     else:
         command = None if stored.decided is None else settle(inquiry, stored.decided, epoch)
     return command and _identified(command, stored.begun)
@@ -102,7 +109,7 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
         return False
-    if inquiry.execution <= txn.held_execution:
+    if inquiry.execution <= txn.held.execution:
         return True
     if txn.run_state is RunState.QUEUED:
         # A suspect may have a stored decision that has not been applied yet.
@@ -130,5 +137,5 @@ def _identified(command: Command, begun: Begun) -> Command:
     return replace(command, identity=begun.origin.identity) if begun.origin else command
 
 
-def _release(inquiry: Inquiry, epoch: int, held: int = 0) -> Command:
+def _release(inquiry: Inquiry, epoch: int, held: Part = NO_PART) -> Command:
     return release_command(inquiry.transaction, inquiry.step, epoch, inquiry.execution, held)

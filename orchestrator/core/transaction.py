@@ -33,9 +33,11 @@ from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Kind, LockWait, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import (
+    NO_PART,
     Begun,
     Decided,
     Decision,
+    Part,
     StoredTransaction,
     TransactionState,
 )
@@ -91,8 +93,8 @@ class Transaction(msgspec.Struct, eq=False):
     flow: FlowProgress | None = None
     # None until the transaction is involved with locks.
     execution: Execution | None = None
-    # The execution of the latest part that the log has stored; 0 if the flow holds nothing.
-    held_execution: int = 0
+    # The latest part that the log has stored, or `NO_PART` if the flow holds nothing.
+    held: Part = NO_PART
     id: str = ""
     # The partition of the id, which is also the partition of the key.
     partition: int = 0
@@ -271,8 +273,8 @@ class Transaction(msgspec.Struct, eq=False):
     def restart_execution(self, successor: Execution) -> None:
         self.execution, self.results = successor, {}
 
-    def note_held(self, execution: int) -> None:
-        self.held_execution = execution
+    def note_held(self, part: Part) -> None:
+        self.held = part
 
     def propose(self, decided: Decided) -> None:
         self.deciding = decided

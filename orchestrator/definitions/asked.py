@@ -79,7 +79,7 @@ class FlowStep(msgspec.Struct, eq=False, gc=False):
     # 0 means that the step has no timeout of its own.
     timeout_ms: int = 0
     answer: StepAnswer | None = None
-    # Whether the step belongs to a `gather` that raised.
+    # Whether the step belongs to a block, which is a `gather` or an attempt, that raised.
     abandoned: bool = False
     # The request before encoding, kept only during replay.
     given: Any = None
@@ -87,6 +87,8 @@ class FlowStep(msgspec.Struct, eq=False, gc=False):
     marks: bytes = b""
     # Whether the step has failed, and no clause around it can catch its error.
     is_uncaught: bool = False
+    # Whether one of the blocks that raised is an attempt.
+    is_given_up: bool = False
 
 
 class WaitFor(msgspec.Struct, eq=False):
@@ -132,9 +134,12 @@ class Asked:
         self.performs: list[FlowStep] = []
         # Every coroutine that `Tx` has returned or must close, mapped to its call site or step.
         self.awaitables: dict[Coroutine[Any, Any, Any], CallSite | FlowStep] = {}
-        # For each `gather` that is currently running a branch, the steps that the `gather` has
-        # started.
-        self.gathers: list[list[FlowStep]] = []
+        # The steps of each block around the code that is running now, outermost first.
+        self.blocks: list[list[FlowStep]] = []
+        # How many of those blocks are gathers.
+        self.gather_depth = 0
+        # The steps of every block that has not ended, also in suspended branches, by identity.
+        self._open_blocks: dict[int, list[FlowStep]] = {}
         # The names of the compensating steps that were sent but cannot commit, in order.
         self.abandoned: list[str] = []
         # The first rule that the function has broken, which ends the flow.
@@ -144,7 +149,7 @@ class Asked:
         # Whether each branch gets its own time limit. This ends, until the next await, with a
         # `gather` that awaits nothing, since a loop around it could otherwise run forever.
         self.times_branches = True
-        # The locking steps that have succeeded in a `gather` that raised.
+        # The locking steps that have succeeded in a block that raised.
         self.undone: list[FlowStep] = []
         self.branches: list[Coroutine[Any, Any, Any]] = []
         # Whether the function is running now, and is not being closed.
@@ -210,8 +215,34 @@ class Asked:
         self._count_misuse()
         raise error
 
+    def open_block(self) -> list[FlowStep]:
+        """Return the list that collects the steps of a new block while it is among `blocks`."""
+        steps: list[FlowStep] = []
+        self._open_blocks[id(steps)] = steps
+        return steps
+
+    def close_block(self, steps: list[FlowStep]) -> None:
+        del self._open_blocks[id(steps)]
+
+    def begin_attempt(self) -> list[FlowStep]:
+        self.blocks.append(steps := self.open_block())
+        return steps
+
+    def end_attempt(self, steps: list[FlowStep], *, has_failed: bool) -> None:
+        # The attempt of a branch that is being closed is not among the blocks.
+        self.blocks[:] = (one for one in self.blocks if one is not steps)
+        self.close_block(steps)
+        if has_failed:
+            self.abandon(steps)
+            for step in steps:
+                step.is_given_up = True
+
+    def revocable(self) -> list[FlowStep]:
+        """Return the steps that a block has abandoned, or may yet abandon."""
+        return [*self.undone, *(step for block in self._open_blocks.values() for step in block)]
+
     def abandon(self, steps: list[FlowStep]) -> None:
-        """Give up the steps that the branches of a failed `gather` have begun."""
+        """Give up the steps of a block that has raised."""
         for step in steps:
             if step.answer is not None and not step.abandoned:
                 if not step.locking:
@@ -289,7 +320,7 @@ class Asked:
             site,
             retry if retry is FINISH_RETRY else self.policy("finish_retry", retry),
         )
-        for begun in self.gathers:
+        for begun in self.blocks:
             begun.append(step)
         return step
 

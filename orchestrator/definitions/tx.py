@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager
 from datetime import datetime, timedelta
 from operator import call
 from types import CoroutineType, FrameType
@@ -26,6 +27,7 @@ from raytx.orchestrator.definitions.asked import (
     is_new,
     spelled,
 )
+from raytx.orchestrator.definitions.attempt import Attempt
 from raytx.orchestrator.definitions.event import BodyT, Event, ReceivedEvent, check_item
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import ErrorCode
@@ -260,6 +262,16 @@ class Tx:
             asked.refuse(f"`limit` must be a whole number, at least 1; got {limit!r}")
         return asked.track(self._run_branches(branches, site, limit), site)
 
+    def attempt(self) -> AbstractAsyncContextManager[None, None]:
+        """Return an `async with` block whose steps are undone if it raises.
+
+        The exception propagates, and the flow can catch it and continue. The block's provider calls
+        are rolled back, what it held becomes free, and its starts, signals and after-commit steps
+        are dropped. Events that it has received stay received. Attempts may wait and nest.
+        In a `gather`, an attempt covers only its own branch.
+        """
+        return Attempt(self._asked.checked())
+
     @overload
     def after_commit(
         self,
@@ -452,8 +464,13 @@ class Tx:
         return asked.track(self._sleep(WaitFor(site, until_ms=until_ms)), site)
 
     async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
-        for begun in self._asked.awaiting().gathers:
+        for begun in self._asked.awaiting().blocks:
             begun.append(step)
+        if step.is_given_up:
+            self._asked.refuse(
+                f"the step {step.name!r} belongs to a tx.attempt that has failed: await it inside "
+                "that block, or call tx.step again"
+            )
         # An unanswered branch stays suspended until another branch fails the `gather`.
         while (answer := step.answer) is None or answer.code == UNANSWERED:
             await Ask([step])
@@ -468,7 +485,7 @@ class Tx:
         return error
 
     async def _sleep(self, wait: WaitFor) -> None:
-        if self._asked.awaiting().gathers:
+        if self._asked.awaiting().gather_depth:
             self._asked.refuse(
                 "a flow cannot wait inside tx.gather: wait before or after the gather"
             )
@@ -490,7 +507,9 @@ class Tx:
         self, branches: tuple[Coroutine[Any, Any, Any], ...], site: CallSite, limit: int | None
     ) -> tuple[Any, ...]:
         """Advance the branches in lockstep, so that the order of the replies does not matter."""
-        begun: list[FlowStep] = []
+        begun = self._asked.open_block()
+        # The open attempts of each suspended branch.
+        attempts: dict[int, list[list[FlowStep]]] = {}
         has_contexts = self._asked.has_branch_contexts
         running = {
             index: (branch, branch_context().run if has_contexts else call)
@@ -500,13 +519,14 @@ class Tx:
         self._asked.branches += branches
         has_awaited = False
         try:
-            while steps := self._resume_all(running, results, begun, limit):
+            while steps := self._resume_all(running, results, begun, attempts, limit):
                 await Ask(steps)
                 has_awaited = True
         except _CATCHABLE:
             self._asked.abandon(begun)
             raise
         finally:
+            self._asked.close_block(begun)
             self._asked.times_branches &= has_awaited
             if running:
                 self._asked.close_branches(running.values(), site)
@@ -517,6 +537,7 @@ class Tx:
         running: dict[int, tuple[Coroutine[Any, Any, Any], Callable[..., Any]]],
         results: list[Any],
         begun: list[FlowStep],
+        attempts: dict[int, list[list[FlowStep]]],
         limit: int | None,
     ) -> list[FlowStep]:
         """Resume each branch once. Returns the steps that they await, or raises the first error.
@@ -526,14 +547,18 @@ class Tx:
         suspended = 0
         steps: list[FlowStep] = []
         failure: BaseException | None = None
-        gathers = self._asked.checked().gathers
-        gathers.append(begun)
+        blocks = self._asked.checked().blocks
+        blocks.append(begun)
+        depth = len(blocks)
+        self._asked.gather_depth += 1
         renew = (self._asked.limit if self._asked.times_branches else NO_LIMIT).renew
         try:
             for index, (branch, run) in list(running.items()):
                 if limit and (suspended == limit or (failure is not None and is_new(branch))):
                     break
                 renew()
+                if attempts:
+                    blocks += attempts.pop(index, ())
                 try:
                     ask = run(branch.send, None)
                     if not isinstance(ask, Ask):
@@ -550,8 +575,11 @@ class Tx:
                         and not isinstance(cause_of(error), ENDINGS)
                     ):
                         failure = error
+                if len(blocks) > depth:
+                    attempts[index], blocks[depth:] = blocks[depth:], ()
         finally:
-            gathers.pop()
+            del blocks[depth - 1 :]
+            self._asked.gather_depth -= 1
         renew()
         if failure is not None:
             raise failure

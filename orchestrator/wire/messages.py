@@ -139,6 +139,8 @@ class Command(Wire, frozen=True):
     held: int = 0
     # The transaction's identity for providers, if that is not its id; see `identities`.
     identity: str = ""
+    # `Part.unsettled` of the part that `held` names.
+    unsettled: tuple[str, ...] | None = None
 
     @property
     def stores_vote(self) -> bool:

@@ -143,11 +143,17 @@ class Part(Wire, frozen=True):
     steps: list[AnsweredStep]
     # The steps, also of earlier parts, whose changes this part has discarded.
     undone: list[str] = []  # noqa: RUF012
+    # Each service's first step that an attempt or a gather may still undo. The steps before it are
+    # *settled*. None, before data format 16, means that no step is.
+    unsettled: tuple[str, ...] | None = None
 
     @property
     def services(self) -> list[str]:
         """The services at which this part has begun or extended a hold."""
         return [one.step.service for one in self.steps if not one.answer.is_left_out]
+
+
+NO_PART = Part(0, [])
 
 
 def resume_step(service: str) -> LoggedStep:
@@ -478,9 +484,9 @@ class FlowRecords(Wire, frozen=True):
         return [stage.part for stage in self.stages if stage.part is not None]
 
     @property
-    def held_execution(self) -> int:
-        """The execution of the latest part, which is the one that every hold has; 0 if none."""
-        return next((one.part.execution for one in reversed(self.stages) if one.part), 0)
+    def held_part(self) -> Part:
+        """The latest part, whose execution every hold has, or `NO_PART`."""
+        return next((one.part for one in reversed(self.stages) if one.part), NO_PART)
 
     @property
     def holding_services(self) -> list[str]:

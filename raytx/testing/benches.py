@@ -12,6 +12,7 @@ from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.batch import RefusedRequest, call_outside, run_handler
 from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
+from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.locking.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.locking.runner import lock_row
@@ -113,7 +114,7 @@ class ServiceBench:
         """
         if (entry := self._locks.entries.get(transaction)) is None:
             raise KeyError(f"{transaction} has no prepared transact_ operation to hold")
-        hold = hold_of(entry.current_rows(), 1)
+        hold = hold_of(entry.current_rows(), (), self.state.layer().value, 1)
         self._release(transaction)
         self._holds[transaction] = hold
         self._locks.add_hold(hold)
@@ -154,7 +155,7 @@ class ServiceBench:
             TypeError: the query writes, or returns a value that does not match its annotation.
         """
         query = find_query(self.service.bound_queries, self.service.name, name)
-        state = self.state.read_only(self._locks.holds.amount)
+        state = self.state.read_only(self._locks.holds)
         return query.ask(state, query.read_request(_encoded(request)))[0]
 
     def migrate(self, old: Mapping[str, Any], *, applied: int = 0) -> None:
@@ -265,7 +266,11 @@ class ServiceBench:
     def _blocked(self, entry: Entry, needs: LockSet) -> NotYet | None:
         locks = self._locks
         conflicts = locks.conflicts(entry, needs)
-        if blocker := locks.quantity_blocker(entry, needs) or locks.blocker(entry, conflicts):
+        if (
+            blocker := locks.quantity_blocker(entry, needs)
+            or locks.amount_blocker(entry, entry.granted.joined(needs).stake)
+            or locks.blocker(entry, conflicts)
+        ):
             holder = blocker.entry.transaction
             return NotYet(f"waits for a lock on {blocker.key!r}, which {holder} holds")
         return None
@@ -354,10 +359,10 @@ class PlainState(OperationState):
         """Restore the state from a snapshot."""
         self._writes, self._index = dict(values), None
 
-    def read_only(self, held: Callable[[str], int] | None = None) -> State:
+    def read_only(self, holds: Holds | None = None) -> State:
         """Return the state as a query sees it."""
         layer = self.layer()
-        return QueryState(layer.value, layer.keys, layer.scan, held)
+        return QueryState(layer.value, layer.keys, layer.scan, holds)
 
     def layer(self) -> BatchState:
         """Return a batch state on top of the current values."""

@@ -1,12 +1,16 @@
 """What a service does for a flow without the app's code: holds, resumes and undos."""
 
+from collections.abc import Callable
+from functools import partial
+
 import msgspec
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.ledger import Key
-from raytx.actors.runtime.locking.changes import changes_without, hold_of, tangle_of
+from raytx.actors.runtime.locking.changes import bounds_without, changes_without, hold_of, tangle_of
 from raytx.actors.runtime.locking.locks import LockRow, LockTable
-from raytx.actors.runtime.quantities import shown
+from raytx.actors.runtime.locking.stored_form import completed, split
+from raytx.actors.runtime.quantities import AMOUNT_MAX, shown
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import HOLD, NO_FIELDS, Command
@@ -18,6 +22,8 @@ class StoredHolds:
     def __init__(self, locks: LockTable, store: Store) -> None:
         self._locks, self._store = locks, store
         self._changed: dict[Key, LockRow | None] = {}
+        # The rows of the holds that this batch has used, as the batch will leave them.
+        self._rows: dict[str, list[LockRow]] = {}
 
     def convert(self, command: Command, now_ms: int) -> bool:
         """Turn the entry of the execution that a command names as held into a hold, if it exists.
@@ -28,11 +34,11 @@ class StoredHolds:
         entry = self._locks.entries.get(transaction)
         if entry is None or entry.execution != command.held or not entry.placed:
             return False
-        hold = hold_of(entry.current_rows(), now_ms)
-        self.end(transaction)
+        read = partial(self._locks.value_before, entry)
+        hold = hold_of(entry.current_rows(), command.unsettled, read, now_ms)
+        self._replace(transaction, split(hold))
         self._locks.drop(entry)
         self._locks.add_hold(hold)
-        self._changed[transaction, HOLD] = hold
         return True
 
     def resume(self, command: Command, now_ms: int) -> LockRow | None:
@@ -45,37 +51,61 @@ class StoredHolds:
 
     def end(self, transaction: str) -> LockRow | None:
         """Remove a transaction's hold, if it has one, and return its row."""
-        if (hold := self._row_of(transaction)) is not None:
-            self._locks.remove_hold(hold)
-            self._changed[transaction, HOLD] = None
-        return hold
+        has_hold = transaction in self._locks.holds.executions
+        return self._replace(transaction, []) if has_hold else None
 
     def take_changed(self) -> dict[Key, LockRow | None]:
         """Return the rows to store with the batch. None deletes a row."""
-        changed, self._changed = self._changed, {}
+        changed, self._changed, self._rows = self._changed, {}, {}
         return changed
+
+    def _replace(self, transaction: str, rows: list[LockRow]) -> LockRow | None:
+        """Remove and return the previous hold, and store those of the new rows that differ."""
+        if (hold := self._row_of(transaction)) is not None:
+            self._locks.remove_hold(hold)
+        before = {lock.row.step: lock for lock in self._rows.get(transaction, ())}
+        for lock in rows:
+            if before.pop(lock.row.step, None) != lock:
+                self._changed[transaction, lock.row.step] = lock
+        self._changed.update(((transaction, step), None) for step in before)
+        self._rows[transaction] = rows
+        return hold
 
     def _row_of(self, transaction: str) -> LockRow | None:
         if transaction not in self._locks.holds.executions:
             return None
-        return self._changed.get((transaction, HOLD)) or next(
-            lock for lock in self._store.lock_rows([transaction]) if lock.is_hold
-        )
+        if transaction not in self._rows:
+            stored = self._store.stored_lock_rows([transaction])
+            self._rows[transaction] = [lock for lock in stored if lock.row.operation == HOLD]
+        return completed(self._rows[transaction])[0]
 
 
-def run_undo(command: Command, steps: list[LockRow], now_ms: int) -> LockRow:
-    """Return the row of an undo. It is a refusal if a step that stays has read an undone change."""
+def run_undo(
+    command: Command, steps: list[LockRow], high: Callable[[str], int], now_ms: int
+) -> LockRow:
+    """Return the row of an undo, or a refusal if a step that stays depends on an undone change.
+
+    `high` returns the most of a quantity that may become available.
+    """
     names = msgspec.msgpack.decode(command.request, type=tuple[str, ...])
     place = command.execution, command.position
-    if (tangle := tangle_of(steps, names)) is not None:
-        step, key = tangle
+
+    def refusal(use: str, key: str) -> LockRow:
         message = (
-            f"step {step!r} has read key {shown(key)!r} after a step of a failed tx.gather had "
-            "changed it, so that gather cannot be undone: run the two one after the other"
+            f"{use} key {shown(key)!r} after a step of a failed tx.gather or tx.attempt had "
+            "changed it, so that block cannot be undone: run the two one after the other"
         )
-        return LockRow(
-            ledger.refused(command, ErrorCode.FLOW_FAILED, message, now_ms), *place, {}, {}
-        )
-    net = changes_without(steps, names)
+        row = ledger.refused(command, ErrorCode.FLOW_FAILED, message, now_ms)
+        return LockRow(row, *place, {}, {})
+
+    if (tangle := tangle_of(steps, names)) is not None:
+        return refusal(f"step {tangle[0]!r} has read", tangle[1])
+    least, (writes, deltas, lowest) = bounds_without(steps, names), changes_without(steps, names)
+    for key, need in least.items():
+        if need > min(high(key), AMOUNT_MAX):
+            return refusal("another branch has taken from", key)
+    for key, delta in deltas.items():
+        if max(delta, -lowest[key]) > AMOUNT_MAX:
+            return refusal("another branch has moved too large an amount of", key)
     row = ledger.prepared(command, NO_FIELDS, now_ms)
-    return LockRow(row, *place, {}, net.writes, deltas=net.deltas, undone=names)
+    return LockRow(row, *place, {}, writes, least=least, deltas=deltas, undone=names, lowest=lowest)

@@ -1,12 +1,21 @@
 """Derives an entry's net changes from its lock rows, and builds the rows of undos and holds."""
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
-from functools import reduce
 
 from msgspec.structs import replace
 
 from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.locking.locks import NOTHING, LockRow, LockSet, Writes, covers
+from raytx.actors.runtime.locking.escrow import UNBOUNDED, Amounts
+from raytx.actors.runtime.locking.locks import (
+    NOTHING,
+    LockRow,
+    LockSet,
+    NetChanges,
+    Writes,
+    covers,
+    net_of,
+)
 from raytx.actors.runtime.state import decode_value, encode_quantity
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, Committing
@@ -29,13 +38,27 @@ def steps_of(rows: Iterable[LockRow]) -> list[LockRow]:
     return list(steps.values())
 
 
-def changes_without(steps: Iterable[LockRow], undone: Collection[str]) -> LockSet:
+def changes_without(steps: Iterable[LockRow], undone: Collection[str]) -> NetChanges:
     """Return the net changes of the app's steps that stay."""
-    kept = (
-        one for one in steps if one.row.operation not in BUILT_IN and one.row.step not in undone
-    )
-    net = reduce(LockSet.joined, map(LockSet.of, kept), NOTHING)
-    return LockSet({}, {}, net.writes, (), {}, net.deltas, is_undo=True)
+    own = [one for one in steps if one.row.operation not in BUILT_IN]
+    # Up to the first undone step, nothing changes, so nothing more needs to be reserved.
+    first = next((n for n, one in enumerate(own) if one.row.step in undone), len(own))
+    return net_of((one for one in own if one.row.step not in undone), first)
+
+
+def bounds_without(steps: Iterable[LockRow], undone: Collection[str]) -> Amounts:
+    """Return what must be available for the takes that stay, but have counted on an undone add."""
+    least: Amounts = {}
+    kept, lost = Counter[str](), Counter[str]()
+    for lock in steps:
+        if lock.row.step in undone:
+            lost.update(lock.deltas)
+        elif lock.row.state is RowState.PREPARED and lock.row.operation not in BUILT_IN:
+            for key, need in lock.least.items():
+                if lost[key] > 0 and need != UNBOUNDED:
+                    least[key] = max(need - kept[key], least.get(key, UNBOUNDED))
+            kept.update(lock.deltas)
+    return least
 
 
 def tangle_of(steps: Iterable[LockRow], undone: Collection[str]) -> tuple[str, str] | None:
@@ -51,18 +74,28 @@ def tangle_of(steps: Iterable[LockRow], undone: Collection[str]) -> tuple[str, s
     return None
 
 
-def hold_of(rows: list[LockRow], now_ms: int) -> LockRow:
-    """Return the row that replaces the lock rows of a part that has ended."""
+def hold_of(
+    rows: list[LockRow], unsettled: Collection[str] | None, read: Read, now_ms: int
+) -> LockRow:
+    """Return the row that replaces the lock rows of a part that has ended.
+
+    See `Part.unsettled`. `read` returns the values on which the part's changes are based.
+    """
     steps = [
         _emptied(one, RowState.REFUSED) if one.row.state is RowState.REFUSED else one
         for one in steps_of(rows)
         if one.row.operation not in BUILT_IN
     ]
+    is_open = [unsettled is None or one.row.step in unsettled for one in steps]
+    settled = [*is_open, True].index(True)
+    writes = net_of(steps[:settled]).writes
+    if gone := {key for key, value in writes.items() if value is None and read(key) is None}:
+        steps[:settled] = (_without_keys(one, gone) for one in steps[:settled])
     last = rows[-1]
     row = Row(
         last.row.transaction, HOLD, HOLD, RowState.PREPARED, b"", b"", b"", "", "", 0, now_ms, 0
     )
-    return LockRow(row, last.execution, 0, {}, {}, shard=last.shard, earlier=tuple(steps))
+    return LockRow(row, last.execution, settled, {}, {}, shard=last.shard, earlier=tuple(steps))
 
 
 def applied(changes: LockSet, read: Read) -> Writes:
@@ -92,6 +125,12 @@ def decided_writes(
     for changes in decided.values():
         writes.update(applied(changes, lambda key: writes[key] if key in writes else read(key)))
     return writes
+
+
+def _without_keys(lock: LockRow, keys: Collection[str]) -> LockRow:
+    writes = {key: value for key, value in lock.writes.items() if key not in keys}
+    deltas = {key: delta for key, delta in lock.deltas.items() if key not in keys}
+    return replace(lock, writes=writes, deltas=deltas)
 
 
 def _emptied(lock: LockRow, state: RowState) -> LockRow:

@@ -5,11 +5,15 @@ all its keys. If the wait may be long, the waiter is *patient* and claims only t
 it, because one large order would otherwise hold up every order that shares an item with it. When
 that key becomes free, another key may block the waiter, which is called a *setback*. After a
 bounded number of setbacks, the waiter claims all its keys.
+
+Takes and adds do not conflict, so a waiter keeps none of them back until it is *overdue*: until
+every entry whose amounts it first waited for has left, and it still cannot run.
 """
 
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raytx.actors.runtime.locking.escrow import KeyUse, Stake
 from raytx.actors.runtime.locking.locks import Blocker, Entry, LockSet, LockTable, covers
 
 # A waiter tolerates as many setbacks as there are waiters, but at least this many. If the limit
@@ -28,11 +32,13 @@ class Claims:
         self._shared: dict[str, Entry] = {}
         self._exclusive: dict[str, Entry] = {}
         self._quantities: dict[str, Entry] = {}
+        self._bounds: dict[str, Entry] = {}
+        self._uses: dict[KeyUse, Entry] = {}
         self._scanners: list[tuple[Entry, LockSet]] = []
         self.is_empty = True
 
-    def blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
-        """Return a claim that conflicts with these locks, if there is one.
+    def blocker(self, entry: Entry, needs: LockSet, stake: Stake) -> Blocker | None:
+        """Return a claim that conflicts with new locks or with an entry's whole stake.
 
         A claim does not count if it conflicts with a key or range that the entry already holds,
         because the claiming waiter is waiting for this entry.
@@ -43,19 +49,22 @@ class Claims:
             (needs.exclusive, exclusive),
             (needs.exclusive, shared),
             (needs.shared, exclusive),
-            (needs.exclusive, quantities),
+            (needs.exclusive, self._bounds),
             (needs.shared, quantities),
-            (needs.taken, exclusive),
-            (needs.taken, shared),
+            (needs.stake.all_keys, exclusive),
+            (needs.stake.lowest, shared),
         )
         for keys, claims in sides:
             for key in filter(claims.__contains__, keys) if claims else ():
-                if (
-                    key not in granted.exclusive
-                    and key not in granted.shared
-                    and key not in granted.taken
-                ):
+                # A reader does not wait for a bound, so a bound does not excuse its claim.
+                own = granted.stake.lowest if claims is shared else granted.stake
+                if key not in granted.exclusive and key not in granted.shared and key not in own:
                     return Blocker(key, claims[key])
+        if self._uses:
+            uses = self._locks.escrow.uses
+            for use in filter(self._uses.__contains__, uses(entry, stake)):
+                if use not in uses(entry, granted.stake):
+                    return Blocker(use[0], self._uses[use])
         return self._range_blocker(entry, needs) if needs.ranges or self._scanners else None
 
     def add(self, entry: Entry, needs: LockSet, blocker: Blocker) -> None:
@@ -75,17 +84,20 @@ class Claims:
             and entry.setbacks < max(SETBACKS_MIN, self._locks.waiting)
         )
         self.is_empty = False
-        if entry.is_patient and key in needs.exclusive:
-            self._exclusive[key] = entry
-        elif entry.is_patient and (key in needs.shared or key in needs.taken):
-            if key in needs.shared:
-                self._shared[key] = entry
-            if key in needs.taken:
-                self._quantities[key] = entry
+        if entry.claimed_uses:
+            self._uses.update(dict.fromkeys(entry.claimed_uses, entry))
+        sides: tuple[tuple[Mapping[str, Any], dict[str, Entry]], ...] = (
+            (needs.exclusive, self._exclusive),
+            (needs.shared, self._shared),
+            (needs.stake.lowest, self._quantities),
+            (needs.stake.all_keys, self._bounds),
+        )
+        if entry.is_patient and (of_key := [claims for keys, claims in sides if key in keys]):
+            for claims in of_key:
+                claims[key] = entry
         else:
-            self._exclusive.update(dict.fromkeys(needs.exclusive, entry))
-            self._shared.update(dict.fromkeys(needs.shared, entry))
-            self._quantities.update(dict.fromkeys(needs.taken, entry))
+            for keys, claims in sides:
+                claims.update(dict.fromkeys(keys, entry))
             if needs.ranges:
                 self._scanners.append((entry, needs))
 

@@ -28,6 +28,20 @@ class Contests:
             if not holder.is_wounded:
                 holder.is_wounded, self._unsent[holder] = True, blocker.key
 
+    def await_rivals(self, waiter: Entry, blocker: Blocker) -> None:
+        """Follow a wait for the amounts of other entries, and wound the younger of them.
+
+        Entries that arrive later are left alone until the waiter is overdue; see `claims`.
+        """
+        rivals = waiter.rivals
+        while rivals and not rivals[-1].rows:
+            rivals.pop()
+        if waiter.claimed_uses or rivals == []:
+            waiter.claimed_uses = waiter.claimed_uses.union(blocker.uses)
+        if not rivals:
+            waiter.rivals = list(self._locks.escrow.rivals(waiter, blocker.uses))
+            self.wound_for(waiter, blocker)
+
     def new_wounds(self, epochs: Mapping[int, int]) -> list[Inquiry]:
         """Return the wounds that were dealt since the last call."""
         wounds, self._unsent = self._unsent, {}
@@ -82,10 +96,8 @@ class Contests:
         """Return an inquiry about an entry. `key` is a key that another transaction needs."""
         named = key
         if named is None:
-            named = next(
-                iter(holder.granted.exclusive or holder.granted.taken or holder.granted.shared),
-                None,
-            )
+            granted = holder.granted
+            named = next(iter(granted.exclusive or granted.stake.all_keys or granted.shared), None)
         return Inquiry(
             holder.transaction,
             step or next(iter(holder.rows)),
@@ -101,14 +113,17 @@ class Contests:
         if not blocker.entry.rows:
             # The blocker is an older waiter, which deals its own wounds.
             return
+        if blocker.uses:
+            yield from (one for one in waiter.rivals or () if one.rows and one.age > waiter.age)
+            return
         key, needs = blocker.key, waiter.needs or NOTHING
         for holder in (blocker.entry, *self._locks.holders(key)):
             conflicts = (
                 holder is blocker.entry
                 or key in needs.exclusive
                 or key in holder.granted.exclusive
-                or (key in needs.taken and key in holder.granted.shared)
-                or (key in needs.shared and key in holder.granted.taken)
+                or (key in needs.stake.lowest and key in holder.granted.shared)
+                or (key in needs.shared and key in holder.granted.stake.lowest)
             )
             if conflicts and holder.age > waiter.age:
                 yield holder

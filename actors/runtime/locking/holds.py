@@ -1,11 +1,13 @@
 """An index of the changes that flows hold between their parts, without I/O.
 
 A *hold* is what remains of an entry when its part has ended: the changes stay reserved, but nothing
-is locked. It is stored as one lock row, which is read again only when the flow continues or ends.
+is locked. Its rows stay in the store, and are read again only when the flow continues or ends.
 """
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Mapping
+
+from raytx.actors.runtime.quantities import Hold
 
 
 class Holds:
@@ -14,8 +16,9 @@ class Holds:
     Attributes:
         executions: the held execution of each flow.
         writers: the flow that holds a write of each key.
-        changers: for each quantity, the flows that hold a change, and what each has taken.
-        taken: the sum of those takes.
+        changers: for each quantity, the flows that hold a change, and the most that each may
+            turn out to have removed.
+        taken: the sum of those amounts.
     """
 
     def __init__(self) -> None:
@@ -57,6 +60,18 @@ class Holds:
         if self.writers.get(key, but) != but:
             return 1
         return self.taken[key] - self.changers[key].get(but, 0) if key in self.taken else 0
+
+    def listed(self, prefix: str) -> list[Hold]:
+        """Return the value of `State.holds`."""
+        writes = (Hold(key, 1, one) for key, one in self.writers.items() if key.startswith(prefix))
+        takes = (
+            Hold(key, amount, transaction)
+            for key, holders in self.changers.items()
+            if key.startswith(prefix)
+            for transaction, amount in holders.items()
+            if amount
+        )
+        return sorted((*writes, *takes), key=lambda hold: (hold.key, hold.transaction))
 
     def written_in(self, start: str, end: str | None, *, reverse: bool) -> Iterator[str]:
         """Return the keys with a held write in a range, in the order of a scan."""

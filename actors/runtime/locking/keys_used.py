@@ -6,7 +6,8 @@ raise or loop forever. A speculative run is therefore interrupted if it takes to
 when it next reads a key.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from functools import partial
 from operator import itemgetter
 from typing import Any, NoReturn
 
@@ -14,6 +15,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.batch import RefusedRequest, run_handler
+from raytx.actors.runtime.locking.escrow import NO_STAKE, UNBOUNDED, Amounts, Stake
 from raytx.actors.runtime.locking.locks import (
     ALL_KEYS,
     EXCLUSIVE,
@@ -31,8 +33,9 @@ from raytx.actors.runtime.quantities import (
     AMOUNT_MAX,
     TooLittle,
     check_amount,
-    checked_quantity,
+    check_floor,
     shown,
+    with_lock,
 )
 from raytx.actors.runtime.state import (
     BatchState,
@@ -48,9 +51,14 @@ from raytx.orchestrator.app_code.cpu_limit import CpuLimit
 from raytx.orchestrator.app_code.time_limit import SPECULATION_S_MAX, TookTooLongError
 from raytx.orchestrator.app_code.user_code import is_app_error
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import CARRIED_BYTES_MAX, LOCK_KEYS_MAX, LOCK_ROW_BYTES_MAX
+from raytx.orchestrator.limits import (
+    CARRIED_BYTES_MAX,
+    HOLD_BYTES_MAX,
+    LOCK_KEYS_MAX,
+    LOCK_ROW_BYTES_MAX,
+)
 from raytx.orchestrator.storage.tables import key_range
-from raytx.orchestrator.wire.messages import Caution, Command, LockWait
+from raytx.orchestrator.wire.messages import BUILT_IN, Caution, Command, LockWait
 
 _STRICT = Caution.STRICT
 _encode = msgspec.msgpack.Encoder().encode
@@ -70,11 +78,13 @@ class LockingState(OperationState):
     __slots__ = ()
     _batch: "KeysUsed"
 
-    def take(self, key: str, amount: int) -> None:
+    def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
             check_amount("take", key := checked_key(key), amount)
-        if key in self._writes or not self._batch.take(key, amount):
-            super().take(key, amount)
+        if type(floor) is not int or floor:
+            check_floor(key, floor)
+        if key in self._writes or not self._batch.take(key, amount, floor):
+            super().take(key, amount, floor=floor)
 
     def add(self, key: str, amount: int) -> None:
         if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
@@ -94,6 +104,7 @@ class KeysUsed:
 
     Attributes:
         is_speculative: whether the run is speculative.
+        is_ample: whether the step's amounts are known to affect no bound, which saves a check.
         is_stopped: whether `KeyIsChanging` was raised, even if the handler has caught it.
     """
 
@@ -106,8 +117,10 @@ class KeysUsed:
         self.writes: Writes = {}
         self.own_reads: dict[str, None] = {}
         self._ranges: list[KeyRange] = []
-        self._taken: dict[str, int] = {}
-        self._deltas: dict[str, int] = {}
+        self._deltas: Amounts = {}
+        self._least: Amounts = {}
+        self._below: Amounts = {}
+        self._escrow, self.is_ample = locks.escrow, True
         # The key at which another flow's hold has stopped the handler, and the step's refusal.
         self._held: tuple[str, Refused] | None = None
         self.holder: LockWait | None = None
@@ -138,15 +151,10 @@ class KeysUsed:
                 raise TookTooLongError
         if self._held is not None:
             self.reads.pop(self._held[0], None)
-            outcome, self.writes, self._taken, self._ranges = (
-                (self._held[1], None, None),
-                {},
-                {},
-                [],
-            )
-        if outcome[1] is None:
-            # The takes stay reserved, because the refusal may depend on their success.
-            self._deltas = {}
+            outcome, self.writes, self._ranges = (self._held[1], None, None), {}, []
+            self._deltas, self._least, self._below = {}, {}, {}
+        elif outcome[1] is None:
+            self._drop_deltas(list(self._deltas))
         return outcome
 
     def stored(self, key: str) -> bytes | None:
@@ -162,7 +170,7 @@ class KeysUsed:
             self._check_unwritten(key)
         # A key is locked even if it is absent.
         self.reads[key] = SHARED
-        if key in locks.changers:
+        if key in self._escrow.changers:
             self._see_changers(key)
         if key in locks.writers and (writer := self._writer_of(key)) is not None:
             self._see_pending()
@@ -175,20 +183,32 @@ class KeysUsed:
             return value
         return self._with_deltas(key, value)
 
-    def take(self, key: str, amount: int) -> bool:
+    def take(self, key: str, amount: int, floor: int | None) -> bool:
         """Take from a quantity. Return False if its key must be read and written instead.
 
         That includes a transaction whose amounts add up to more than a lock row can store.
         """
         if (value := self._quantity(key)) is None:
             return False
-        own, total = self._own.taken.get(key, 0), self._taken.get(key, 0) + amount
-        if own + total > AMOUNT_MAX:
+        escrow, least = self._escrow, self._least
+        delta = self._deltas.get(key, 0) - amount
+        net = self._own.deltas.get(key, 0) + delta
+        if delta <= UNBOUNDED or net <= UNBOUNDED:
             return False
-        left = value - own - total
-        if left < self._locks.taken.get(key, 0) + self._holds.taken.get(key, 0):
-            self._check_fit(key, amount, left)
-        self._taken[key], self._deltas[key] = total, self._deltas.get(key, 0) - amount
+        if floor is None or not amount:
+            self.is_ample, self._deltas[key] = False, delta
+            return True
+        need, spoken_for = (
+            floor - delta,
+            escrow.reserved.get(key, 0) + self._holds.taken.get(key, 0),
+        )
+        if floor or value + net < spoken_for or key in escrow.floors:
+            if abs(need) > AMOUNT_MAX:
+                return False
+            self._check_fit(key, amount, need, value + net + amount)
+        if key not in least or need > least[key]:
+            least[key] = need
+        self._deltas[key] = delta
         return True
 
     def add(self, key: str, amount: int) -> bool:
@@ -196,11 +216,11 @@ class KeysUsed:
         if self._quantity(key) is None:
             return False
         delta = self._deltas.get(key, 0) + amount
-        if self._own.deltas.get(key, 0) + delta > AMOUNT_MAX:
+        if max(self._own.deltas.get(key, 0), 0) + delta > AMOUNT_MAX:
             return False
         self._deltas[key] = delta
-        if key not in self._taken:
-            self._taken[key] = 0
+        if key in self._escrow.ceilings:
+            self.is_ample = False
         return True
 
     def held(self, key: str) -> int:
@@ -221,22 +241,23 @@ class KeysUsed:
         for key, value in self._ranged(items, whole, pending, reverse=reverse):
             self.reads[key] = SHARED
             self._check_count(self.reads)
-            if key in self._locks.changers:
+            if key in self._escrow.changers:
                 self._see_changers(key)
             yield key, value
 
     def needs(self) -> LockSet:
         """Return the locks that the step needs, or raise `RefusedRequest` if it needs too many."""
         reads, writes, ranges = self.reads, self.writes, tuple(self._ranges)
-        taken, deltas = self._taken, self._deltas
+        deltas, least, below = self._deltas, self._least, self._below
         if len(reads) + len(writes) > LOCK_KEYS_MAX:
             self._check_count({**reads, **writes})
         if deltas and not deltas.keys().isdisjoint(writes):
-            deltas = {key: delta for key, delta in deltas.items() if key not in writes}
+            self._drop_deltas([key for key in deltas if key in writes])
+        stake = Stake(deltas, deltas, least, below) if deltas or least or below else NO_STAKE
         if self._entry.caution is _STRICT:
-            return LockSet({}, {**reads, **writes}, writes, ranges, taken, deltas)
+            return LockSet({}, {**reads, **writes}, writes, ranges, stake, deltas)
         shared = {key: SHARED for key in reads if key not in writes}
-        return LockSet(shared, writes, writes, ranges, taken, deltas)
+        return LockSet(shared, writes, writes, ranges, stake, deltas)
 
     def _quantity(self, key: str) -> int | None:
         """Return a committed quantity without locking it.
@@ -253,19 +274,34 @@ class KeysUsed:
         value = decode_value(stored)
         return value if type(value) is int else None
 
-    def _check_fit(self, key: str, amount: int, left: int) -> None:
-        """Raise `TooLittle` unless a take fits; `left` counts only the transaction's own takes.
+    def _check_fit(self, key: str, amount: int, need: int, value: int) -> None:
+        """Raise `TooLittle` if a take cannot fit, however the running entries end.
 
-        If the answer depends on running transactions or on an add, the key is read.
+        `need` must have been available when the step began. `value` is what a read would return.
         """
-        locks, held = self._locks, self.held(key) if key not in self._holds.writers else 0
-        others = locks.taken.get(key, 0) - locks.changers.get(key, {}).get(self._entry, 0)
-        if left >= others + held:
+        own, self.is_ample = self._own.deltas.get(key, 0), False
+        if self._escrow.low(key, self._entry) + own >= need:
             return
-        stored = self.stored(key)
-        value = checked_quantity("take", key, 0 if stored is None else decode_value(stored))
-        if amount and value - held < amount:
-            raise TooLittle(key, amount, value, held)
+        if self._escrow.high(key, self._entry) + own >= need:
+            # The step will wait. Going on as if the take had fitted reveals its other keys.
+            self._least[key] = max(need, self._least.get(key, need))
+            self._see_pending()
+            return
+        self._below[key] = min(need, self._below.get(key, need))
+        if key in self._own.deltas:
+            self.own_reads[key] = None
+        held = 0 if key in self._holds.writers else self.held(key)
+        raise with_lock(TooLittle(key, amount, value, held), partial(self._lock_for_reading, key))
+
+    def _lock_for_reading(self, key: str) -> None:
+        if not self._has_ended:
+            self.stored(key)
+
+    def _drop_deltas(self, keys: Iterable[str]) -> None:
+        """Discard takes and adds, but keep their bounds, on which the answer may depend."""
+        for key in keys:
+            del self._deltas[key]
+            self._least.setdefault(key, UNBOUNDED)
 
     def _with_deltas(self, key: str, stored: bytes | None) -> bytes | None:
         value = 0 if stored is None else decode_value(stored)
@@ -280,7 +316,7 @@ class KeysUsed:
         return {key: self._with_deltas(key, committed(key)) for key in keys} | self._own.writes
 
     def _see_changers(self, key: str) -> None:
-        if any(other is not self._entry for other in self._locks.changers[key]):
+        if any(other is not self._entry for other in self._escrow.changers[key]):
             self._see_pending()
 
     def _is_waiting(self, holder: str) -> bool:
@@ -376,13 +412,30 @@ def carried_form(lock: LockRow) -> bytes:
     return encoded if len(encoded) <= CARRIED_BYTES_MAX else b""
 
 
+def check_hold_size(steps: Iterable[LockRow], lock: LockRow) -> None:
+    """Raise `RefusedRequest` if a step would make the hold of these earlier steps too large."""
+    size = sum(_held_bytes(one) for one in (*steps, lock) if one.row.operation not in BUILT_IN)
+    if size > HOLD_BYTES_MAX:
+        raise RefusedRequest(
+            ErrorCode.TOO_LARGE,
+            f"with transact_{lock.row.operation}, the flow would hold {size} bytes at this "
+            f"service, but the limit is {HOLD_BYTES_MAX}: store less, or leave the rest to another "
+            "transaction with tx.start",
+        )
+
+
+def _held_bytes(lock: LockRow) -> int:
+    values = filter(None, lock.writes.values())
+    return sum(map(len, (lock.row.request, lock.row.result, *lock.writes, *values, *lock.deltas)))
+
+
 def check_size(lock: LockRow) -> None:
     """Raise `RefusedRequest` for a row that is too large, naming its largest part."""
     size = len(_encode(lock))
     if size <= LOCK_ROW_BYTES_MAX:
         return
     row, written = lock.row, {key: len(value or b"") for key, value in lock.writes.items()}
-    keys = [*lock.modes, *written, *lock.taken, *lock.deltas]
+    keys = [*lock.modes, *written, *lock.least, *lock.below, *lock.deltas]
     parts = {
         "its request": len(row.request),
         "its result": len(row.result),

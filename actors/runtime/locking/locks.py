@@ -10,7 +10,7 @@ that it conflicts with, and those entries are *ahead* of it. If an entry is drop
 behind it is *voided*: it becomes a waiter, and runs again under a new *ticket*.
 
 Takes and adds lock a *quantity* in a third mode, which conflicts with reads and writes but not with
-itself. Such a conflict never forms a chain.
+itself. Their bounds conflict only with writes; see `escrow`. Neither conflict forms a chain.
 """
 
 from __future__ import annotations
@@ -19,13 +19,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import reduce
 from itertools import count
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from raytx.actors.runtime.ledger import Key, Row
+from raytx.actors.runtime.locking.escrow import NO_STAKE, Amounts, Escrow, KeyUse, Stake
 from raytx.actors.runtime.locking.holds import Holds
+from raytx.actors.runtime.state import decode_value
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import HOLD, Caution, LockWait
 
@@ -56,7 +58,7 @@ class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # the final rollback.
     row: Row
     execution: int
-    # The position of this step in its entry.
+    # The position of this step in its entry. For a hold, the number of its settled steps.
     position: int
     # The locks on keys that the step has only read. Every written key is locked exclusively.
     modes: dict[LockKey, int]
@@ -66,21 +68,46 @@ class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ranges: tuple[KeyRange, ...] = ()
     # The name of the shard that sent the step.
     shard: str = ""
-    # See `LockSet`.
-    taken: dict[str, int] = {}
-    deltas: dict[str, int] = {}
+    # See `Stake`. Before data format 16, this was the sum of the takes, which is a valid bound.
+    least: Amounts = {}
+    deltas: Amounts = {}
     # The keys at which the step has read a change of an earlier step of its transaction.
     own_reads: tuple[str, ...] = ()
-    # For an undo, the steps that it undoes. Its writes and deltas are those of the whole entry.
+    # For an undo, the steps that it undoes. Its writes and amounts are those of the whole entry.
     undone: tuple[str, ...] = ()
     # For a hold or a resume, the rows of all steps of the flow's earlier parts.
     earlier: tuple[LockRow, ...] = ()
     # Whether the row is kept only in memory, and travels to the log with the decision.
     is_carried: bool = False
+    below: Amounts = {}
+    # For an undo, `Stake.lowest` of the steps that stay.
+    lowest: Amounts | None = None
 
     @property
     def is_hold(self) -> bool:
         return self.row.step == HOLD
+
+
+class NetChanges(NamedTuple):
+    """The combined changes of some steps. No written key has a delta."""
+
+    writes: Writes
+    deltas: Amounts
+    # The lowest net change of each quantity, at any point from the last settled step on.
+    lowest: Amounts
+
+
+def net_of(steps: Iterable[LockRow], settled: int = 0) -> NetChanges:
+    """Combine the rows of the app's steps, of which the first `settled` can never be undone."""
+    writes, deltas, lowest = net = NetChanges({}, {}, {})
+    for number, lock in enumerate(steps):
+        writes.update(lock.writes)
+        for key, delta in lock.deltas.items():
+            total = deltas[key] = deltas.get(key, 0) + delta
+            lowest[key] = total if number < settled else min(total, lowest.get(key, 0))
+    for key in writes.keys() & deltas.keys():
+        del deltas[key], lowest[key]
+    return net
 
 
 class LockSet(msgspec.Struct, frozen=True, gc=False):
@@ -90,8 +117,7 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
     exclusive: Mapping[str, Any]
     writes: Writes
     ranges: tuple[KeyRange, ...]
-    # The locked quantities, each with the amount that is reserved; 0 if it was only added to.
-    taken: dict[str, int] = {}
+    stake: Stake = NO_STAKE
     # The net change of each quantity that is not among the writes.
     deltas: dict[str, int] = {}
     # Whether the writes and deltas replace those of the earlier steps.
@@ -100,17 +126,17 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
     @classmethod
     def of(cls, lock: LockRow) -> LockSet:
         if lock.earlier:
-            net = reduce(LockSet.joined, map(LockSet.of, lock.earlier))
-            return cls({}, net.writes, net.writes, (), net.taken, net.deltas)
+            writes, deltas, _ = net_of(lock.earlier)
+            return cls({}, writes, writes, (), Stake(deltas, deltas, {}, {}), deltas)
         modes = {key: mode for key, mode in lock.modes.items() if key is not KEY_SET}
         ranges = (ALL_KEYS,) if lock.modes.get(KEY_SET, 0) & SHARED else lock.ranges
         shared = {key: mode for key, mode in modes.items() if mode == SHARED}
         exclusive = {key: mode for key, mode in modes.items() if mode != SHARED} | lock.writes
-        return cls(
-            shared, exclusive, lock.writes, ranges, lock.taken, lock.deltas, bool(lock.undone)
-        )
+        stake = Stake(lock.lowest or lock.deltas, lock.deltas, lock.least, lock.below)
+        return cls(shared, exclusive, lock.writes, ranges, stake, lock.deltas, bool(lock.undone))
 
     def joined(self, later: LockSet) -> LockSet:
+        """Add the locks of one later step."""
         if self is NOTHING:
             return later
         writes, deltas = later.writes, later.deltas
@@ -124,7 +150,7 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
             {**self.exclusive, **later.exclusive},
             writes,
             self.ranges + later.ranges,
-            _summed(self.taken, later.taken) if self.taken else later.taken,
+            self.stake.joined(later.stake, {} if later.is_undo else self.deltas),
             deltas,
             self.is_undo or later.is_undo,
         )
@@ -142,6 +168,8 @@ class Blocker(msgspec.Struct, frozen=True):
 
     key: str
     entry: Entry
+    # What the waiter waits for, if only its amounts keep it from running.
+    uses: tuple[KeyUse, ...] = ()
 
 
 class Entry(msgspec.Struct, eq=False):
@@ -168,8 +196,8 @@ class Entry(msgspec.Struct, eq=False):
     # The writes of earlier executions, which the new execution will probably repeat. Their inserts
     # and deletions keep scans waiting. They are not stored, so they must never link a chain.
     replaced_writes: Writes | None = None
-    # The takes of earlier executions, which stay reserved; None if there was no such execution.
-    replaced_takes: Mapping[str, int] | None = None
+    # Whether the entry keeps the locks and stake of an earlier execution.
+    is_superseded: bool = False
     # These dicts serve as ordered sets, so that every process visits entries in the same order.
     ahead: dict[Entry, None] = {}
     behind: dict[Entry, None] = {}
@@ -192,10 +220,14 @@ class Entry(msgspec.Struct, eq=False):
     setbacks: int = 0
     # Whether the waiter claims only the key that blocks it.
     is_patient: bool = False
+    # The entries on whose takes, adds or refusals the waiter depends; see `Contests.await_rivals`.
+    rivals: list[Entry] | None = None
+    # The uses of quantities that an overdue waiter keeps younger entries from.
+    claimed_uses: frozenset[KeyUse] = frozenset()
 
     def current_rows(self) -> list[LockRow]:
         """Return the rows of `execution`, by position."""
-        if self.replaced_takes is None:
+        if not self.is_superseded:
             return list(self.rows.values())
         rows = (lock for lock in self.rows.values() if lock.execution == self.execution)
         return sorted(rows, key=attrgetter("position"))
@@ -223,8 +255,6 @@ class LockTable:
         committed: reads a committed value. The caller sets this attribute for each batch.
         waiters: the entries that have steps to run, by transaction.
         writers: the entries that hold each key exclusively, in the order of their chain.
-        changers: the entries that take from or add to each quantity, with what each has reserved.
-        taken: the sum of those reservations.
         voided: the entries that were voided since the caller last emptied this list.
         has_freed: whether any lock was released since the caller last reset this flag.
         changed: the previous row of each step whose row has changed since `settle`.
@@ -236,9 +266,8 @@ class LockTable:
         self.entries: dict[str, Entry] = {}
         self.waiters: dict[str, Entry] = {}
         self.writers: dict[str, list[Entry]] = {}
-        self.changers: dict[str, dict[Entry, int]] = {}
-        self.taken: dict[str, int] = {}
         self.holds = Holds()
+        self.escrow: Escrow[Entry] = Escrow(self.holds, self._quantity)
         self.voided: list[Entry] = []
         self.has_freed = False
         self.changed: dict[Key, LockRow | None] = {}
@@ -259,7 +288,7 @@ class LockTable:
     @property
     def locked_keys(self) -> int:
         """The number of locked keys. A key counts once for each mode."""
-        return len(self.writers) + len(self._readers) + len(self.changers)
+        return len(self.writers) + len(self._readers) + len(self.escrow.changers)
 
     def rows(self) -> list[LockRow]:
         return [lock for entry in self.entries.values() for lock in entry.rows.values()]
@@ -297,21 +326,33 @@ class LockTable:
         self.settle()
 
     def add_hold(self, hold: LockRow) -> None:
-        changes = LockSet.of(hold)
-        self.holds.add(hold.row.transaction, hold.execution, changes.writes, changes.taken)
+        net = net_of(hold.earlier, hold.position)
+        taken = {key: max(-lowest, 0) for key, lowest in net.lowest.items()}
+        self.holds.add(hold.row.transaction, hold.execution, net.writes, taken)
 
     def remove_hold(self, hold: LockRow) -> None:
-        changes = LockSet.of(hold)
-        self.holds.remove(hold.row.transaction, changes.writes, changes.taken)
+        net = net_of(hold.earlier)
+        self.holds.remove(hold.row.transaction, net.writes, net.deltas)
+        self.has_freed = True
+
+    def amount_blocker(self, entry: Entry, stake: Stake) -> Blocker | None:
+        """Return an entry that must end before another can have this stake in all."""
+        if uses := tuple(self.escrow.awaited(entry, stake)):
+            return Blocker(uses[0][0], next(self.escrow.rivals(entry, uses)), uses)
+        return None
 
     def quantity_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
         """Return a conflict between a take or an add, and a read, a write or a scan."""
-        changers, taken = self.changers, needs.taken
+        escrow, stake = self.escrow, needs.stake
+        if stake is NO_STAKE and not (escrow.changers or escrow.floors or escrow.ceilings):
+            return None
         sides: tuple[tuple[Mapping[str, Any], Mapping[str, Iterable[Entry]]], ...] = (
-            (needs.shared, changers),
-            (needs.exclusive, changers),
-            (taken, self.writers),
-            (taken, self._readers),
+            (needs.shared, escrow.changers),
+            (needs.exclusive, escrow.changers),
+            (needs.exclusive, escrow.floors),
+            (needs.exclusive, escrow.ceilings),
+            (stake.all_keys, self.writers),
+            (stake.lowest, self._readers),
         )
         for keys, holders in sides:
             for key in filter(holders.__contains__, keys) if keys and holders else ():
@@ -334,7 +375,8 @@ class LockTable:
 
     def added_in(self, ranges: Collection[KeyRange], needs: LockSet) -> str | None:
         """Return an absent key in the ranges that a take or an add would insert, if any."""
-        return next((k for k in needs.taken if covers(ranges, k) and self.may_be_absent(k)), None)
+        changed = needs.stake.lowest
+        return next((k for k in changed if covers(ranges, k) and self.may_be_absent(k)), None)
 
     def conflicts(self, entry: Entry, needs: LockSet) -> dict[Entry, str]:
         """Return the entries that conflict directly with these locks, each with one of the keys.
@@ -381,6 +423,13 @@ class LockTable:
             return self.changed_in(ranges, entry.replaced_writes)
         return key
 
+    def value_before(self, entry: Entry, key: str) -> bytes | None:
+        """Return the value that a key will have when the entries ahead of this one have ended."""
+        for other in reversed(self.writers.get(key, ())):
+            if other.order < entry.order and key in other.granted.writes:
+                return other.granted.writes[key]
+        return self.committed(key)
+
     def may_be_absent(self, key: str) -> bool:
         """Whether a key is absent from the committed state, or a pending write deletes the key."""
         pending = (entry.granted.writes.get(key, b"") for entry in self.writers.get(key, ()))
@@ -389,17 +438,21 @@ class LockTable:
     def holders(self, key: str) -> Iterator[Entry]:
         yield from self.writers.get(key, ())
         yield from self._readers.get(key, ())
-        yield from self.changers.get(key, ())
+        for index in (self.escrow.changers, self.escrow.floors, self.escrow.ceilings):
+            yield from index.get(key, ())
 
     def grant(self, entry: Entry, lock: LockRow, needs: LockSet, ahead: Iterable[Entry]) -> None:
         """Give an entry's next step its locks, behind the entries that the step conflicts with."""
         step, writers, readers = lock.row.step, self.writers, self._readers
         self.changed.setdefault((entry.transaction, step), entry.rows.get(step))
         self.has_changed_stored |= not entry.is_carried
-        entry.rows[step], entry.granted = lock, entry.granted.joined(needs)
+        before = entry.granted
+        entry.rows[step], entry.granted = lock, before.joined(needs)
         entry.placed += 1
-        if needs.taken:
-            self._reserve(entry, needs.taken)
+        if needs.stake is not NO_STAKE:
+            if before.stake is not NO_STAKE:
+                self.escrow.leave(entry, before.stake)
+            self.escrow.enter(entry, entry.granted.stake)
         for key in needs.exclusive:
             if key not in writers:
                 writers[key] = [entry]
@@ -421,17 +474,15 @@ class LockTable:
         self.has_changed_stored = True
         entry.execution, entry.ticket = execution, next(self.tickets)
         entry.works, entry.placed, entry.unanswered = [], 0, {}
-        entry.is_wounded = False
-        entry.replaced_takes = {key: self.changers[key][entry] for key in entry.granted.taken}
-        taken = dict.fromkeys(entry.granted.taken, 0)
-        entry.granted = replace(entry.granted, writes={}, taken=taken, deltas={})
+        entry.is_wounded, entry.is_superseded = False, True
+        entry.granted = replace(entry.granted, writes={}, deltas={})
         # The rows lose their writes too, or `load` would find conflicts with later scans.
         for step, lock in entry.rows.items():
             if (was := LockSet.of(lock)).writes:
                 self.changed.setdefault((entry.transaction, step), lock)
                 modes = lock.modes | dict.fromkeys(was.writes, EXCLUSIVE)
                 entry.rows[step] = replace(
-                    lock, modes=modes, writes={}, taken=was.taken, earlier=()
+                    lock, modes=modes, writes={}, deltas=was.deltas, earlier=()
                 )
 
     def remove(self, entry: Entry) -> Collection[Entry]:
@@ -440,7 +491,7 @@ class LockTable:
         self.waiters.pop(entry.transaction, None)
         behind = self._release(entry)
         # Break the reference cycles between entries. An entry without rows holds nothing.
-        entry.rows, entry.blocker = {}, None
+        entry.rows, entry.blocker, entry.rivals = {}, None, None
         entry.ahead = entry.behind = _NO_LINKS
         return behind
 
@@ -459,7 +510,7 @@ class LockTable:
             stack += self._release(entry)
             entry.rows, entry.granted, entry.ahead, entry.behind = {}, NOTHING, {}, {}
             entry.placed, entry.is_wounded = 0, False
-            entry.replaced_writes = entry.replaced_takes = None
+            entry.replaced_writes, entry.is_superseded = None, False
             entry.ticket, entry.reruns = next(self.tickets), entry.reruns + 1
             entry.unanswered = dict.fromkeys(range(len(entry.works)))
             self.waiters[entry.transaction] = entry
@@ -474,18 +525,10 @@ class LockTable:
         """Clear the record of changes, once the changes are durable."""
         self.changed, self.has_changed_stored = {}, False
 
-    def _reserve(self, entry: Entry, keys: Iterable[str]) -> None:
-        """Bring an entry's reservations of these quantities up to its takes."""
-        changers, totals = self.changers, self.taken
-        taken, replaced = entry.granted.taken, entry.replaced_takes
-        for key in keys:
-            amount = max(taken[key], replaced.get(key, 0)) if replaced else taken[key]
-            if key in changers:
-                holders = changers[key]
-                totals[key] += amount - holders.get(entry, 0)
-                holders[entry] = amount
-            else:
-                changers[key], totals[key] = {entry: amount}, amount
+    def _quantity(self, key: str) -> int:
+        stored = self.committed(key)
+        value = 0 if stored is None else decode_value(stored)
+        return value if type(value) is int else 0
 
     def _range_conflicts(self, needs: LockSet) -> Iterator[tuple[Entry, str]]:
         for other in self.entries.values() if needs.ranges else ():
@@ -494,14 +537,6 @@ class LockTable:
         for other in self._scanners:
             if (key := self.changed_in(other.granted.ranges, needs.writes)) is not None:
                 yield other, key
-
-    def _release_quantities(self, entry: Entry) -> None:
-        changers, totals = self.changers, self.taken
-        for key in entry.granted.taken:
-            if len(changers[key]) == 1:
-                del changers[key], totals[key]
-            else:
-                totals[key] -= changers[key].pop(entry)
 
     def _release(self, entry: Entry) -> Collection[Entry]:
         writers, readers, behind = self.writers, self._readers, entry.behind
@@ -515,8 +550,8 @@ class LockTable:
                 del readers[key]
             else:
                 del readers[key][entry]
-        if entry.granted.taken:
-            self._release_quantities(entry)
+        if entry.granted.stake is not NO_STAKE:
+            self.escrow.leave(entry, entry.granted.stake)
         if entry.granted.ranges:
             del self._scanners[entry]
         for other in entry.ahead:

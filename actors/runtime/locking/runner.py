@@ -7,7 +7,7 @@ ledger row. See `locks` and `holds` for the terms.
 """
 
 from collections.abc import Iterable, Mapping
-from functools import reduce
+from functools import partial, reduce
 from heapq import heapify, heappop, heappush
 from math import inf
 from typing import ClassVar, Final
@@ -33,10 +33,12 @@ from raytx.actors.runtime.locking.keys_used import (
     KeyIsChanging,
     KeysUsed,
     carried_form,
+    check_hold_size,
     check_size,
     modes_of,
 )
 from raytx.actors.runtime.locking.locks import NOTHING, Blocker, Entry, LockRow, LockSet, LockTable
+from raytx.actors.runtime.locking.stored_form import shortened
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quantities import shown
@@ -80,10 +82,13 @@ def age_of(transaction: str, shard: str) -> tuple[int, str, str]:
 class _Trial:
     """The steps of one entry that have just run, but have no locks yet."""
 
-    __slots__ = ("entry", "is_complete", "is_speculative", "needs", "steps")
+    __slots__ = ("entry", "is_ample", "is_complete", "is_speculative", "needs", "steps", "whole")
 
     def __init__(self, entry: Entry) -> None:
-        self.entry, self.needs = entry, NOTHING
+        # `needs` has the locks of these steps, and `whole` also those that the entry has.
+        self.entry, self.needs, self.whole = entry, NOTHING, entry.granted
+        # See `KeysUsed.is_ample`.
+        self.is_ample = True
         self.steps: list[tuple[LockRow, LockSet]] = []
         # Whether no further step may run, because a step was stopped.
         self.is_complete = False
@@ -91,6 +96,15 @@ class _Trial:
         self.is_speculative = (
             bool(entry.ahead and entry.granted.writes) and entry.caution is not _STRICT
         )
+
+    def add(self, needs: LockSet, *, is_ample: bool) -> None:
+        is_alike = self.whole is self.needs
+        self.needs = self.needs.joined(needs)
+        self.whole = self.needs if is_alike else self.whole.joined(needs)
+        self.is_ample &= is_ample
+
+    def all_steps(self) -> list[LockRow]:
+        return steps_of([*self.entry.current_rows(), *(lock for lock, _ in self.steps)])
 
 
 class SerializableRunner(BatchRunner):
@@ -196,7 +210,7 @@ class SerializableRunner(BatchRunner):
         for key, before in locks.changed.items() if locks.has_changed_stored else ():
             was, now = _if_stored(before), _if_stored(locks.rows_of(key[0]).get(key[1]))
             if now is not was:
-                stored[key] = now
+                stored[key] = now and shortened(now)
         self._store.change_locks(stored)
 
     def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
@@ -316,40 +330,48 @@ class SerializableRunner(BatchRunner):
         """Run a waiter's steps, unless the locks of its last run are still unavailable."""
         # `_run_steps` drops a voided entry that has no steps left, so such an entry never waits.
         needs, locks = entry.needs if entry.works else None, self.locks
-        if needs is None or (blocker := self._find_blocker(entry, needs, claims)[0]) is None:
+        if (
+            needs is None
+            or (blocker := self._find_blocker(entry, needs, claims)[0]) is None
+            or locks.escrow.is_outdated(entry, needs.stake)
+        ):
             trial = self._run_steps(entry, batch, runs)
             if trial is None:
                 return
-            needs = trial.needs
-            blocker, ahead = self._find_blocker(entry, needs, claims)
+            needs = trial.whole
+            blocker, ahead = self._find_blocker(entry, trial.needs, claims, trial)
             # The entries behind may have read the changes that an undo discards.
-            if blocker is None and not (needs.is_undo and entry.behind):
+            if blocker is None and not (trial.needs.is_undo and entry.behind):
                 self._grant(trial, ahead, batch.now_ms)
                 return
         if entry.rows:
             # The shard cannot commit without the new step's vote, so the earlier steps may give up
             # their locks. That also frees the keys of any entry that has been blocking this one
             # from behind.
-            granted = entry.granted
             locks.void([entry])
-            entry.needs = granted.joined(needs)
+            entry.needs = needs
             return
         assert blocker is not None
         entry.needs, entry.since_ms = needs, entry.since_ms or batch.now_ms
         if entry.blocker != blocker:
             entry.setbacks += entry.blocker is not None and entry.blocker.key != blocker.key
             entry.blocker = blocker
-            self.contests.wound_for(entry, blocker)
+            if not blocker.uses:
+                self.contests.wound_for(entry, blocker)
+        if blocker.uses:
+            self.contests.await_rivals(entry, blocker)
         claims.add(entry, needs, blocker)
 
     def _find_blocker(
-        self, entry: Entry, needs: LockSet, claims: Claims
+        self, entry: Entry, needs: LockSet, claims: Claims, trial: _Trial | None = None
     ) -> tuple[Blocker | None, Mapping[Entry, str]]:
         """Return what blocks an entry, and the entries that would be ahead of it."""
-        if not claims.is_empty and (blocker := claims.blocker(entry, needs)) is not None:
+        locks, stake = self.locks, (trial.whole if trial else needs).stake
+        if not claims.is_empty and (blocker := claims.blocker(entry, needs, stake)) is not None:
             return blocker, {}
-        locks = self.locks
-        if (needs.taken or locks.changers) and (blocker := locks.quantity_blocker(entry, needs)):
+        if blocker := locks.quantity_blocker(entry, needs):
+            return blocker, {}
+        if not (trial and trial.is_ample) and (blocker := locks.amount_blocker(entry, stake)):
             return blocker, {}
         conflicts = locks.conflicts(entry, needs)
         return locks.blocker(entry, conflicts) if conflicts else None, conflicts
@@ -395,34 +417,36 @@ class SerializableRunner(BatchRunner):
         if command.operation == RESUME:
             lock = self._holds.resume(command, now_ms)
         else:
-            rows = [*entry.current_rows(), *(lock for lock, _ in trial.steps)]
-            lock = run_undo(command, steps_of(rows), now_ms)
+            high = partial(self.locks.escrow.high, entry=entry)
+            lock = run_undo(command, trial.all_steps(), high, now_ms)
         if lock is None:
             message = "the service has lost the changes that the flow was holding"
             return ledger.answer(command, Status.NO, ErrorCode.VIOLATION, message)
         lock = replace(lock, ticket=entry.ticket, shard=entry.age[1], is_carried=entry.is_carried)
         needs = LockSet.of(lock)
         trial.steps.append((lock, needs))
-        trial.needs = trial.needs.joined(needs)
+        trial.add(needs, is_ample=False)
         return _HAS_RUN
 
     def _transact(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply | None:
         """Run one step's handler, and add the step to the trial."""
         command, trial, limit = work.command, self._trial, thread_limit()
         entry = trial.entry
-        own = entry.granted.joined(trial.needs) if trial.steps else entry.granted
-        used = KeysUsed(batch.state, self.locks, entry, own, limit)
+        used = KeysUsed(batch.state, self.locks, entry, trial.whole, limit)
         try:
             result = limit.call(inf, self._run_handler, work, used)
             if used.is_stopped:
                 raise KeyIsChanging  # noqa: TRY301 - the handler has caught the first one
             needs = used.needs()
             lock = lock_row(command, result, needs, entry, batch.now_ms, own_reads=used.own_reads)
+            if command.held and command.transaction in self.locks.holds.executions:
+                check_hold_size(trial.all_steps(), lock)
         except BaseException as error:
             if not isinstance(error, KeyIsChanging | TookTooLongError) and is_fatal(error):
                 raise
             if used.is_stopped:
-                trial.needs, trial.is_complete = trial.needs.joined(used.needs()), True
+                trial.add(used.needs(), is_ample=False)
+                trial.is_complete = True
                 return _HAS_RUN
             if used.is_speculative:
                 return ledger.answer(command, Status.DOUBTED)
@@ -431,7 +455,7 @@ class SerializableRunner(BatchRunner):
             entry.refused_by = (entry.refused_by or {}) | {command.step: used.holder}
         trial.is_speculative |= used.is_speculative
         trial.steps.append((lock, needs))
-        trial.needs = trial.needs.joined(needs)
+        trial.add(needs, is_ample=used.is_ample)
         return _HAS_RUN
 
     def _run_handler(self, work: Work, used: KeysUsed) -> bytes | Refused:
@@ -452,6 +476,7 @@ class SerializableRunner(BatchRunner):
         if entry.blocker is not None:
             self.wait_ms.observe(max(now_ms - entry.since_ms, 0))
             entry.blocker, entry.since_ms, entry.is_patient = None, 0, False
+            entry.rivals, entry.claimed_uses = None, frozenset()
 
     def _answer_touched(self) -> None:
         """Answer the prepares with their entries' final state in this batch."""
@@ -638,12 +663,13 @@ def lock_row(
         entry.ticket,
         needs.ranges,
         entry.age[1],
-        needs.taken,
+        needs.stake.least,
         needs.deltas,
         tuple(own_reads),
         (),
         (),
         entry.is_carried,
+        needs.stake.below,
     )
     check_size(lock)
     return lock

@@ -94,7 +94,7 @@ class FlowDriver(Driver[Transaction]):
         times = (WAKE_DEADLINE_MS, wakes[-1].at_ms) if wakes else (begun.duration_ms, 0)
         txn = Transaction(begun, saga, epoch, self, *times, len(wakes), FlowProgress(records))
         if records.stages:
-            txn.note_held(records.held_execution)
+            txn.note_held(records.held_part)
             self.reset_steps(txn)
         return txn
 
@@ -171,12 +171,12 @@ class FlowDriver(Driver[Transaction]):
         flow.records.stages.append(record)
         steps, flow.staging = flow.staging, None
         if steps is None:
-            txn.note_held(flow.records.held_execution)
+            txn.note_held(flow.records.held_part)
             for step in record.steps:
                 txn.add_step(logged_step(step, record.number))
             return
         if record.part is not None:
-            self._executions.hold(txn, record.part.execution)
+            self._executions.hold(txn, record.part)
         if record.abandoned:
             flow.unreleased |= dict.fromkeys(record.abandoned, True)
             self._roll_back(txn)
@@ -251,7 +251,7 @@ class FlowDriver(Driver[Transaction]):
         run = _flow_of(txn).run
         if run is not None and run.is_replaying:
             return True
-        return txn.begun.saga in self._freezing and not txn.held_execution
+        return txn.begun.saga in self._freezing and not txn.held.execution
 
     def may_start_early(self, txn: Transaction) -> bool:
         assert isinstance(txn.saga, Flow)
@@ -364,7 +364,7 @@ class FlowDriver(Driver[Transaction]):
 
     def _remember_pattern(self, txn: Transaction, *, freezes: bool) -> None:
         """Record whether a flow waits or sends compensating steps after its first part."""
-        if txn.held_execution:
+        if txn.held.execution:
             return
         if freezes:
             self._freezing.add(txn.begun.saga)

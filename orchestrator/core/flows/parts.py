@@ -7,7 +7,7 @@ steps never run again, and their services hold the changes until the transaction
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import msgspec
 
@@ -43,7 +43,17 @@ class Parts:
         left_out: the answers of the steps that fail without being sent. It outlives the run.
     """
 
-    __slots__ = ("_services", "_undone", "has_called", "last_stage", "left_out", "logged", "steps")
+    __slots__ = (
+        "_held",
+        "_services",
+        "_settled",
+        "_undone",
+        "has_called",
+        "last_stage",
+        "left_out",
+        "logged",
+        "steps",
+    )
 
     def __init__(self, stages: Iterable[Staged], left_out: dict[StepIdentity, StepAnswer]) -> None:
         self.steps: list[FlowStep] = []
@@ -51,12 +61,19 @@ class Parts:
         self.logged: dict[str, AnsweredStep] = {}
         self._services: dict[str, None] = {}
         self._undone: dict[str, None] = {}
+        # The service of each logged step whose changes are held, in the order of their execution.
+        self._held: dict[str, str] = {}
+        self._settled: set[str] = set()
+        unsettled = None
         for stage in stages:
             for one in stage.left_out:
                 left_out[identity_of(one.step)] = one.answer
             if stage.part is not None:
                 self._note(stage.number, stage.part)
                 self.logged.update((one.step.name, one) for one in stage.part.steps)
+                unsettled = stage.part.unsettled
+        if unsettled is not None:
+            self._settle(unsettled)
 
     @property
     def must_resume(self) -> bool:
@@ -68,6 +85,21 @@ class Parts:
 
     def to_undo(self, abandoned: Iterable[FlowStep]) -> list[FlowStep]:
         return [step for step in abandoned if step.name not in self._undone]
+
+    def must_release(self, abandoned: Iterable[FlowStep]) -> bool:
+        """Whether a failed attempt has changes that a wait or a compensating step has followed.
+
+        Only the end of a part frees those changes for other transactions.
+        """
+        return any(
+            step.name in self._held or (self.has_called and step.name not in self._undone)
+            for step in abandoned
+            if step.is_given_up
+        )
+
+    def first_settled(self, steps: Iterable[FlowStep]) -> FlowStep | None:
+        """Return a step that its service can no longer undo."""
+        return next((step for step in steps if step.name in self._settled), None)
 
     def wrongly_undone(self, abandoned: Iterable[FlowStep]) -> str | None:
         """Return a step that the log has undone, but that the function has kept."""
@@ -105,7 +137,7 @@ class Parts:
             if (answer := step.answer) and (answer.is_left_out or answer.code in _PASSING)
         ]
 
-    def end(self, stage: int) -> Part | None:
+    def end(self, stage: int, revocable: Iterable[FlowStep]) -> Part | None:
         """End the running part, if it has steps, and return its record without the execution."""
         steps, self.steps, self.has_called = self.steps, [], False
         if not steps:
@@ -118,12 +150,26 @@ class Parts:
         ]
         part = Part(0, _answered([one for one in steps if one.operation not in BUILT_IN]), undone)
         self._note(stage, part)
-        return part
+        names = {step.name for step in revocable} - self._settled
+        first = {service: name for name, service in reversed(self._held.items()) if name in names}
+        self._settle(unsettled := tuple(first.values()))
+        return msgspec.structs.replace(part, unsettled=unsettled)
 
     def _note(self, stage: int, part: Part) -> None:
         self.last_stage = stage
         self._services |= dict.fromkeys(part.services)
         self._undone |= dict.fromkeys(part.undone)
+        self._held |= {one.step.name: one.step.service for one in part.steps if not one.answer.code}
+        for name in part.undone:
+            self._held.pop(name, None)
+
+    def _settle(self, unsettled: Collection[str]) -> None:
+        reached = set()
+        for name, service in self._held.items():
+            if name in unsettled:
+                reached.add(service)
+            if service not in reached:
+                self._settled.add(name)
 
 
 def logged_step_of(step: FlowStep) -> LoggedStep:

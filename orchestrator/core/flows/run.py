@@ -4,10 +4,10 @@ A stage is either one wait or a group of steps that the function awaits together
 are logged before they are sent, and their answers are logged with the next record. Locking steps
 are logged only when their part ends; see `parts`.
 
-A step is abandoned if it has failed or belongs to a failed `gather`. The next record names the
-step, so that the shard can roll the step back before the decision. If a wait or a new part comes
-next, the abandoned steps are logged as a separate stage. An abandoned locking step is undone by a
-built-in step instead.
+A step is abandoned if it has failed or belongs to a failed `gather` or attempt. The next record
+names the step, so that the shard can roll it back before the decision. If a wait or a new part
+comes next, the abandoned steps are logged as a separate stage. An abandoned locking step is undone
+by a built-in step instead.
 """
 
 from __future__ import annotations
@@ -442,6 +442,8 @@ class FlowRun:
         if self._position <= parts.last_stage:
             return self._replay_part(locking, wall_ms) if locking else self._stage(steps, wall_ms)
         must_undo = self._asked.undone and parts.to_undo(self._asked.undone)
+        if self._asked.undone and parts.must_release(self._asked.undone):
+            return self._begin_part(wall_ms) if must_undo else self._end_part(wall_ms)
         if not locking:
             # An undo after a compensating step would end the part, so it is put off.
             is_due = must_undo and not parts.has_called
@@ -453,13 +455,28 @@ class FlowRun:
     def _begin_part(self, wall_ms: int) -> Next:
         """End a part that compensating steps have followed, or else send the built-in steps."""
         parts = self._parts
-        if parts.has_called and self.is_replaying:
-            return self._mismatch("asked for a further locking step", None)
         if parts.has_called:
-            return self._log_only(wall_ms)
+            return self._end_part(wall_ms)
+        if failure := self._check_unsettled(self._asked.undone):
+            return failure
         self._sent = parts.built_ins(self._asked.undone)
         parts.steps += self._sent
         return Send(self._sent, None)
+
+    def _end_part(self, wall_ms: int) -> Next:
+        if self.is_replaying:
+            return self._mismatch("asked for a further locking step", None)
+        return self._log_only(wall_ms)
+
+    def _check_unsettled(self, steps: list[FlowStep]) -> Fail | None:
+        """Fail if new code would undo a step for which the hold no longer keeps anything back."""
+        if (step := self._parts.first_settled(steps)) is None:
+            return None
+        message = (
+            f"on replay, the step {step.name} ({step.site}) is inside a tx.attempt or tx.gather, "
+            "but the log has it outside, so it cannot be undone"
+        )
+        return Fail(ErrorCode.REPLAY, message, is_fault=True)
 
     def _log_only(self, wall_ms: int) -> Send:
         self._sent = []
@@ -546,7 +563,7 @@ class FlowRun:
             return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
         woken = self._wakes.get(number)
         if woken is None:
-            return Sleep(self.stages[number])
+            return self._check_unsettled(self._asked.revocable()) or Sleep(self.stages[number])
         self._position += 1
         self._asked.now_ms = woken.at_ms
         # The limit on events already bounds the waits that end by receiving one.
@@ -607,7 +624,7 @@ class FlowRun:
             abandoned,
             has_branch_contexts=True,
             taken=taken,
-            part=None if steps else self._parts.end(number),
+            part=None if steps else self._parts.end(number, self._asked.revocable()),
             left_out=tuple(self._parts.unrepeatable()),
         )
         self.stages.append(record)

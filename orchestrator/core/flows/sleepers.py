@@ -115,7 +115,7 @@ class Sleepers:
         records = txn.flow.records
         records.stages.append(record)
         if record.part is not None:
-            self._protocol.executions.hold(txn, record.part.execution)
+            self._protocol.executions.hold(txn, record.part)
         run = txn.flow.run
         if run is not None and run.is_asleep:
             txn.flow.run = None

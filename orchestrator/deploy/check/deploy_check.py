@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.actors.runtime.store import decode_lock, lock_of, row_of
+from raytx.actors.runtime.store import decode_lock, intact_locks, row_of
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.deploy.check.app_definitions import (
     is_unchanged,
@@ -328,7 +328,7 @@ def _stored_rows(
             # they have no request.
             if row is not None and row.fingerprint:
                 found[row.transaction].ledger.append((service, row))
-        for lock in filter(None, map(lock_of, load_lock_rows(ledger, ids))):
+        for lock in intact_locks(load_lock_rows(ledger, ids)):
             found[lock.row.transaction].locks.append((service, lock))
     for carried in filter(None, map(votes.get, ids)):
         found[carried.transaction].locks.extend(

@@ -159,7 +159,7 @@ class _Trial(NamedTuple):
 
     def held_keys(self) -> set[str]:
         steps = (step for hold in self.changes.holds for step in hold.earlier)
-        return {key for step in steps for key in (*step.writes, *step.taken, *step.deltas)}
+        return {key for step in steps for key in (*step.writes, *step.deltas)}
 
     def _with_writes(self, stored: Iterable[tuple[str, bytes]]) -> Iterator[tuple[str, bytes]]:
         writes = self.changes.writes

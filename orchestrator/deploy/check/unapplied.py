@@ -12,7 +12,7 @@ from raytx.actors.runtime.ledger import Row, RowState
 from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.locking.locks import LockRow, LockSet, Writes
 from raytx.actors.runtime.settled_state import unapplied_votes
-from raytx.actors.runtime.store import lock_of
+from raytx.actors.runtime.store import intact_locks
 from raytx.orchestrator.deploy.check.obstacles import CHUNK_SIZE, Obstacle
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import load_stored
@@ -22,7 +22,7 @@ from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import BUILT_IN
-from raytx.orchestrator.wire.records import Decision, TransactionState
+from raytx.orchestrator.wire.records import NO_PART, Decision, Part, TransactionState
 
 
 class PendingChanges(NamedTuple):
@@ -36,14 +36,10 @@ class PendingChanges(NamedTuple):
 
 
 def pending_changes(service: str, store: StoreSnapshot, log: StoreSnapshot) -> PendingChanges:
-    locks = list(filter(None, map(lock_of, load_lock_rows(store))))
+    locks = intact_locks(load_lock_rows(store))
     holds = {lock.row.transaction: lock for lock in locks if lock.is_hold}
-    commits = []
-    for rows, is_committed in _logged_entries([one for one in locks if not one.is_hold], log):
-        if is_committed:
-            commits.append(rows)
-        else:
-            holds[rows[0].row.transaction] = hold_of(rows, 0)
+    entries = list(_logged_entries([one for one in locks if not one.is_hold], log))
+    commits = [rows for rows, part in entries if part is None]
     writes: Writes = {}
     ledger: list[Row] = []
 
@@ -51,6 +47,9 @@ def pending_changes(service: str, store: StoreSnapshot, log: StoreSnapshot) -> P
         query = f"SELECT value FROM {store.prefix}state WHERE key = ?"  # noqa: S608 - constants
         return writes[key] if key in writes else store.value(query, (key,))
 
+    for rows, part in entries:
+        if part is not None:
+            holds[rows[0].row.transaction] = hold_of(rows, part.unsettled, read, 0)
     for rows in (*commits, *unapplied_votes(service, store, logged_votes(log))):
         holds.pop(rows[0].row.transaction, None)
         writes.update(applied(reduce(LockSet.joined, map(LockSet.of, rows)), read))
@@ -91,8 +90,8 @@ def stranded_commits(place: Place, app: App) -> Iterator[Obstacle]:
 
 def _logged_entries(
     locks: list[LockRow], log: StoreSnapshot
-) -> Iterator[tuple[list[LockRow], bool]]:
-    """Yield the rows of each committed (True) or held (False) execution, in the order of chains."""
+) -> Iterator[tuple[list[LockRow], Part | None]]:
+    """Yield the rows of each committed or held execution, with its part if held, in chain order."""
     entries: dict[tuple[str, int], list[LockRow]] = {}
     for lock in sorted(locks, key=attrgetter("position")):
         entries.setdefault((lock.row.transaction, lock.execution), []).append(lock)
@@ -100,7 +99,7 @@ def _logged_entries(
     for start in range(0, len(ids), CHUNK_SIZE):
         chunk = load_stored(log, ids[start : start + CHUNK_SIZE])
         for stored in sorted(chunk, key=lambda one: begin_order(one.begun.transaction)):
-            decided, held = stored.decided, stored.flow.held_execution if stored.flow else 0
+            decided, held = stored.decided, stored.flow.held_part if stored.flow else NO_PART
             committed = decided.execution if decided and decided.decision is Decision.COMMIT else 0
-            if rows := entries.get((stored.begun.transaction, committed or held)):
-                yield rows, bool(committed)
+            if rows := entries.get((stored.begun.transaction, committed or held.execution)):
+                yield rows, None if committed else held

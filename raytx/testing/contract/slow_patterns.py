@@ -4,7 +4,6 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.quantities import shown
 from raytx.actors.runtime.state import decode_value
@@ -97,18 +96,17 @@ class SlowPatterns:
 
     def _note_keys(self, step: PreparedStep, lock: LockRow) -> None:
         reads = [key for key in lock.modes if key is not None]
-        for key in (*reads, *lock.writes, *lock.taken):
+        quantities = (*lock.deltas, *lock.least, *lock.below)
+        for key in (*reads, *lock.writes, *quantities):
             self._users[step.service, key].add(self._example)
-        for key in lock.taken:
+        for key in quantities:
             self._changers[step.service, key].add(self._example)
-        # A take that finds too little reads its key, and nobody can avoid that.
-        if lock.row.state is RowState.PREPARED:
-            note = (
-                f"transact_{step.operation} reads the quantity KEY, which many transactions take "
-                "from or add to, so they wait for each other's commits: read it in a query, or "
-                "let state.take check that there is enough"
-            )
-            self._suspect(_Suspect(step.service, note, is_quantity=True), reads)
+        note = (
+            f"transact_{step.operation} reads the quantity KEY, which many transactions take "
+            "from or add to, so they wait for each other's commits: read it in a query, or "
+            "let state.take check that there is enough, without using TooLittle.value"
+        )
+        self._suspect(_Suspect(step.service, note, is_quantity=True), reads)
 
     def _suspect(self, suspect: _Suspect, keys: Iterable[str]) -> None:
         self._suspects[suspect].update(keys)

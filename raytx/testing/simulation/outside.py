@@ -32,7 +32,7 @@ class HoldState(StrEnum):
 
 
 @dataclass(slots=True)
-class Hold:
+class ProviderHold:
     """A hold that was requested at a provider, and the step whose handler requested it."""
 
     transaction: str
@@ -50,15 +50,15 @@ class ProviderBooks:
     """
 
     def __init__(self) -> None:
-        self.holds: dict[str, Hold] = {}
+        self.holds: dict[str, ProviderHold] = {}
         self._keys: set[str] = set()
         self._step = ("", "")
 
     def hold(self, name: str, idempotency_key: str = "") -> None:
         """Record an authorization or reservation; a name is held only once."""
-        hold = self.holds.setdefault(name, Hold(*self._step, HoldState.IGNORED))
+        hold = self.holds.setdefault(name, ProviderHold(*self._step, HoldState.IGNORED))
         if self._admit(idempotency_key) and hold.state is HoldState.IGNORED:
-            self.holds[name] = Hold(*self._step, HoldState.HELD)
+            self.holds[name] = ProviderHold(*self._step, HoldState.HELD)
 
     def capture(self, name: str, idempotency_key: str = "") -> None:
         """Make the hold with this name final, if there is one."""

@@ -184,9 +184,9 @@ class _WatchedState(State):
         del self._state[key]
         self._wrote(key)
 
-    def take(self, key: str, amount: int) -> None:
+    def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         _count(self.takes, key, amount)
-        self._state.take(key, amount)
+        self._state.take(key, amount, floor=floor)
 
     def add(self, key: str, amount: int) -> None:
         _count(self.adds, key, amount)

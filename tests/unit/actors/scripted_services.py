@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 from pydantic import BaseModel
 
+from raytx import TooLittle
 from raytx.actors.service import Refused, SerializableService, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.ids import make_id
@@ -35,6 +36,15 @@ def run_script(state: State, script: Script) -> Seen | Refused:  # noqa: C901, P
                 state[key] = state.get(key, 0) + int(amount)
             case ["take", key, amount]:
                 state.take(key, int(amount))
+            case ["take", key, amount, floor]:
+                state.take(key, int(amount), floor=None if floor == "none" else int(floor))
+            case ["peek", key, amount]:
+                try:
+                    state.take(key, int(amount))
+                except TooLittle as short:
+                    seen.append(short.value)
+            case ["holds", *prefix]:
+                seen.append([list(hold) for hold in state.holds(*prefix)])
             case ["give", key, amount]:
                 state.add(key, int(amount))
             case ["held", key]:

@@ -43,7 +43,7 @@ def test_a_take_that_does_not_fit_waits_for_the_exact_answer(rig):
     assert rig.send(rollback(1))[1] == (2, "yes")
     assert rig.send(prepare(3, "take q 3")) == [(3, "waits", "q", 2)]
     refusal = rig.replies(commit(2))[1]
-    assert (refusal.code, refusal.message) == ("E_TOO_LITTLE", "key 'q' has 2; 3 are needed")
+    assert (refusal.code, refusal.message) == ("E_TOO_LITTLE", "key 'q' has fewer than 3 available")
     assert rig.send(prepare(4, "give q 9")) == [(4, "waits", "q", 3)]
 
 
@@ -56,10 +56,10 @@ def test_a_take_counts_its_own_takes_but_no_uncommitted_add_of_others(rig):
     assert rig.send(prepare(4, "take q 5")) == [(4, "waits", "q", 3)]
 
 
-def test_a_take_of_its_own_add_reads_the_key_so_that_nobody_else_counts_on_it(rig):
+def test_a_take_of_its_own_add_leaves_the_stock_to_others(rig):
     rig.seed("put q 4")
     assert rig.send(prepare(1, "give q 9", "take q 9")) == [(1, "yes")]
-    assert rig.send(prepare(2, "give q 1")) == [(2, "waits", "q", 1)]
+    assert rig.send(prepare(2, "take q 4")) == [(2, "yes")]
 
 
 def test_a_handler_reads_its_own_changes(rig):
@@ -73,7 +73,7 @@ def test_a_handler_reads_its_own_changes(rig):
     assert rig.state == {"q": 8, "r": 3, "s": 3}
 
 
-def test_a_refused_step_keeps_its_reads_and_takes_but_changes_nothing(rig):
+def test_a_refused_step_keeps_its_reads_and_bounds_but_changes_nothing(rig):
     rig.seed("put q 4")
     steps = prepare(1, "take q 3", "need a"), prepare(1, "put b 1", step="t", position=1)
     assert rig.send(*steps) == [(1, "MISSING"), (1, "yes")]
@@ -168,7 +168,7 @@ def test_the_bench_runs_quantities_like_a_service():
         assert bench.prepare(name, "run", {"lines": ["take q 1"]}) == Seen(values=[])
     for name in "ab":
         bench.commit(name, "run")
-    refused = Refused("E_TOO_LITTLE", "key 'q' has 1; 2 are needed")
+    refused = Refused("E_TOO_LITTLE", "key 'q' has fewer than 2 available")
     assert bench.done("c", "run", {"lines": ["take q 2"]}) == refused
 
 
@@ -176,7 +176,7 @@ def test_too_little_describes_the_shortage():
     with pytest.raises(TooLittle) as caught:
         PlainState().take("tea", 1)
     assert (caught.value.key, caught.value.needed, caught.value.value) == ("tea", 1, 0)
-    assert str(TooLittle("tea", 2, 4, 3)) == "key 'tea' has 4, of which 3 are held; 2 are needed"
+    assert str(TooLittle("tea", 2, 4, 3)) == "key 'tea' has fewer than 2 available (3 are held)"
 
 
 @pytest.mark.parametrize("line", ["take q -1", "give q -1", f"give q {2**63}"])
@@ -189,5 +189,33 @@ def test_an_impossible_amount_fails_its_step_at_once(rig, line):
 def test_an_oversized_step_counts_each_quantity_once(rig, monkeypatch):
     monkeypatch.setattr("raytx.actors.runtime.locking.keys_used.LOCK_ROW_BYTES_MAX", 100)
     monkeypatch.setattr("raytx.actors.runtime.locking.keys_used.CARRIED_BYTES_MAX", 100)
-    (reply,) = rig.replies(prepare(1, *(f"give {n:0200} 1" for n in range(20))))
+    (reply,) = rig.replies(prepare(1, *(f"take {n:0200} 1 -1" for n in range(20))))
     assert "its 20 keys" in reply.message
+
+
+@pytest.mark.parametrize("floor", [1.5, "0", False, 2**63, -(2**63)])
+def test_a_bad_floor_names_the_key_and_changes_nothing(floor):
+    class Borrower(Vault):
+        def transact_borrow(self, state: State, request: Script) -> Seen:
+            state["touched"] = True
+            state.take("q", 1, floor=floor)
+            return Seen(values=[])
+
+    bench = ServiceBench(Borrower())
+    with pytest.raises((TypeError, ValueError), match=r"state.take\('q'.*`floor` must be"):
+        bench.done("t", "borrow", {"lines": []})
+    with pytest.raises((TypeError, ValueError), match=r"state.take\('q'.*`floor` must be"):
+        bench.state.take("q", 1, floor=floor)
+    assert dict(bench.state) == {}
+
+
+def test_a_query_lists_the_holds_and_a_step_cannot():
+    bench = ServiceBench(Vault())
+    for name, lines in (("b", ["take q 2 -9", "put seat 1"]), ("a", ["take q 1 -9", "give r 1"])):
+        bench.prepare(name, "run", {"lines": lines})
+        bench.hold(name)
+    takes = [["q", 1, "a"], ["q", 2, "b"]]
+    seen = bench.query("run", {"lines": ["holds", "holds q", "held q"]})
+    assert seen.values == [[*takes, ["seat", 1, "b"]], takes, 3]
+    with pytest.raises(RuntimeError, match="only in a query"):
+        bench.prepare("c", "run", {"lines": ["holds"]})

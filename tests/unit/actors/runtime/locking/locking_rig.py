@@ -63,7 +63,8 @@ class LockingRig:
     def assert_nothing_held(self) -> None:
         locks = self.runner.locks
         assert (locks.holding, locks.waiting, locks.locked_keys) == (0, 0, 0)
-        assert self.store.lock_rows() == []
+        assert (locks.escrow.floors, locks.escrow.ceilings, locks.escrow.reserved) == ({}, {}, {})
+        assert self.store.tables.lock_rows() == []
 
 
 def chained(number: int, *lines: str, **more):

@@ -11,9 +11,11 @@ from raytx.orchestrator.wire.messages import NO_FIELDS, RESUME, UNDO
 from unit.actors.scripted_services import commit, prepare, rollback, txn
 
 
-def release(number, execution=1):
+def release(number, execution=1, unsettled=()):
     """The message that follows the stage of a part."""
-    return replace(rollback(number, execution=execution), attempt=0, held=execution)
+    return replace(
+        rollback(number, execution=execution), attempt=0, held=execution, unsettled=unsettled
+    )
 
 
 def resume(number, execution=2, held=1, **more):
@@ -40,7 +42,7 @@ def a_hold_is_invisible_survives_a_restart_and_commits_once(rig):
     hold(rig, 1, "take q 3", "put seat 7", "del gone")
     rig.restart()
     assert (rig.state, rig.runner.locks.entries) == ({"q": 10, "gone": 1}, {})
-    assert [rig.runner.held(key) for key in ("q", "seat", "other")] == [3, 1, 0]
+    assert [rig.runner.holds().amount(key) for key in ("q", "seat", "other")] == [3, 1, 0]
     later = prepare(1, "get q", "get seat", "held q", step="t", execution=2, held=1, position=1)
     assert statuses(rig, resume(1)) + rig.send(later) == ["YES", (1, "yes", 7, 7, 0)]
     rig.send(release(1, 2))
@@ -49,7 +51,7 @@ def a_hold_is_invisible_survives_a_restart_and_commits_once(rig):
     assert statuses(rig, commit(1, "(resume)", 3)) == statuses(rig, commit(1, "(resume)", 3))
     assert rig.state == {"q": 7, "seat": 7}
     assert rig.ledger(1) == dict.fromkeys(("s", "t"), "COMMITTED")
-    assert rig.runner.held("q") == rig.runner.held("seat") == 0
+    assert rig.runner.holds().amount("q") == rig.runner.holds().amount("seat") == 0
     rig.assert_nothing_held()
 
 
@@ -71,7 +73,7 @@ def takes_and_adds_commute_and_survive_a_restart(rig):
     steps = prepare(1, "take q 3"), prepare(2, "give q 5", "give new 2"), prepare(3, "take q 7")
     assert rig.send(*steps) == [(1, "yes"), (2, "yes"), (3, "yes")]
     rig.restart()
-    assert rig.send(prepare(4, "take q 1")) == [(4, "waits", "q", 1)]
+    assert rig.send(prepare(4, "take q 1")) == [(4, "waits", "q", 3)]
     assert rig.send(commit(3), rollback(1), commit(2), commit(3))[-1] == (4, "yes")
     rig.send(commit(4))
     assert rig.state == {"q": 7, "new": 2}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.actors.runtime.locking.claims import LONG_WAIT_MS, SETBACKS_MIN, Claims
+from raytx.actors.runtime.locking.escrow import NO_STAKE
 from raytx.actors.runtime.locking.locks import Blocker, Entry, LockSet, LockTable
 from raytx.orchestrator.wire.messages import Caution
 
@@ -25,7 +26,7 @@ def kept_from(needs: str, tries: str, held: str = "", holder=None, **fields) -> 
     """Return those of `tries` that a waiter keeps away, which is itself blocked at key a."""
     claims, waiter = Claims(LockTable(lambda _: None), 1_000), entry(needs=locks(needs), **fields)
     claims.add(waiter, waiter.needs, Blocker("a", entry(**holder or {})))
-    found = {one: claims.blocker(entry(granted=locks(held)), locks(one)) for one in tries}
+    found = {one: claims.blocker(entry(granted=locks(held)), locks(one), NO_STAKE) for one in tries}
     for one, blocker in found.items():
         assert blocker in (None, Blocker("a" if one == "*" else one.lower(), waiter))
     return "".join(one for one in tries if found[one])

@@ -74,7 +74,7 @@ def test_a_held_quantity_refuses_only_writes(rig, line):
     assert rig.send(prepare(3, "get q", "held q", "take q 1")) == [(3, "yes", 4, 3)]
     rig.send(rollback(3))
     (reply,) = rig.replies(prepare(4, "take q 2"))
-    assert reply.message == "key 'q' has 4, of which 3 are held; 2 are needed"
+    assert reply.message == "key 'q' has fewer than 2 available (3 are held)"
 
 
 def test_a_hold_keeps_no_reads_and_no_takes_of_a_refused_step(rig):
@@ -151,7 +151,7 @@ def test_an_undo_gives_its_entry_a_new_ticket_if_others_have_read_its_changes(ri
     assert msgpack.decode(theirs.result) == {"values": [1]}
 
 
-@pytest.mark.parametrize("line", ["get a", "scan a", "len", "take q 5", "get q"])
+@pytest.mark.parametrize("line", ["get a", "scan a", "len", "get q"])
 def test_an_undo_is_refused_if_a_step_that_stays_has_read_the_change(rig, line):
     rig.send(prepare(1, "put a 1", "give q 5"), prepare(1, line, step="t", position=1))
     (reply,) = rig.replies(undo(1, "s", position=2))

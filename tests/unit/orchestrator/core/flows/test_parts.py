@@ -5,48 +5,15 @@ from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
-from pydantic import BaseModel
 
-from raytx import Abort, Flow, StepError, StepFailed
+from raytx import Abort, StepError, StepFailed
 from raytx.actors.runtime.quantities import AMOUNT_MAX
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import Kind
-from unit.actors.scripted_services import Script
-from unit.orchestrator.core.chain_bench import ChainBench, Left, Provider, Right
+from unit.orchestrator.core.chain_bench import ChainBench
 from unit.orchestrator.core.flows import released_flows
-
-SOON = timedelta(milliseconds=300)
-
-
-class Steps(BaseModel):
-    steps: list[str]
-
-
-def step(tx, text, **more):
-    service, _, lines = text.partition(": ")
-    return tx.step(f"{service}.run", Script(lines=lines.split("; ")), **more)
-
-
-def bench_of(function, *lines, **more):
-    """Run a function as the transaction "it", after `lines` at the service "left"."""
-    services = [Left(), Right(), Provider()]
-    bench = ChainBench(Flow(name="it", input=Steps, run=function, services=services, **more))
-    if lines:
-        bench.submit(seed=["left: " + "; ".join(lines)])
-    return bench
-
-
-def run(function, *lines):
-    bench = bench_of(function, *lines)
-    bench.submit("it", it=[])
-    return bench
-
-
-def assert_clean(bench):
-    bench.wait(300)
-    assert (bench.events.count("parked"), bench.core.open_count) == (0, 0)
-    assert [bench.stores[name].lock_rows() for name in ("left", "right")] == [[], []]
+from unit.orchestrator.core.flows.function_bench import SOON, assert_clean, bench_of, run, step
 
 
 def test_a_flow_falls_back_within_one_execution():

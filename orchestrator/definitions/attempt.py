@@ -1,0 +1,22 @@
+"""The block that `Tx.attempt` returns."""
+
+from raytx.orchestrator.definitions.asked import Asked, FlowStep
+
+
+class Attempt:
+    """Collects the steps of an `async with` block, and gives them up if the block raises."""
+
+    def __init__(self, asked: Asked) -> None:
+        self._asked = asked
+        self._steps: list[FlowStep] | None = None
+
+    async def __aenter__(self) -> None:
+        if self._steps is not None:
+            self._asked.checked().refuse(
+                "an attempt can be used only once: call tx.attempt() again"
+            )
+        self._steps = self._asked.checked().begin_attempt()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        assert self._steps is not None
+        self._asked.end_attempt(self._steps, has_failed=kind is not None)
