@@ -42,6 +42,7 @@ from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Stage
 from raytx.testing.contract.events import HOW_TO_GIVE_EXAMPLES, bodies_of, sample_item
 from raytx.testing.contract.except_clauses import passed_clause
 from raytx.testing.contract.harness import BEGAN_MS
+from raytx.testing.contract.repeated_calls import RepeatedCalls
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts, short
 from raytx.testing.contract.side_effects import NondeterminismCheck, collector_paused
 
@@ -129,8 +130,8 @@ class FlowCheck:
         self._flow, self._services, self._verdicts = flow, services, Verdicts(seed)
         self._nondeterminism = NondeterminismCheck(sleeps=True)
         self._paths: list[Path] = []
-        # Notes on the `except` clauses that the failure of a locking step would pass.
-        self._passed: dict[str, None] = {}
+        self._notes: dict[str, None] = {}
+        self._repeats = RepeatedCalls()
 
     def transact(self, payload: bytes) -> Next:
         """Run one transaction without refusals, answering each wait with its first sample body."""
@@ -143,6 +144,7 @@ class FlowCheck:
         """
         waiting: deque[tuple[int, ...]] = deque([()])
         tried: set[Hashable] = set()
+        self._repeats = RepeatedCalls()
         for _ in range(PATHS_MAX):
             choices = _Choices(waiting.popleft())
             self._run(payload, choices, keep=False)
@@ -151,6 +153,7 @@ class FlowCheck:
                 tried.add(about)
             if not waiting:
                 break
+        self._notes |= dict.fromkeys(self._repeats.notes())
         self.transact(payload)
 
     def report(self, app: App) -> ContractReport:
@@ -158,7 +161,7 @@ class FlowCheck:
         verdicts = self._verdicts
         notes = () if verdicts.found else (*self._unreached_events(), *self._replay_elsewhere(app))
         name, paths = self._flow.name, len(self._paths)
-        return verdicts.report(name, paths, answers={}, notes=(*self._passed, *notes), is_flow=True)
+        return verdicts.report(name, paths, answers={}, notes=(*self._notes, *notes), is_flow=True)
 
     def _run(self, payload: bytes, choices: _Choices, *, keep: bool) -> Next:
         flow, transaction = self._flow, self._services.begin()
@@ -186,11 +189,13 @@ class FlowCheck:
             self._flow, path.begun, None, FlowRecords(), self._app.by_saga, limit=thread_limit()
         )
         move: Next = watched(partial(run.start, now_ms))
+        sent: list[FlowStep] = []
         while isinstance(move, Send | Sleep):
             if move.record is not None:
                 path.records.append(move.record)
                 self._services.on_stage(move.record)
             if isinstance(move, Send):
+                sent += move.steps
                 answers = [self._answer(run, step, path, choices) for step in move.steps]
                 move = watched(partial(run.answer, answers, now_ms))
             elif sum(isinstance(record, Woken) for record in path.records) == WAITS_MAX:
@@ -202,7 +207,16 @@ class FlowCheck:
                     self._flow, path.begun, None, records, self._app.by_saga, limit=thread_limit()
                 )
                 move = watched(partial(run.start, now_ms))
+        if isinstance(move, Commit):
+            self._note_commit(path, sent, move)
         return move
+
+    def _note_commit(self, path: Path, sent: list[FlowStep], commit: Commit) -> None:
+        records = FlowRecords().extended(path.records)
+        waits = [(records.stages[one.stage].wait, one.by_event) for one in records.wakes]
+        has_timeout = any(wait and wait.event and not by_event for wait, by_event in waits)
+        has_refusal = any(one.code for one in path.answers.values())
+        self._repeats.add(sent, commit.commits, is_smooth=not (has_timeout or has_refusal))
 
     def _answer(self, run: FlowRun, step: FlowStep, path: Path, choices: _Choices) -> StepAnswer:
         if step.operation in BUILT_IN:
@@ -210,7 +224,7 @@ class FlowCheck:
             path.asked[step.name], path.answers[step.name] = _request_of(step), answer
             return answer
         if step.locking and (note := passed_clause(run.suspended, step)):
-            self._passed[note] = None
+            self._notes[note] = None
         codes = ["", *refusal_codes(step)]
         code = choices.choose((step.site, step.service, step.operation), codes)
         refusal = StepAnswer(step.name, b"", code, REFUSED_BY_TEST)

@@ -22,7 +22,7 @@ from raytx import Call, NotYet, connect
 from raytx.cli.main import cli
 from raytx.testing import ServiceBench, check_app, check_service, given
 
-APPS = ["wallets", "cards", "transfers", "bills", "approvals", "checkout"]
+APPS = ["wallets", "cards", "transfers", "bills", "sponsors", "approvals", "checkout"]
 RUN_HERE = {*APPS, "airline", "trips", "patient", "dues", "statements", "spans", "shop_on_ray"}
 RUN_HERE |= {"memberships", "refunds", "nightly", "parties", "flexible", "payments"}
 TEST_MODULES = {
