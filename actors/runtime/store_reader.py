@@ -12,7 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.locking.locks import EXCLUSIVE, INSERT, SHARED, LockRow
+from raytx.actors.runtime.locking.holds import Holds
+from raytx.actors.runtime.locking.locks import EXCLUSIVE, INSERT, SHARED, LockRow, LockTable
 from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import intact_locks, lock_of, row_of, value_crc
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -219,6 +220,15 @@ def ledger_row(columns: tuple[object, ...]) -> LedgerRow | None:
     """Decode the columns of a ledger row, or return None if they are damaged."""
     row = row_of(columns)
     return None if row is None else _plain_row(row)
+
+
+def stored_holds(store: StoreSnapshot) -> Holds:
+    """Return the holds that a service would load from this store."""
+    table = LockTable(lambda _: None)
+    for lock in intact_locks(load_lock_rows(store)):
+        if lock.is_hold:
+            table.add_hold(lock)
+    return table.holds
 
 
 def locked_steps(lock: LockRow) -> list[LockedStep]:

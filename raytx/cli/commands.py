@@ -11,6 +11,7 @@ from raytx.cli.backup import backup, copy
 from raytx.cli.changes import changes
 from raytx.cli.doctor import doctor
 from raytx.cli.export import export
+from raytx.cli.holds import holds
 from raytx.cli.lifecycle import down, parse_settings, reload, up
 from raytx.cli.operate import (
     acts,
@@ -101,6 +102,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "top": top,
         "list": list_transactions,
         "show": show,
+        "holds": holds,
         "watch": watch,
         "acts": acts,
         "query": query,

@@ -62,14 +62,13 @@ class Holds:
         return self.taken[key] - self.changers[key].get(but, 0) if key in self.taken else 0
 
     def listed(self, prefix: str) -> list[Hold]:
-        """Return the value of `State.holds`."""
+        """Return the holds on the keys with a prefix, including those with the amount 0."""
         writes = (Hold(key, 1, one) for key, one in self.writers.items() if key.startswith(prefix))
         takes = (
             Hold(key, amount, transaction)
             for key, holders in self.changers.items()
             if key.startswith(prefix)
             for transaction, amount in holders.items()
-            if amount
         )
         return sorted((*writes, *takes), key=lambda hold: (hold.key, hold.transaction))
 

@@ -225,6 +225,8 @@ CREATE UNIQUE INDEX raytx_keys_identity ON keys (digest, txn);
 """,
         service="",
     ),
+    # Format 17 changes no table, but earlier releases would misread its holds.
+    Migration(log="", service=""),
 )
 SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)
 

@@ -157,7 +157,7 @@ def test_an_undo_checks_a_take_that_has_counted_on_its_add(value, status):
         ("take q 10", "give q 6", ("s",), {"q": 10}),
         ("take q 10", "give q 6", None, {"q": 10}),
         ("give q 6", "take q 10", ("s",), {"q": 4}),
-        ("take q 1", "give q 6", (), {}),
+        ("take q 1", "give q 6", (), {"q": 0}),
         ("put new 1", "del new", (), {}),
         ("give new 1", "del new", (), {}),
         ("put new 1", "del new", ("t",), {"new": 1}),

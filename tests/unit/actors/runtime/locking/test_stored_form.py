@@ -43,3 +43,17 @@ def test_only_the_step_that_would_overfill_a_hold_is_refused(rig, monkeypatch):
     assert sorted(statuses(rig, resume(1, 3, 2), step)) == ["E_TOO_LARGE", "YES"]
     rig.send(commit(1, "(resume)", 3))
     assert list(rig.state) == ["k1", "k2"]
+
+
+def test_a_hold_that_an_earlier_release_stored_in_one_row_loses_no_part(rig, monkeypatch):
+    with monkeypatch.context() as old:
+        old.setattr("raytx.actors.runtime.locking.built_in_steps.split", lambda hold: [hold])
+        hold(rig, 1, "give q 1")
+        next_part(rig, 2, "give q 20")
+        rig.send(release(1, 2, None))
+    next_part(rig, 3, "give q 300")
+    rig.send(release(1, 3))
+    rig.restart()
+    statuses(rig, resume(1, 4, 3), commit(1, "(resume)", 4))
+    assert rig.state == {"q": 321}
+    rig.assert_nothing_held()
