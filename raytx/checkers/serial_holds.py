@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from math import inf
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.quantities import TooLittle, check_amount, checked_quantity
+from raytx.actors.runtime.quantities import TooLittle, check_amount, check_floor, checked_quantity
 from raytx.actors.runtime.state import BatchState, OperationState, decode_value, encode_quantity
 
 # A service and one of its keys.
@@ -20,7 +21,8 @@ class HeldChange(NamedTuple):
     service: str
     writes: dict[str, bytes | None]
     deltas: dict[str, int]
-    taken: dict[str, int]
+    # The lowest floor of the takes from each quantity.
+    floors: dict[str, float]
 
     def apply(self, state: BatchState) -> None:
         state.writes.update(self.writes)
@@ -32,26 +34,45 @@ class HeldChange(NamedTuple):
 class SerialState(OperationState):
     """Runs takes and adds as reads and writes, and remembers which changes they were.
 
-    `held` returns the amount of a quantity that other flows hold.
+    Args:
+        held: returns the least and the most of a quantity that the service may have counted as held
+            by other flows.
+        is_refused: decides a take whose answer depends on that difference.
+        written: the keys that the transaction's earlier steps have written.
+
+    Attributes:
+        has_asked: whether the handler has called `held`.
+        was_told: whether a take has raised `TooLittle`.
     """
 
-    __slots__ = ("_held", "deltas", "has_asked", "taken")
+    __slots__ = ("_held", "_is_refused", "_own", "deltas", "floors", "has_asked", "was_told")
 
-    def __init__(self, layer: BatchState, held: Callable[[str], int]) -> None:
+    def __init__(
+        self,
+        layer: BatchState,
+        held: Callable[[str], tuple[int, int]],
+        is_refused: Callable[[], bool],
+        written: Collection[str],
+    ) -> None:
         super().__init__(layer)
-        self._held, self.has_asked = held, False
+        self._held, self._is_refused, self._own = held, is_refused, written
+        self.has_asked = self.was_told = False
         self.deltas: dict[str, int] = {}
-        self.taken: dict[str, int] = {}
+        self.floors: dict[str, float] = {}
 
-    def take(self, key: str, amount: int) -> None:
+    def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         check_amount("take", key, amount)
+        check_floor(key, floor)
         value = checked_quantity("take", key, self.get(key, 0))
-        # Nothing is held of a value that the step has written itself.
-        held = self._held(key) if self._is_quantity(key) else 0
-        if amount and value - held < amount:
-            raise TooLittle(key, amount, value, held)
+        # Nothing is held of a value that the transaction has written itself.
+        least, most = self._held(key) if self._is_quantity(key) else (0, 0)
+        lowest = -inf if floor is None else floor
+        spare = value - amount - lowest
+        if amount and spare < most and (spare < least or self._is_refused()):
+            self.was_told = True
+            raise TooLittle(key, amount, value, least)
         self._change(key, value, -amount)
-        self.taken[key] = self.taken.get(key, 0) + amount
+        self.floors[key] = min(lowest, self.floors.get(key, inf))
 
     def add(self, key: str, amount: int) -> None:
         check_amount("add", key, amount)
@@ -59,7 +80,7 @@ class SerialState(OperationState):
 
     def held(self, key: str) -> int:
         self.has_asked = True
-        return self._held(key)
+        return self._held(key)[0]
 
     def __setitem__(self, key: str, value: Any) -> None:
         super().__setitem__(key, value)
@@ -71,11 +92,11 @@ class SerialState(OperationState):
 
     def change(self, step: str, service: str) -> HeldChange:
         writes = {key: value for key, value in self._writes.items() if key not in self.deltas}
-        return HeldChange(step, service, writes, self.deltas, self.taken)
+        return HeldChange(step, service, writes, self.deltas, self.floors)
 
     def _is_quantity(self, key: str) -> bool:
-        """Whether the step has changed the key only by takes and adds, if at all."""
-        return key in self.deltas or key not in self._writes
+        """Whether the transaction has changed the key only by takes and adds, if at all."""
+        return key in self.deltas or not (key in self._writes or key in self._own)
 
     def _change(self, key: str, value: int, delta: int) -> None:
         if self._is_quantity(key):
@@ -95,6 +116,7 @@ class SerialHolds:
     def __init__(self) -> None:
         self.released: Counter[Place] = Counter()
         self.ever: defaultdict[str, set[str]] = defaultdict(set)
+        self._floors: dict[Place, float] = {}
         self._changes: dict[str, list[HeldChange]] = {}
         self._writers: dict[Place, str] = {}
         self._changers: defaultdict[Place, dict[str, int]] = defaultdict(dict)
@@ -116,34 +138,86 @@ class SerialHolds:
                 return f"step {change.step} has overwritten {key!r}, of which {holder} holds a part"
         return ""
 
-    def replace(self, transaction: str, changes: list[HeldChange]) -> None:
-        """Give a flow a new hold, or end its hold without applying it."""
-        kept = {change.step for change in changes}
-        for change in self.remove(transaction):
-            for place, amount in _takes([] if change.step in kept else [change]):
-                self.released[place] += amount
-        if changes:
-            self._changes[transaction] = changes
-        for change in changes:
-            self.ever[transaction].add(change.service)
-            self._writers |= {(change.service, key): transaction for key in change.writes}
-        for place, amount in _takes(changes):
-            holders = self._changers[place]
-            holders[transaction] = holders.get(transaction, 0) + amount
+    def amounts(self, transaction: str, service: str) -> dict[str, int]:
+        """Return what `raytx holds` should list for a flow."""
+        changes = [one for one in self.of(transaction) if one.service == service]
+        taken = {
+            key: self._changers[service, key].get(transaction, 0)
+            for one in changes
+            for key in one.deltas
+        }
+        return taken | {key: 1 for one in changes for key in one.writes}
+
+    def floor(self, place: Place) -> float:
+        """Return the lowest floor of any take that has been held or committed."""
+        return self._floors.get(place, -inf)
+
+    def hold(
+        self,
+        transaction: str,
+        changes: Sequence[HeldChange],
+        unsettled: Collection[str] | None,
+        committed: Mapping[str, BatchState],
+    ) -> None:
+        """Give a flow a new hold, which covers every state to which an undo could return."""
+        kept: list[HeldChange] = []
+        amounts: dict[Place, int] = {}
+        for service in dict.fromkeys(one.service for one in changes):
+            self.ever[transaction].add(service)
+            own = [one for one in changes if one.service == service]
+            open_at = (n for n, one in enumerate(own) if unsettled is None or one.step in unsettled)
+            settled = next(open_at, len(own))
+            own[:settled] = _without_vanished(own[:settled], committed[service])
+            futures = [removed_by(own[:end]) for end in range(settled, len(own) + 1)]
+            amounts |= {at: max(one.get(at, 0) for one in futures) for at in futures[-1]}
+            kept += own
+        self._release(transaction, changes, amounts)
+        self._changes[transaction] = kept
+        self._writers |= {(one.service, key): transaction for one in kept for key in one.writes}
+        for place, amount in amounts.items():
+            self._changers[place][transaction] = amount
             self._taken[place] += amount
 
-    def remove(self, transaction: str) -> list[HeldChange]:
-        changes = self._changes.pop(transaction, [])
-        for change in changes:
-            for key in change.writes:
-                self._writers.pop((change.service, key), None)
-        for place, amount in _takes(changes):
-            self._changers[place].pop(transaction, None)
-            self._taken[place] -= amount
-        return changes
+    def end(self, transaction: str, applied: Sequence[HeldChange]) -> None:
+        self._release(transaction, applied, removed_by(applied))
+
+    def _release(
+        self, transaction: str, changes: Sequence[HeldChange], still_gone: Mapping[Place, int]
+    ) -> None:
+        for one in changes:
+            for key, floor in one.floors.items():
+                self._floors[one.service, key] = min(
+                    floor, self._floors.get((one.service, key), inf)
+                )
+        for one in self._changes.pop(transaction, ()):
+            for key in one.writes:
+                self._writers.pop((one.service, key), None)
+            for place in ((one.service, key) for key in one.deltas):
+                amount = self._changers[place].pop(transaction, 0)
+                self._taken[place] -= amount
+                self.released[place] += max(amount - still_gone.get(place, 0), 0)
 
 
-def _takes(changes: Iterable[HeldChange]) -> Iterator[tuple[Place, int]]:
+def removed_by(changes: Sequence[HeldChange]) -> dict[Place, int]:
+    """Return by how much these changes lower each quantity that they do not overwrite."""
+    written = {(one.service, key) for one in changes for key in one.writes}
+    net: defaultdict[Place, int] = defaultdict(int)
+    for one in changes:
+        for key, delta in one.deltas.items():
+            net[one.service, key] += delta
+    return {place: max(-delta, 0) for place, delta in net.items() if place not in written}
+
+
+def _without_vanished(changes: list[HeldChange], committed: BatchState) -> list[HeldChange]:
+    """Leave out the keys that are absent both before and after the changes."""
+    after = committed.layered({}, [])
     for change in changes:
-        for key in change.deltas:
-            yield (change.service, key), change.taken.get(key, 0)
+        change.apply(after)
+    kept = {key for key in after.writes if after.value(key) or committed.value(key)}
+    return [
+        one._replace(
+            writes={key: value for key, value in one.writes.items() if key in kept},
+            deltas={key: delta for key, delta in one.deltas.items() if key in kept},
+        )
+        for one in changes
+    ]

@@ -26,7 +26,7 @@ from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECL
 from raytx.actors.runtime.quantities import TooLittle
 from raytx.actors.runtime.state import BatchState, Items, QueryState, decode_value
 from raytx.actors.service import NotYet, Refused, Service
-from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState
+from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState, removed_by
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.core.flows.parts import identity_of
@@ -111,6 +111,8 @@ class Replayed:
     differences: list[ReplayDifference] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
     stopped: str = ""
+    # What each flow should hold after each part, by transaction, execution and service.
+    holds: dict[tuple[str, int, str], dict[str, int]] = field(default_factory=dict)
 
 
 def replay_serially(
@@ -257,13 +259,13 @@ class _Replay:
     def _decide(self, logged: _Logged) -> None:
         decided, transaction = logged.decided, logged.begun.transaction
         if decided is None:
-            self._hold(transaction, self._matching(logged).changes)
+            self._hold(logged)
             self.found.counts["parts"] += 1
             return
         if decided.decision is Decision.COMMIT:
             self._commit(logged)
             return
-        self._hold(transaction, [])
+        self._end_hold(transaction, [])
         if unexplained := self._refusing.pop(transaction, None):
             assert unexplained.attempt is not None
             text = (
@@ -273,11 +275,28 @@ class _Replay:
             )
             self.found.differences.append(ReplayDifference("refusal", transaction, clipped(text)))
 
-    def _hold(self, transaction: str, changes: list[HeldChange]) -> None:
-        if changes or self._holds.of(transaction):
-            self._holds.replace(transaction, changes)
-            for waiting in self._refusing.values():
-                waiting.attempt = None
+    def _hold(self, logged: _Logged) -> None:
+        transaction, parts = (
+            logged.begun.transaction,
+            FlowRecords().extended(logged.flow_records).parts,
+        )
+        # Several orders of parallel steps may explain their results, but they ran in this one.
+        names = [one.step.name for part in parts for one in part.steps]
+        changes = sorted(self._matching(logged).changes, key=lambda one: names.index(one.step))
+        self._holds.hold(transaction, changes, parts[-1].unsettled, self._states)
+        for service in self._states:
+            amounts = self._holds.amounts(transaction, service)
+            self.found.holds[transaction, parts[-1].execution, service] = amounts
+        self._retry_refusals()
+
+    def _end_hold(self, transaction: str, applied: list[HeldChange]) -> None:
+        if self._holds.of(transaction):
+            self._retry_refusals()
+        self._holds.end(transaction, applied)
+
+    def _retry_refusals(self) -> None:
+        for waiting in self._refusing.values():
+            waiting.attempt = None
 
     def _matching(self, logged: _Logged) -> _Attempt:
         """Return the attempt that reproduces a part or a commit, or stop the replay."""
@@ -299,12 +318,12 @@ class _Replay:
     def _commit(self, logged: _Logged) -> None:
         attempt = self._matching(logged)
         self.found.counts["transactions"] += 1
-        self._holds.remove(logged.begun.transaction)
+        self._end_hold(logged.begun.transaction, attempt.changes)
         writes = attempt.writes()
-        for service, key in ((one.service, key) for one in attempt.changes for key in one.taken):
-            value = writes[service, key] and decode_value(writes[service, key] or b"")
-            if type(value) is int and value < 0:
-                self._differs("state", f"{service} {key}", f"it is {value}", "no negative quantity")
+        for place, removed in removed_by(attempt.changes).items():
+            value, floor = decode_value(writes[place] or b""), self._holds.floor(place)
+            if removed and value < floor:
+                self._differs("state", " ".join(place), f"it is {value}", f"at least {floor}")
         for (service, key), value in writes.items():
             self._states[service].writes[key] = value
         changed: set[_Key] = {*writes, *((service, None) for service, _ in writes)}
@@ -579,7 +598,7 @@ class _Attempt:
         recorded, decided = self._recorded.get(call.step), self._decided
         is_blamed = not self._commits and call.step == decided.step
         code = decided.code if is_blamed else recorded.code if recorded else ""
-        answer = self._run_handlers(call, code)
+        answer = self._run_handlers(call)
         if not self._commits:
             if is_blamed and answer.code:
                 is_same = (answer.code, answer.message) == (decided.code, decided.message)
@@ -591,7 +610,8 @@ class _Attempt:
             raise _EndError(f"a serial run {refuses if answer.code else accepts}")
         if recorded and code:
             # The message may depend on how much was held.
-            if answer.message != recorded.message and not self.is_inexact:
+            is_exact = code != ErrorCode.TOO_LITTLE and not self.is_inexact
+            if answer.message != recorded.message and is_exact:
                 raise _EndError(f"a serial run refuses step {call.step} with: {answer.message}")
             return recorded
         row = self._logged.rows.get(call.step)
@@ -608,29 +628,27 @@ class _Attempt:
                 )
         return answer
 
-    def _run_handlers(self, call: _Call, code: str) -> StepAnswer:
-        """Run a step. If it was refused with `code`, a hold that has ended may be the cause."""
-        transaction, holds, released = self._logged.begun.transaction, self._holds, set()
+    def _run_handlers(self, call: _Call) -> StepAnswer:
+        transaction, holds = self._logged.begun.transaction, self._holds
 
-        def held(key: str) -> int:
-            if holds.released[call.service, key]:
-                released.add(key)
-            return holds.taken_by_others(transaction, (call.service, key))
+        def held(key: str) -> tuple[int, int]:
+            least = holds.taken_by_others(transaction, (call.service, key))
+            return least, least + holds.released[call.service, key]
 
         answer, change, reads = self._try(call, held)
-        if released and answer.code != code:
-            answer, change, reads = self._try(
-                call, lambda key: held(key) + holds.released[call.service, key]
-            )
-        self.is_inexact |= bool(released) and (bool(code) or answer.code != code)
         if self._commits and (problem := holds.violated_by(transaction, change, reads)):
             raise _EndError(problem)
         change.apply(self._states[call.service])
         self.changes.append(change)
         return answer
 
+    def _blames_ended_hold(self) -> bool:
+        """Try both answers of a take, since its service may not know that a hold has ended."""
+        self.has_conflict = True
+        return bool(self._choose(2))
+
     def _try(
-        self, call: _Call, held: Callable[[str], int]
+        self, call: _Call, held: Callable[[str], tuple[int, int]]
     ) -> tuple[StepAnswer, HeldChange, list[str]]:
         """Run a step's handlers, and return its answer, its change and the keys that it read."""
         service, below = call.service, self._states[call.service]
@@ -650,7 +668,8 @@ class _Attempt:
             return below.scan(prefix, after, limit, reverse=reverse)
 
         layer = BatchState(read, keys, stored_scan=scan)
-        state, context = SerialState(layer, held), fresh_context()
+        written = {key for one in self.changes if one.service == service for key in one.writes}
+        state, context = SerialState(layer, held, self._blames_ended_hold, written), fresh_context()
         request = context.run(operation.read_stored_request, call.request)
         change = HeldChange(call.step, service, {}, {}, {})
         try:
@@ -669,7 +688,9 @@ class _Attempt:
             answer = StepAnswer(call.step, code=ErrorCode.TOO_LITTLE, message=str(error))
         finally:
             self._note(reads, {(service, key) for key in (*change.writes, *change.deltas)})
-        self.is_inexact |= state.has_asked
+        # A handler that catches `TooLittle` may use its `held`, which takes no lock either.
+        may_know = state.was_told and answer.code != ErrorCode.TOO_LITTLE and bool(self._holds.ever)
+        self.is_inexact |= state.has_asked or may_know
         return answer, change, [key for _, key in reads if key is not None]
 
     def _note(self, reads: set[_Key], writes: set[_Key]) -> None:

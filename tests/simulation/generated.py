@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, lru_cache, partial
-from itertools import chain
+from itertools import chain, count
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
@@ -37,6 +37,7 @@ from raytx.testing.simulation.fault_options import with_aim
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.programs import (
     AMOUNTS,
+    FLOORED,
     PIECES,
     QUANTITIES,
     Carrier,
@@ -89,6 +90,8 @@ class Stage(NamedTuple):
     catches: bool = False
     ms: int = 0
     choice: int = 0
+    # The stages of an "attempt".
+    body: Sequence[Stage] = ()
 
 
 class Plan(NamedTuple):
@@ -139,7 +142,18 @@ def plan_of(saga: str, number: int) -> Plan:
         stages.insert(draw.randint(0, len(stages)), other("start", "signal", "after_commit"))
     stages += [other("abort") for _ in some(1, 0.2)]
     plan = _plan(draw, style, services, ("no", "no", "never"))
-    return _keeping_the_counter(plan._replace(stages=stages), has_parts=pauses > 0)
+    plan = _keeping_the_counter(plan._replace(stages=stages), has_parts=pauses > 0)
+    # A flow that adds to the counter must not go on without one of its steps.
+    attempts = some(2, style.choice((0, 0.2, 0.8)) * (plan.role != "add"))
+    return _with_attempts(plan, [other("abort") for _ in attempts], draw)
+
+
+def _with_attempts(plan: Plan, endings: list[Stage], draw: random.Random) -> Plan:
+    stages = list(plan.stages)
+    for ending in endings:
+        first, last = sorted(draw.choices(range(len(stages) + 1), k=2))
+        stages[first : last + 1] = [Stage("attempt", body=[*stages[first : last + 1], ending])]
+    return plan._replace(stages=stages)
 
 
 def _keeping_the_counter(plan: Plan, *, has_parts: bool) -> Plan:
@@ -164,7 +178,7 @@ def _plan(
 ) -> Plan:
     keys, counts = style.choice((1, 2, 4, 8)), style.choice((0, 0.3, 1))
     role = draw.choice(("add", "look")) if draw.random() < counts else ""
-    amounts = style.choice(((), (), AMOUNTS, QUANTITIES, QUANTITIES))
+    amounts = style.choice(((), (), (), AMOUNTS, FLOORED, QUANTITIES, QUANTITIES))
     pieces: list[list[Op]] = [[] for _ in services]
     for service in ("left", "right") if role == "add" and {*LOCKING} <= {*services} else ():
         places = [index for index, one in enumerate(services) if one == service]
@@ -199,6 +213,21 @@ class _FlowRun:
         self.tx, self.number, self.plan = tx, number, plan_of("flow", number)
         self.results: list[Result] = []
         self.holds: list[str] = []
+        self._indexes = count()
+
+    async def run(self, stages: Sequence[Stage]) -> None:
+        for stage in stages:
+            with suppress(*(StepError, WaitTimeout) * stage.catches):
+                await getattr(self, stage.kind)(stage, next(self._indexes))
+            agreed((one.counter for one in self.results), loops=self.number % 2 == 0)
+
+    async def attempt(self, stage: Stage, _index: int) -> None:
+        kept = len(self.holds)
+        try:
+            async with self.tx.attempt():
+                await self.run(stage.body)
+        except (Abort, StepError):
+            del self.holds[kept:]
 
     async def gather(self, stage: Stage, _index: int) -> None:
         holds: list[str] = []
@@ -281,10 +310,7 @@ def _length(stage: Stage) -> timedelta:
 
 async def _run(tx: Tx, data: Input) -> list[int]:
     run = _FlowRun(tx, data.number)
-    for index, stage in enumerate(run.plan.stages):
-        with suppress(*(StepError, WaitTimeout) * stage.catches):
-            await getattr(run, stage.kind)(stage, index)
-        agreed((one.counter for one in run.results), loops=data.number % 2 == 0)
+    await run.run(run.plan.stages)
     if data.number >= REPORTING or any(task.service == "depot" for task in run.plan.tasks):
         tx.after_commit("depot.receipt", Receipt(transaction=tx.transaction, holds=run.holds))
     return [one.digest for one in run.results]
@@ -420,7 +446,12 @@ class GeneratedWorkload(Workload):
 
     def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:
         """This app has no bugs, so only a state that cannot exist makes its code fail."""
-        signs = (ImpossibleStateError.__name__, ErrorCode.FLOW_FAILED, ErrorCode.BUILDER_FAILED)
+        signs = (
+            ImpossibleStateError.__name__,
+            ErrorCode.FLOW_FAILED,
+            ErrorCode.BUILDER_FAILED,
+            ErrorCode.REPLAY,
+        )
         return (text for text in errors if any(sign in text for sign in signs))
 
 

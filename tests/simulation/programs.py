@@ -19,14 +19,24 @@ from zlib import crc32
 
 from pydantic import BaseModel, ConfigDict
 
-from raytx import Call, NotYet, Refused, SerializableService, Service, ServiceAudit, State
+from raytx import (
+    Call,
+    NotYet,
+    Refused,
+    SerializableService,
+    Service,
+    ServiceAudit,
+    State,
+    TooLittle,
+)
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 
 PIECES = ("z0", "z1")
 READS = ("get", "item", "in", "scan", "scan", "scan", "page", "len", "bool", "keys", "items")
 WRITES = ("put", "put", "add", "add", "pop", "del", "take", "default", "update", "popitem", "clear")
 AMOUNTS = ("q take",) * 4 + ("q add",) * 3
-QUANTITIES = (*AMOUNTS, *AMOUNTS, "q get", "q set", "q pop", "q scan", "refuse")
+FLOORED = (*AMOUNTS, "q borrow", "q borrow", "q spare", "q force")
+QUANTITIES = (*AMOUNTS, *AMOUNTS, "q peek", "q get", "q set", "q pop", "q scan", "refuse")
 
 
 class Op(NamedTuple):
@@ -90,7 +100,7 @@ def draw_ops(draw: random.Random, keys: int) -> list[Op]:
 def draw_amounts(draw: random.Random, kinds: Sequence[str]) -> list[Op]:
     count = draw.choice((1, 1, 2))
     return [
-        Op(draw.choice(kinds), f"q{draw.randrange(2)}", None, draw.randint(0, 4))
+        Op(draw.choice(kinds), f"q{draw.randrange(2)}", None, draw.choice((0, 1, 2, 3, 4, 4, 6, 9)))
         for _ in range(count)
     ]
 
@@ -158,6 +168,12 @@ class _Interpreter:
                 del state[found]
             return taken
 
+        def peek() -> int | None:
+            try:
+                return state.take(key, op.limit)
+            except TooLittle as short:
+                return short.value
+
         def keeping(remove: Any) -> Any:
             kept, removed = dict(state.scan("z")), remove()
             state.update(kept)
@@ -183,6 +199,10 @@ class _Interpreter:
             "popitem": lambda: keeping(lambda: bool(state) and state.popitem()),
             "clear": lambda: keeping(state.clear),
             "q take": lambda: state.take(key, op.limit),
+            "q borrow": lambda: state.take(key, op.limit, floor=-3),
+            "q spare": lambda: state.take(key, op.limit, floor=2),
+            "q force": lambda: state.take(key, op.limit, floor=None),
+            "q peek": peek,
             "q add": lambda: state.add(key, op.limit + 1),
             "q get": lambda: state.get(key),
             "q set": lambda: state.__setitem__(key, op.limit),

@@ -7,11 +7,11 @@ import pytest
 
 from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.locking.keys_used import KeysUsed
-from raytx.actors.runtime.locking.locks import Entry, LockTable
+from raytx.actors.runtime.locking.locks import Entry, LockTable, net_of
 from raytx.actors.runtime.state import encode_quantity
 from raytx.orchestrator.wire.messages import Command, Kind, LockWait, Reply, Status
-from raytx.testing.simulation.needless_waits import EXPECTED, NeedlessWait, WaitCheck
-from simulation.planted import is_found, small_runs
+from raytx.testing.simulation.needless_waits import NeedlessWait, WaitCheck
+from simulation.planted import is_found
 
 
 def _with_everybody(locks, entry, _needs):
@@ -29,7 +29,7 @@ def _without_a_wakeup(locks, entry, remove=LockTable.remove):
     [
         (LockTable, "conflicts", _with_everybody, NeedlessWait.NO_CONFLICT),
         (LockTable, "remove", _without_a_wakeup, NeedlessWait.NO_CONFLICT),
-        (KeysUsed, "add", lambda *_: False, NeedlessWait.NO_CONFLICT),
+        (KeysUsed, "add", lambda *_: False, NeedlessWait.FITS),
         (Entry, "may_follow", lambda *_: False, NeedlessWait.COULD_FOLLOW),
     ],
 )
@@ -37,10 +37,14 @@ def test_a_planted_wait_is_found(owner, name, wrong, why) -> None:
     assert is_found(patch.object(owner, name, wrong), why)
 
 
-def test_an_expected_wait_is_counted_but_is_no_finding() -> None:
-    runs = small_runs(transactions=6, mix=1.0)
-    run = next(run for run in runs if run.reached.situations.keys() & EXPECTED.values())
-    assert run.violation is None
+def _holding_every_change(locks, hold):
+    net = net_of(hold.earlier)
+    taken = {key: sum(abs(one.deltas.get(key, 0)) for one in hold.earlier) for key in net.deltas}
+    locks.holds.add(hold.row.transaction, hold.execution, net.writes, taken)
+
+
+def test_a_hold_that_is_too_large_is_found() -> None:
+    assert is_found(patch.object(LockTable, "add_hold", _holding_every_change), "but a serial run")
 
 
 def _ten(_key: str) -> bytes:
@@ -50,6 +54,7 @@ def _ten(_key: str) -> bytes:
 def _take(check: WaitCheck, txn: str, amount: int, status: Status, held: int = 0) -> None:
     command = Command(txn, "take", Kind.PREPARE, 1, 1, "take", execution=2, held=held)
     check.arrived(command)
+    check.footprint(txn).asks.add(("tea", amount, 0))
     check.ran(command, Counter(tea=amount), Counter(), _ten)
     reply = Reply(txn, "take", Kind.PREPARE, 1, status, ticket=1, lock=LockWait("tea", "first"))
     check.replied(Work(command, "shard"), reply)
@@ -58,13 +63,13 @@ def _take(check: WaitCheck, txn: str, amount: int, status: Status, held: int = 0
 @pytest.mark.parametrize(
     ("held", "waiters", "why"),
     [
-        (0, [6], NeedlessWait.NO_CONFLICT),
+        (0, [6], NeedlessWait.FITS),
         (0, [7], None),
         (0, [10], None),
         (0, [11], NeedlessWait.CANNOT_FIT),
         (0, [11, 6], NeedlessWait.FITS),
-        (1, [6], NeedlessWait.FITS_BESIDE_HOLD),
-        (1, [7], None),
+        (1, [6], NeedlessWait.FITS),
+        (1, [7], NeedlessWait.CANNOT_FIT),
     ],
 )
 def test_a_take_may_wait_only_if_the_running_take_of_four_in_ten_matters(held, waiters, why):
@@ -72,4 +77,4 @@ def test_a_take_may_wait_only_if_the_running_take_of_four_in_ten_matters(held, w
     _take(check, "first", 4, Status.YES, held)
     for amount in waiters:
         _take(check, str(amount), amount, Status.WORKING)
-    assert dict(check.needless(_ten)).get(str(waiters[-1])) is why
+    assert dict(check.needless(_ten, {"tea": {"first": 4 * held}})).get(str(waiters[-1])) is why

@@ -136,7 +136,7 @@ LAYERS = (
 # `Tx.now`.
 DRIVEN_BY_HAND = {
     PurePosixPath(f"orchestrator/{name}.py")
-    for name in ("definitions/tx", "definitions/asked", "core/flows/run")
+    for name in ("definitions/tx", "definitions/asked", "definitions/attempt", "core/flows/run")
 }
 ENGINE = frozenset({"orchestrator", "actors.runtime"})
 RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")

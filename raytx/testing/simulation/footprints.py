@@ -17,8 +17,9 @@ class Footprint:
     writes: set[str] = field(default_factory=set)
     ranges: set[KeyRange] = field(default_factory=set)
     quantities: set[str] = field(default_factory=set)
-    # The quantities at which a take has been in danger of not fitting.
-    scarce: set[str] = field(default_factory=set)
+    # The key, amount and floor of each take, and the keys at which a take has found too little.
+    asks: set[tuple[str, int, float]] = field(default_factory=set)
+    refusals: set[str] = field(default_factory=set)
     # The largest amounts of any run, by step and key.
     takes: Counter[tuple[str, str]] = field(default_factory=Counter)
     adds: Counter[tuple[str, str]] = field(default_factory=Counter)

@@ -77,6 +77,9 @@ def differences_from_serial_run(
         for one in replay.differences:
             cause = _LIKELY_CAUSE if one.kind in ("result", "refusal", "state") else ""
             yield f"{one.kind} of {one.about}: {one.text}{cause}"
+    for (txn, execution, service), due in replays[0].holds.items():
+        if (held := world.seen_holds.get((txn, execution, service), due)) != due:
+            yield f"{txn} holds {held} at {service}, but a serial run gives {due}"
     world.replayed = replays[0].counts + Counter(stopped=bool(replays[0].stopped))
 
 

@@ -2,15 +2,17 @@
 
 The check never asks the lock table who holds a key. It learns from the replies which transactions
 are running or waiting, and from the handlers which keys they use. Where it is unsure, it assumes
-that a transaction holds more, so it can miss a needless wait but does not invent one.
+that a transaction holds more, so it can miss a needless wait but does not invent one. It takes the
+amounts of holds as given, because the serial replay checks them.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from math import inf
 
 from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.locking import locks
@@ -19,9 +21,10 @@ from raytx.actors.runtime.state import decode_value
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
 from raytx.testing.simulation.footprints import Footprint
-from raytx.testing.simulation.situations import Situation
 
 Committed = Callable[[str], bytes | None]
+# For each quantity, the amount that each flow holds.
+HeldAmounts = Mapping[str, Mapping[str, int]]
 
 
 class NeedlessWait(StrEnum):
@@ -30,16 +33,7 @@ class NeedlessWait(StrEnum):
     NO_CONFLICT = "no running transaction conflicts with it"
     COULD_FOLLOW = "it could run on the pending writes of its own shard's older transactions"
     CANNOT_FIT = "its take cannot fit, whatever the running transactions do"
-    FITS = "its take fits, whatever the running transactions do"
-    FITS_BESIDE_HOLD = "its take fits if a resumed hold is counted once"
-
-
-# A take that may not fit reads its key, which causes these waits. They are only counted.
-EXPECTED = {
-    NeedlessWait.CANNOT_FIT: Situation.WAIT_CANNOT_FIT,
-    NeedlessWait.FITS: Situation.WAIT_FITS,
-    NeedlessWait.FITS_BESIDE_HOLD: Situation.WAIT_BESIDE_HOLD,
-}
+    FITS = "its takes and adds fit, whatever the running transactions do"
 
 
 @dataclass(slots=True)
@@ -51,6 +45,8 @@ class _Running:
     chain: str = ""
     has_waited: bool = False
     has_restarted: bool = False
+    # Whether any transaction may have left since this one arrived.
+    may_be_overdue: bool = False
 
 
 class WaitCheck:
@@ -65,12 +61,12 @@ class WaitCheck:
     def __init__(
         self, footprints: dict[str, Footprint], voted: dict[str, int], holders: Iterable[str]
     ) -> None:
-        self._footprints, self._holders = footprints, set(holders)
+        self._footprints = footprints
         self._running = {txn: _Running(execution) for txn, execution in voted.items()}
         self._waiting: dict[str, None] = {}
-        # The transactions of the current batch, which may have locks but no reply yet.
-        self._arrived: set[str] = set()
-        for txn in (*voted, *self._holders):
+        # Whether the current batch may have made a transaction leave.
+        self._may_have_freed = False
+        for txn in (*voted, *holders):
             footprints.setdefault(txn, Footprint(is_unbounded=True))
 
     def footprint(self, transaction: str) -> Footprint:
@@ -80,10 +76,9 @@ class WaitCheck:
 
     def arrived(self, command: Command) -> None:
         txn = command.transaction
-        self._arrived.add(txn)
+        self._may_have_freed |= txn in self._running or command.kind is not Kind.PREPARE
         self.footprint(txn).is_strict |= command.caution is Caution.STRICT
         if command.held:
-            self._holders.add(txn)
             self._waiting.pop(txn, None)
 
     def ran(
@@ -99,11 +94,6 @@ class WaitCheck:
             value = _quantity(committed, key)
             if value is None or max(own.taken(key), own.added(key)) > AMOUNT_MAX:
                 own.writes.add(key)
-            elif key in takes:
-                # This counts a resumed hold twice; see `EXPECTED`.
-                takers = [*(self._running.keys() | self._arrived), *self._holders]
-                if not self._fits(key, value, takers):
-                    own.scarce.add(key)
 
     def replied(self, work: Work, reply: Reply) -> None:
         command, txn = work.command, work.command.transaction
@@ -115,14 +105,16 @@ class WaitCheck:
         elif command.kind in (Kind.COMMIT, Kind.ROLLBACK) and reply.status is Status.ACK:
             is_final = command.kind is Kind.COMMIT or not 0 < command.execution < ALL_EXECUTIONS
             self._release(txn, ALL_EXECUTIONS if is_final else command.execution)
-            if is_final:
-                self._holders.discard(txn)
 
-    def needless(self, committed: Committed) -> Iterator[tuple[str, NeedlessWait]]:
+    def needless(
+        self, committed: Committed, held: HeldAmounts
+    ) -> Iterator[tuple[str, NeedlessWait]]:
         """End a batch, and yield each transaction that it has left waiting without a reason."""
-        self._arrived.clear()
+        for running in self._running.values():
+            running.may_be_overdue |= self._may_have_freed
+        self._may_have_freed = False
         for txn in self._waiting:
-            if why := self._judge(txn, committed):
+            if why := self._judge(txn, committed, held):
                 yield txn, why
 
     def _prepared(self, work: Work, reply: Reply) -> None:
@@ -141,7 +133,7 @@ class WaitCheck:
         if transaction in self._running and self._running[transaction].execution <= execution:
             del self._running[transaction]
 
-    def _judge(self, waiter: str, committed: Committed) -> NeedlessWait | None:
+    def _judge(self, waiter: str, committed: Committed, held: HeldAmounts) -> NeedlessWait | None:
         own, why, contested = self._footprints[waiter], NeedlessWait.NO_CONFLICT, set()
         for txn in self._running.keys() - {waiter}:
             other = self._footprints[txn]
@@ -151,8 +143,11 @@ class WaitCheck:
                 if not self._may_follow(waiter, txn):
                     return None
                 why = NeedlessWait.COULD_FOLLOW
-            contested |= own.quantities & other.quantities & (own.scarce | other.scarce)
-        verdicts = [self._judge_quantity(own, key, committed) for key in sorted(contested)]
+            contested |= own.quantities & other.quantities
+        verdicts = [
+            self._judge_quantity(waiter, key, _quantity(committed, key), held.get(key, {}))
+            for key in sorted(contested)
+        ]
         return next(iter(verdicts), why) if all(verdicts) else None
 
     def _may_follow(self, waiter: str, holder: str) -> bool:
@@ -168,27 +163,31 @@ class WaitCheck:
         )
 
     def _judge_quantity(
-        self, own: Footprint, key: str, committed: Committed
+        self, waiter: str, key: str, value: int | None, held: Mapping[str, int]
     ) -> NeedlessWait | None:
-        value = _quantity(committed, key)
-        # An add may have to wait for a transaction that was refused for too little.
-        if value is None or own.added(key):
+        users = {
+            txn: one for txn in self._running if key in (one := self._footprints[txn]).quantities
+        }
+        own = users.pop(waiter)
+        if value is None or (own.added(key) and any(key in one.refusals for one in users.values())):
             return None
-        high = value + sum(self._footprints[txn].added(key) for txn in self._running)
-        if min((n for (_, one), n in own.takes.items() if one == key), default=0) > high:
-            return NeedlessWait.CANNOT_FIT
-        # A waiter has reserved nothing yet.
-        takers = self._running.keys() - self._waiting.keys() | self._holders
-        if not self._fits(key, value - own.taken(key), takers):
-            return None
-        resumed = self._running.keys() & self._holders
-        fits_twice = self._fits(key, value - own.taken(key), [*takers, *resumed])
-        return NeedlessWait.FITS if fits_twice else NeedlessWait.FITS_BESIDE_HOLD
-
-    def _fits(self, key: str, value: int, takers: Iterable[str]) -> bool:
-        footprints = [self._footprints[txn] for txn in takers]
-        is_known = not any(one.is_unbounded for one in footprints)
-        return is_known and sum(one.taken(key) for one in footprints) <= value
+        overdue = [
+            one
+            for txn, one in users.items()
+            if self._running[txn].has_waited and self._running[txn].may_be_overdue
+        ]
+        high = value - sum(held.values()) + held.get(waiter, 0)
+        high += sum(one.added(key) for one in users.values())
+        needs = [amount + floor for name, amount, floor in own.asks if name == key]
+        if not own.added(key) and min(needs, default=high) > high:
+            return None if any(one.added(key) for one in overdue) else NeedlessWait.CANNOT_FIT
+        # Another waiter has reserved nothing yet.
+        takers = {txn: one for txn, one in users.items() if txn not in self._waiting} | {
+            waiter: own
+        }
+        low = value - sum({**held, **{txn: one.taken(key) for txn, one in takers.items()}}.values())
+        floors = (floor for one in takers.values() for name, _, floor in one.asks if name == key)
+        return NeedlessWait.FITS if not overdue and low >= max(floors, default=-inf) else None
 
 
 def _quantity(committed: Committed, key: str) -> int | None:

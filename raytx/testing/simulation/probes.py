@@ -145,6 +145,9 @@ class Probes:
             yield Situation.ABANDONED, isinstance(record, Staged) and record.abandoned
             yield Situation.DEFERRED, isinstance(record, Parked) and record.deferral
             yield Situation.RESOLVED, isinstance(record, Resolved)
+            if isinstance(record, Staged) and (part := record.part):
+                yield Situation.HOLD_UNSETTLED, part.unsettled
+                yield Situation.HOLD_UNDONE, part.undone and not part.steps
             if isinstance(record, Woken):
                 yield Situation.WAKE_OLD, began_ms_of(record.transaction) < self._watermark_ms
 

@@ -36,7 +36,11 @@ class Situation(StrEnum):
 
     HELD = "a step that is refused because of a hold"
     TOO_LITTLE = "a take of more than is left"
-    UNDO = "an undo of a failed gather"
+    UNDECIDED = "a take or add that waits for the amounts of others"
+    OVERDUE = "such a step that is overdue"
+    UNDO = "an undo of a failed gather or attempt"
+    HOLD_UNSETTLED = "a part that ends inside a gather or attempt"
+    HOLD_UNDONE = "a part that only undoes held steps"
     RESUME_IN_FAILOVER = "a resume during a failover of its shard"
     RESUME_OLD = "a resume below the watermark"
     HOLD_ROLLED_BACK = "a rollback of a hold"
@@ -61,9 +65,6 @@ class Situation(StrEnum):
 
     POSITION_EXPIRED = "a follower of the feed whose position has expired"
     EXPORT_IN_COMMIT = "an export while a commit is being applied"
-    WAIT_CANNOT_FIT = "a needless wait (expected) of a take that cannot fit"
-    WAIT_FITS = "a needless wait (expected) of a take that fits"
-    WAIT_BESIDE_HOLD = "a needless wait (expected) of a take beside a resumed hold"
 
     HANDOVER = "a handover with open transactions"
     HANDOVER_OBSTACLE = "a deploy check that finds an obstacle"

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from itertools import islice, product
+from math import inf
 from operator import attrgetter
 from typing import Any
 
@@ -17,13 +19,15 @@ from raytx.actors.runtime.batch import BatchRunner, Runs, ServiceBatch, Work
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.locking.changes import steps_of
 from raytx.actors.runtime.locking.locks import ALL_KEYS, Entry, KeyRange, LockTable, Writes, covers
+from raytx.actors.runtime.quantities import TooLittle, with_lock
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import ALL_ROWS, key_range
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
 from raytx.testing.simulation.footprints import Footprint
 from raytx.testing.simulation.guarantees import Guarantee
-from raytx.testing.simulation.needless_waits import EXPECTED, WaitCheck
+from raytx.testing.simulation.needless_waits import WaitCheck
+from raytx.testing.simulation.situations import Situation
 from raytx.testing.simulation.world import World
 
 Handle = Callable[[Work, ServiceBatch, Runs], Reply | None]
@@ -47,7 +51,6 @@ class StepChecks:
         # simulated refusal replaced the handler.
         self._ran: dict[Key, _WatchedState | None] = {}
         self._footprints = footprints
-        self._counted_waits: set[tuple[str, str]] = set()
         self._recover_waits()
 
     def watched(self, state: State, transaction: str) -> State:
@@ -81,7 +84,8 @@ class StepChecks:
         handle(works, batch, runs)
         if locks.changed:
             self._check_chains(locks, batch)
-        self._check_waits(batch)
+        self._check_waits(locks, batch)
+        self._note_holds(locks, works)
 
     def _recover_waits(self) -> None:
         """Start from the recovered votes and holds, after a restart or a failed batch."""
@@ -91,16 +95,22 @@ class StepChecks:
         holders = self._locks.holds.executions if self._locks else ()
         self._waits = WaitCheck(self._footprints, voted, holders)
 
-    def _check_waits(self, batch: ServiceBatch) -> None:
+    def _note_holds(self, locks: LockTable, works: list[Work]) -> None:
+        """Record the holds for the serial replay, which computes them independently."""
+        holds, service = locks.holds, self._runner._service  # noqa: SLF001 - its name
+        for txn in holds.executions.keys() & (work.command.transaction for work in works):
+            amounts = {one.key: one.amount for one in holds.listed("") if one.transaction == txn}
+            self._world.seen_holds[txn, holds.executions[txn], service] = amounts
+
+    def _check_waits(self, locks: LockTable, batch: ServiceBatch) -> None:
         for one in self._runner._outcomes:  # noqa: SLF001 - the replies of this batch
             if one.reply is not None:
                 self._waits.replied(one.work, one.reply)
-        for txn, why in self._waits.needless(batch.state.value):
-            if why not in EXPECTED:
-                self._report(Guarantee.EFFICIENT, f"lets {txn} wait, although {why}")
-            elif (txn, why) not in self._counted_waits:
-                self._counted_waits.add((txn, why))
-                self._world.reach(EXPECTED[why])
+        for txn, why in self._waits.needless(batch.state.value, locks.holds.changers):
+            self._report(Guarantee.EFFICIENT, f"lets {txn} wait, although {why}")
+        for entry in locks.waiters.values():
+            if entry.rivals:
+                self._world.reach(Situation.OVERDUE if entry.claimed_uses else Situation.UNDECIDED)
 
     def _check_chains(self, locks: LockTable, batch: ServiceBatch) -> None:
         """Check that two steps that hold conflicting locks are in one chain, and in its order."""
@@ -186,7 +196,20 @@ class _WatchedState(State):
 
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         _count(self.takes, key, amount)
-        self._state.take(key, amount, floor=floor)
+        if key in self.takes and isinstance(floor, int | None):
+            lowest = -inf if floor is None or not amount else floor
+            self._footprint.asks.add((key, amount, lowest))
+        try:
+            self._state.take(key, amount, floor=floor)
+        except TooLittle as short:
+            self._footprint.refusals.add(key)
+            with_lock(short, partial(self._reveal, key, short._lock))  # noqa: SLF001 - to observe it
+            raise
+
+    def _reveal(self, key: str, lock: Callable[[], None] | None) -> None:
+        self._read(key)
+        if lock is not None:
+            lock()
 
     def add(self, key: str, amount: int) -> None:
         _count(self.adds, key, amount)

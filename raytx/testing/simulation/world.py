@@ -80,6 +80,8 @@ class World(ABC):
             (saga.name, saga.version): saga for saga in app.sagas
         }
         self.decisions = dict(decisions)
+        # The holds that the services have had; see `Replayed.holds`.
+        self.seen_holds: dict[tuple[str, int, str], dict[str, int]] = {}
         # For each decided transaction, a log position from before its decision.
         self.undecided_at: dict[str, int] = {}
         # The last known state of each ended transaction, kept because the log may purge it.

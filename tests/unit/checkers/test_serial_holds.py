@@ -103,7 +103,7 @@ def during_the_sleep(records):
         ([("hold_put", 9), ("take", 1)], "has used 'tea', which"),
         ([("hold_take", 3), ("put", 9)], "has overwritten 'tea'"),
         ([("hold_take", 3), ("take", 2)], None),
-        ([("hold_add", 3), ("take", 8)], "key 'tea' has 5; 8 are needed"),
+        ([("hold_add", 3), ("take", 8)], "key 'tea' has fewer than 8 available"),
     ],
 )
 def test_a_transaction_beside_a_sleeper_must_respect_its_hold(history, transactions, problem):
@@ -116,7 +116,7 @@ def test_a_transaction_beside_a_sleeper_must_respect_its_hold(history, transacti
 def test_a_take_of_a_held_amount_is_found(history):
     records, rows = history(("hold_take", 3), ("add", 1), ("take", 3))
     (found,) = problems(during_the_sleep(records), rows)
-    assert "has 5, of which 3 are held" in found
+    assert "fewer than 3 available (3 are held)" in found
 
 
 def test_nothing_is_held_of_a_value_that_the_step_has_overwritten(history):
