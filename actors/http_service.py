@@ -30,6 +30,7 @@ from raytx.orchestrator.rpc.http_connections import (
     configured_proxy,
     is_http_url,
 )
+from raytx.orchestrator.values.boxes import model_for
 from raytx.orchestrator.values.codec import describe, field_name, parts_of
 from raytx.orchestrator.values.json_documents import json_form, read_model
 
@@ -76,8 +77,8 @@ class HttpService(Service):
         name: str,
         url: str,
         *,
-        operations: Iterable[str] | Mapping[str, tuple[type[BaseModel], type[BaseModel]]] = (),
-        after_commit: Iterable[str] | Mapping[str, tuple[type[BaseModel], type[BaseModel]]] = (),
+        operations: Iterable[str] | Mapping[str, tuple[Any, Any]] = (),
+        after_commit: Iterable[str] | Mapping[str, tuple[Any, Any]] = (),
         secret: str | None = None,
         call_ms_max: int | None = None,
         transport: httpx2.AsyncBaseTransport | None = None,
@@ -291,17 +292,12 @@ def _models(service: str, declared: Iterable[str] | Mapping[str, _Models]) -> di
                 "and _",
             )
         models = declared[name] if isinstance(declared, Mapping) else (JsonObject, JsonObject)
-        if (
-            not isinstance(models, tuple)
-            or len(models) != 2  # noqa: PLR2004 - request and result
-            or not all(isinstance(one, type) and issubclass(one, BaseModel) for one in models)
-        ):
-            raise _argument_error(
-                service,
-                "operations",
-                f"must have two pydantic models for {name!r}: (request, result)",
-            )
-        found[name] = models
+        try:
+            request, result = map(model_for, models)
+        except (TypeError, ValueError):
+            problem = f"must have two types that pydantic validates for {name!r}: (request, result)"
+            raise _argument_error(service, "operations", problem) from None
+        found[name] = request, result
     return found
 
 

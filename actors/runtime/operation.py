@@ -19,6 +19,7 @@ from typing import Any, Optional, Protocol
 
 from pydantic import BaseModel
 
+from raytx.actors.runtime.plain_handlers import adapted, has_box
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.definitions.tx import NoResult
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
@@ -30,6 +31,7 @@ from raytx.orchestrator.limits import (
 )
 from raytx.orchestrator.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
 from raytx.orchestrator.values.annotations import is_union, signature_of, without_aliases
+from raytx.orchestrator.values.boxes import model_for, name_of
 from raytx.orchestrator.values.codec import Codec, codec_of
 from raytx.orchestrator.wire.messages import Command, Kind
 
@@ -336,19 +338,30 @@ def _bind(service: object, name: str, part: str) -> Operation:
             "so return a result or Refused",
         )
     request, result = models_of(cls, method, "result", (Refused,) if locks else (Refused, NotYet))
-    if ask is not None and _annotations(cls, f"ask_{name}")[0][0] is not request:
+    arguments, returned = _annotations(cls, method)
+    types = arguments[1], _without(returned, (Refused, NotYet))
+    if ask is not None and _annotations(cls, f"ask_{name}")[0][0] != types[0]:
         raise definition_error(cls, f"ask_{name}", f"must take the request {request.__name__}")
     for finisher in _FINISHERS if part == "prepare" else ():
-        _check_finisher(cls, f"{finisher}_{name}", request, result, is_async=is_async)
+        _check_finisher(cls, f"{finisher}_{name}", *types, is_async=is_async)
+
+    def handler(prefix: str) -> Any:
+        found = getattr(service, f"{prefix}_{name}", None)
+        if found is None or not has_box(request, result):
+            return found
+        return adapted(
+            found, result if prefix == part else None, is_async=is_async or prefix == "ask"
+        )
+
     return Operation(
         name=name,
         prepares=part != "perform",
         request=request,
         result=result,
-        run=getattr(service, method),
-        ask=ask,
-        commit=getattr(service, f"commit_{name}", None),
-        rollback=getattr(service, f"rollback_{name}", None),
+        run=handler(part),
+        ask=handler("ask"),
+        commit=handler("commit"),
+        rollback=handler("rollback"),
         is_async=is_async,
         call_ms_max=CALL_MS_MAX if locks else call_ms_max_of(service),
         locks=locks,
@@ -384,21 +397,33 @@ def models_of(
 ) -> tuple[type[BaseModel], type[BaseModel]]:
     """Return a method's request model and its result model, ignoring the `others` types."""
     arguments, returned = _annotations(cls, method)
-    left = [member for member in _members(returned) if member not in others]
+    exact_arguments, exact_returned = _annotations(cls, method, keeps_constraints=True)
     one = f"one {what} besides {' and '.join(other.__name__ for other in others)}"
     return (
-        _expect_model(cls, method, "its request", arguments[1]),
-        _expect_model(cls, method, one, left[0] if len(left) == 1 else None),
+        _expect_model(cls, method, "its request", arguments[1], exact_arguments[1]),
+        _expect_model(
+            cls, method, one, _without(returned, others), _without(exact_returned, others)
+        ),
     )
 
 
-def _annotations(cls: type, method: str) -> tuple[list[Any], Any]:
+def _without(annotation: Any, others: tuple[type, ...]) -> Any:
+    """Remove members from a union; return None if nothing is left."""
+    left = tuple(member for member in _members(annotation) if member not in (None, *others))
+    return typing.Union[left] if left else None  # noqa: UP007 - the members are in a tuple
+
+
+def _annotations(
+    cls: type, method: str, *, keeps_constraints: bool = False
+) -> tuple[list[Any], Any]:
     """Resolve the annotations of a method's arguments after self, and of its return value."""
     function = inspect.getattr_static(cls, method)
     names = list(signature_of(function).parameters)[1:]
     try:
+        given = typing.get_type_hints(function, include_extras=keeps_constraints)
         hints = {
-            name: without_aliases(one) for name, one in typing.get_type_hints(function).items()
+            name: without_aliases(one, include_extras=keeps_constraints)
+            for name, one in given.items()
         }
     except (NameError, TypeError, AttributeError) as error:
         raise definition_error(
@@ -410,19 +435,17 @@ def _annotations(cls: type, method: str) -> tuple[list[Any], Any]:
     return [hints.get(name) for name in names], hints.get("return")
 
 
-def _check_finisher(
-    cls: type, method: str, request: type[BaseModel], result: type[BaseModel], *, is_async: bool
-) -> None:
+def _check_finisher(cls: type, method: str, request: Any, result: Any, *, is_async: bool) -> None:
     arguments, _ = _annotations(cls, method)
     # An async rollback gets None as the result if the prepare's external effect is unknown.
     unknown = is_async and method.startswith("rollback_")
     expected: Any = Optional[result] if unknown else result  # noqa: UP045 - `|` makes another type
-    if arguments[1] is not request or arguments[2] != expected:
+    if arguments[1] != request or arguments[2] != expected:
         first, more = ("call", " | None" if unknown else "") if is_async else ("state", "")
         raise definition_error(
             cls,
             method,
-            f"must take ({first}, request: {request.__name__}, result: {result.__name__}{more})",
+            f"must take ({first}, request: {name_of(request)}, result: {name_of(result)}{more})",
         )
 
 
@@ -430,14 +453,21 @@ def _members(annotation: Any) -> tuple[Any, ...]:
     return typing.get_args(annotation) if is_union(annotation) else (annotation,)
 
 
-def _expect_model(cls: type, method: str, what: str, annotation: Any) -> type[BaseModel]:
-    if isinstance(annotation, type) and issubclass(annotation, BaseModel):
-        return annotation
-    found = "nothing" if annotation is None else getattr(annotation, "__name__", repr(annotation))
+def _expect_model(cls: type, method: str, what: str, bare: Any, exact: Any) -> type[BaseModel]:
+    """Return the model of an annotation, given without and with its constraints."""
+    if isinstance(bare, type) and issubclass(bare, BaseModel):
+        return bare
+    problem = f"got {'nothing' if bare is None else name_of(bare)}"
+    if bare is not None and not any(one in (Refused, NotYet) for one in _members(bare)):
+        try:
+            return model_for(exact)
+        except TypeError as error:
+            problem = str(error)
     raise definition_error(
         cls,
         method,
-        f"must annotate {what} with a pydantic model, `class ...(BaseModel)`; got {found}",
+        f"must annotate {what} with a type that pydantic validates, such as str, list[int], a "
+        f"dataclass or a model; {problem}",
     )
 
 

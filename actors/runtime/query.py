@@ -9,6 +9,7 @@ import msgspec
 from pydantic import BaseModel, ValidationError
 
 from raytx.actors.runtime.operation import Refused, check_state_method, models_of, names_after
+from raytx.actors.runtime.plain_handlers import adapted, has_box
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.app_code.user_code import (
     describe_failure,
@@ -19,6 +20,7 @@ from raytx.orchestrator.app_code.user_code import (
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
+from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact
@@ -72,7 +74,7 @@ class Query:
                 f"query_{self.name} returned {len(encoded)} bytes; the limit is "
                 f"{RESULT_BYTES_MAX}: return less data per query",
             )
-        return answer, encoded
+        return unboxed(answer), encoded
 
     def reply(self, state: State, payload: bytes, *, is_typed: bool = False) -> bytes:
         """Answer an encoded request, and return the encoded answer.
@@ -125,7 +127,10 @@ def bind_queries(service: object) -> Queries:
     cls: type = type(service)
     for name in names_after(cls, "query_"):
         try:
-            queries[name] = Query(name, *_models(cls, name), getattr(service, f"query_{name}"))
+            models, run = _models(cls, name), getattr(service, f"query_{name}")
+            queries[name] = Query(
+                name, *models, adapted(run, models[1]) if has_box(*models) else run
+            )
         except DefiniteError as error:
             queries.misfits[name] = error
     return queries
@@ -165,8 +170,8 @@ def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
     return found
 
 
-def query_named_by(handler: Any) -> tuple[str, str, type[BaseModel]]:
-    """Return the service's name, the query's name and the answer's model for a query's handler.
+def query_named_by(handler: Any) -> tuple[str, str, type[BaseModel], type[BaseModel]]:
+    """Return the names of a query's service and of the query, and its request and answer models.
 
     Raises:
         DefiniteError: E_INVALID_INPUT if this is not a query of a service instance;
@@ -178,7 +183,7 @@ def query_named_by(handler: Any) -> tuple[str, str, type[BaseModel]]:
         # The function's own name is not used, because a decorator may have changed it.
         for name in _query_names(cls):
             if getattr(service, f"query_{name}") == handler:
-                return service_name, name, _models(cls, name)[1]
+                return service_name, name, *_models(cls, name)
     raise invalid_input(
         "handler: must be a query of a service instance, such as orders.query_mine; got "
         f"{getattr(handler, '__qualname__', type(handler).__name__)}"

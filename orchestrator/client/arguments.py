@@ -65,7 +65,8 @@ def check_timeout(timeout_s: float) -> None:
 
 def encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
     if isinstance(event, Event):
-        return event.name, event.encode({} if body is None else as_python(body))
+        is_empty = body is None and event.body_model is event.model
+        return event.name, event.encode({} if is_empty else as_python(body))
     if not isinstance(event, str) or not NAME.fullmatch(event):
         raise DefiniteError(
             ErrorCode.UNKNOWN_EVENT,

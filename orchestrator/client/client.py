@@ -84,6 +84,7 @@ from raytx.orchestrator.transaction_log.queries import (
     check_query,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.values.boxes import Box, boxed
 from raytx.orchestrator.values.class_names import with_classes_of
 from raytx.orchestrator.wire.messages import (
     ActKind,
@@ -100,10 +101,11 @@ SNAPSHOT_QUERIES_MAX = 10_000
 _KEY_BYTES = 16
 
 InputT = TypeVar("InputT", bound=BaseModel)
-BodyT = TypeVar("BodyT", bound=BaseModel)
+BodyT = TypeVar("BodyT")
 ValueT = TypeVar("ValueT")
-AnswerT = TypeVar("AnswerT", bound=BaseModel)
-QueryData = BaseModel | dict[str, Any] | None
+AnswerT = TypeVar("AnswerT")
+RequestT = TypeVar("RequestT")
+QueryData = object
 QuerySpec = (
     tuple[str, str]
     | tuple[str, str, QueryData]
@@ -380,8 +382,8 @@ class Client:
     @overload
     def query(
         self,
-        handler: Callable[[Any, InputT], AnswerT | Refused],
-        request: InputT | dict[str, Any] | None = None,
+        handler: Callable[[Any, RequestT], AnswerT | Refused],
+        request: RequestT | dict[str, Any] | None = None,
         /,
         *,
         timeout_s: float = QUERY_S_DEFAULT,
@@ -390,10 +392,10 @@ class Client:
     @overload
     def query(
         self,
-        handler: Callable[[Any, InputT], AnswerT | Refused],
+        handler: Callable[[Any, RequestT], AnswerT | Refused],
         /,
         *,
-        request: InputT | dict[str, Any],
+        request: RequestT | dict[str, Any],
         timeout_s: float = QUERY_S_DEFAULT,
     ) -> QueryHandle[AnswerT]: ...
 
@@ -548,10 +550,13 @@ class Client:
     def _checked_query(self, service: Any, name: Any = None, request: Any = None) -> SnapshotQuery:
         services, model = self.deployment.record.services, None
         if callable(service):
-            if isinstance(name, str) or (name is not None and request is not None):
+            first = name
+            service, name, expected, model = query_named_by(service)
+            is_name = isinstance(first, str) and not issubclass(expected, Box)
+            if is_name or (first is not None and request is not None):
                 raise invalid_input("name: a handler is followed only by its request", "name")
-            request = request if name is None else name
-            service, name, model = query_named_by(service)
+            request = request if first is None else first
+            request = boxed(expected, None) if request is None else request
         if service not in services:
             raise unknown_name("service", str(service), services)
         if not isinstance(name, str) or not is_encodable(name):

@@ -31,6 +31,7 @@ from raytx.orchestrator.errors import (
     wrong_type,
 )
 from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.values.plain import decode_for_caller
@@ -530,7 +531,7 @@ def _read_answer(model: type[BaseModel] | None, payload: bytes) -> Any:
     if model is None:
         return decode_for_caller(payload)
     try:
-        return _read_value(model, payload)
+        return unboxed(_read_value(model, payload))
     except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
         raise DefiniteError(
             ErrorCode.SERVICE_DEFINITION,

@@ -182,7 +182,9 @@ def exact_requests(app: App, queries: Queries) -> Queries:
 def event_models(app: App, name: str, stored: StoredTransaction | None) -> list[type[BaseModel]]:
     """Return the possible models of an event. If the transaction is known, there is only one."""
     flows = (one for one in _candidates(app, "", stored) if isinstance(one, Flow))
-    models = list(dict.fromkeys(one.by_event[name].model for one in flows if name in one.by_event))
+    models = list(
+        dict.fromkeys(one.by_event[name].body_model for one in flows if name in one.by_event)
+    )
     return models if stored is None else models[:1]
 
 

@@ -28,6 +28,7 @@ from raytx.orchestrator.limits import (
 )
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.values.added_fields import marks_of
+from raytx.orchestrator.values.boxes import Box
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.readers import describe
@@ -273,7 +274,7 @@ class Asked:
         self, target: Target, request: Any, name: str | None, retry: RetryPolicy, site: CallSite
     ) -> FlowStep:
         step = self._numbered(target[:3], self._encoded(target, request), name, retry, site)
-        if type(request) is (model := target.request.model):
+        if type(request) is (model := target.request.model) or issubclass(model, Box):
             step.marks = marks_of(model)  # type: ignore[arg-type]  # a class is hashable
         if self.is_replaying:
             step.given = request

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, TypeVar
 
 from pydantic import BaseModel, ValidationError
+from typing_extensions import TypeForm
 
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.definitions.saga import NAME
@@ -18,12 +19,13 @@ from raytx.orchestrator.limits import (
     clipped,
     has_control_characters,
 )
+from raytx.orchestrator.values.boxes import model_for, unboxed
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.readers import encoded_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
 
-BodyT = TypeVar("BodyT", bound=BaseModel)
-BodyT_co = TypeVar("BodyT_co", bound=BaseModel, covariant=True)
+BodyT = TypeVar("BodyT")
+BodyT_co = TypeVar("BodyT_co", covariant=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,26 +34,25 @@ class Event(Generic[BodyT]):
 
     Args:
         name: lower-case letters, digits and _.
-        model: pydantic model of its body.
+        model: the type of its body: a pydantic model, or any other type that pydantic validates,
+            such as `bool`, `list[str]` or `None`.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION.
     """
 
     name: str
-    model: type[BodyT]
+    model: TypeForm[BodyT]
+    # The model itself, or the box of another type.
+    body_model: type[BaseModel] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not isinstance(self.name, str) or not NAME.fullmatch(self.name):
             problem = (
                 "`name` must be 1 to 64 lower-case letters, digits and _, beginning with a letter"
             )
-        elif not isinstance(self.model, type) or not issubclass(self.model, BaseModel):
-            problem = (
-                f"`model` must be a pydantic model, `class ...(BaseModel)`; got {self.model!r}"
-            )
         else:
-            problem = why_unreadable(self.model, "its body cannot be stored and read back: ")
+            problem = self._find_model()
         if problem:
             raise DefiniteError(ErrorCode.SAGA_DEFINITION, f"event {self.name!r}: {problem}")
 
@@ -61,17 +62,27 @@ class Event(Generic[BodyT]):
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; E_TOO_LARGE.
         """
-        return self._encoded(encoded_reader(self.model), body)
+        return self._encoded(encoded_reader(self.body_model), body)
 
     def read(self, payload: bytes) -> BodyT:
         """Decode a body that `encode` has accepted."""
-        body: BodyT = codec_of(self.model).decode(payload)
+        body: BodyT = unboxed(codec_of(self.body_model).decode(payload))
         return body
+
+    def _find_model(self) -> str:
+        """Set `body_model`, or return what is wrong with the type."""
+        try:
+            object.__setattr__(self, "body_model", model_for(self.model))
+        except TypeError as error:
+            return f"`model` must be a type such as bool, list[str] or a pydantic model; {error}"
+        return why_unreadable(self.body_model, "its body cannot be stored and read back: ")
 
     def _encoded(self, validate: Callable[[Any], BaseModel], given: Any) -> bytes:
         run = fresh_context().run
         try:
-            payload, _ = run(codec_of(self.model).encode, run(validate, given), sorts_numbers=True)
+            payload, _ = run(
+                codec_of(self.body_model).encode, run(validate, given), sorts_numbers=True
+            )
         except ValidationError as error:
             raise misfit(f"event {self.name}", error) from None
         except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
@@ -102,7 +113,7 @@ class ReceivedEvent(Generic[BodyT_co]):
 
 def encode_again(event: Event[Any], payload: bytes) -> bytes:
     """Like `Event.encode`, but for a body that the sender has already encoded."""
-    validate = partial(codec_of(event.model).decode, is_new=True)
+    validate = partial(codec_of(event.body_model).decode, is_new=True)
     return event._encoded(validate, payload)  # noqa: SLF001 - a class of this module
 
 

@@ -9,8 +9,6 @@ from operator import call
 from types import CoroutineType, FrameType
 from typing import Any, Concatenate, TypeVar, overload
 
-from pydantic import BaseModel
-
 from raytx.orchestrator.app_code.coroutines import ASYNCIO_IN_A_FLOW, CallSite, caller_site
 from raytx.orchestrator.app_code.flow_log import FlowLogger, flow_logger
 from raytx.orchestrator.app_code.time_limit import NO_LIMIT
@@ -38,13 +36,14 @@ from raytx.orchestrator.limits import (
     has_control_characters,
 )
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
+from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.wire.records import UNANSWERED
 from raytx.orchestrator.wire.sends import SignalStep, StartStep
 
-RequestT = TypeVar("RequestT", bound=BaseModel)
-ResultT = TypeVar("ResultT", bound=BaseModel)
-BodyT2 = TypeVar("BodyT2", bound=BaseModel)
-BodyT3 = TypeVar("BodyT3", bound=BaseModel)
+RequestT = TypeVar("RequestT")
+ResultT = TypeVar("ResultT")
+BodyT2 = TypeVar("BodyT2")
+BodyT3 = TypeVar("BodyT3")
 T = TypeVar("T")
 T2 = TypeVar("T2")
 T3 = TypeVar("T3")
@@ -151,9 +150,19 @@ class Tx:
     @overload
     def step(
         self,
-        handler: Callable[
-            Concatenate[Any, RequestT, ...], ResultT | NoResult | Awaitable[ResultT | NoResult]
-        ],
+        handler: Callable[Concatenate[Any, RequestT, ...], Awaitable[ResultT | NoResult]],
+        request: RequestT,
+        *,
+        name: str | None = None,
+        timeout: timedelta | None = None,
+        prepare_retry: RetryPolicy = ...,
+        finish_retry: RetryPolicy = ...,
+    ) -> Pending[ResultT]: ...
+
+    @overload
+    def step(
+        self,
+        handler: Callable[Concatenate[Any, RequestT, ...], ResultT | NoResult],
         request: RequestT,
         *,
         name: str | None = None,
@@ -188,7 +197,7 @@ class Tx:
 
         Args:
             handler: a service's `prepare_x` or `transact_x` method, or "service.operation".
-            request: the handler's request model.
+            request: the handler's request.
             name: defaults to the operation. Repeated names are numbered: `reserve`, `reserve.2`.
             timeout: how long to wait for the service; by default, until the flow's deadline.
             prepare_retry: how the prepare is retried.
@@ -304,7 +313,7 @@ class Tx:
 
         Args:
             handler: a service's `perform_x` method, or "service.operation".
-            request: the handler's request model.
+            request: the handler's request.
             name: as for `step`.
             finish_retry: how the step is retried.
         """
@@ -463,7 +472,7 @@ class Tx:
         until_ms = max(asked.time_ms(when, "when"), 0)
         return asked.track(self._sleep(WaitFor(site, until_ms=until_ms)), site)
 
-    async def _run_step(self, step: FlowStep, target: Target) -> BaseModel:
+    async def _run_step(self, step: FlowStep, target: Target) -> Any:
         for begun in self._asked.awaiting().blocks:
             begun.append(step)
         if step.is_given_up:
@@ -476,7 +485,7 @@ class Tx:
             await Ask([step])
         if answer.code:
             raise self._error_of(step, answer.code, answer.message)
-        return target.read_result(answer.result)
+        return unboxed(target.read_result(answer.result))
 
     def _error_of(self, step: FlowStep, code: str, message: str) -> StepError:
         error = (StepError if step.locking else StepFailed)(code, message, step.service, step.name)

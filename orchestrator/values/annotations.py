@@ -36,19 +36,22 @@ def resolved(annotation: Any, names: dict[str, Any], *, include_extras: bool = F
     return typing.get_type_hints(holder, names, include_extras=include_extras)["it"]
 
 
-def without_aliases(annotation: Any) -> Any:
+def without_aliases(annotation: Any, *, include_extras: bool = False) -> Any:
     """Replace an alias from a `type` statement by its value, also in the members of a union."""
     if is_union(annotation):
-        members = tuple(map(without_aliases, typing.get_args(annotation)))
+        members = tuple(
+            without_aliases(one, include_extras=include_extras)
+            for one in typing.get_args(annotation)
+        )
         return typing.Union[members]  # noqa: UP007 - the members are in a tuple
     alias: Any = typing.get_origin(annotation) or annotation
     if not isinstance(alias, _ALIASES):
         return annotation
     alias = typing.cast("Any", alias)
     module = sys.modules.get(alias.__module__)
-    value = resolved(alias.__value__, vars(module) if module else {})
+    value = resolved(alias.__value__, vars(module) if module else {}, include_extras=include_extras)
     arguments = dict(zip(alias.__type_params__, typing.get_args(annotation), strict=False))
-    return without_aliases(_substituted(value, arguments))
+    return without_aliases(_substituted(value, arguments), include_extras=include_extras)
 
 
 def is_union(annotation: Any) -> bool:

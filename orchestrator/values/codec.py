@@ -26,6 +26,7 @@ from pydantic import BaseModel, PydanticUserError, RootModel, ValidationError
 from pydantic_core import PydanticCustomError
 
 from raytx.orchestrator.limits import NESTING_MAX, clipped
+from raytx.orchestrator.values.boxes import boxed
 from raytx.orchestrator.values.class_names import SCRIPT_NAMES, classes_named, is_same_module
 from raytx.orchestrator.values.comparison import (
     Comparison,
@@ -319,7 +320,7 @@ def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
     (target,) = targets
     if not target.is_open and (payload := target.shortcut(request)):
         return payload
-    if type(request) is target.model:
+    if type(request := boxed(target.model, request)) is target.model:
         return target.encode(request)[0]
     return encode_data(request, keeps_types=target.is_open)
 

@@ -12,6 +12,7 @@ from pydantic_core.core_schema import no_info_before_validator_function
 
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.boxes import Box
 from raytx.orchestrator.values.plain import field_name, parts_of
 from raytx.orchestrator.values.schemas import NO_SCHEMAS, is_node, models_in, nodes, schema_of
 
@@ -172,6 +173,9 @@ def _read_encoded(model: type[BaseModel], validate: Callable[..., Any], data: An
         # Earlier versions stored root models in this form.
         if issubclass(model, RootModel) and isinstance(data, dict) and data.keys() == {"root"}:
             return _read(model, validate, data["root"], by_name=True)
+        # A client that does not know the type sends an empty map in place of None.
+        if issubclass(model, Box) and data == {}:
+            return _read(model, validate, None)
         raise
 
 

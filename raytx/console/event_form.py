@@ -91,7 +91,7 @@ def event_page(site: Site, request: Request) -> Response:
     values = request.state.form if is_sent else {}
     stage = _stage_of(records, event, values.get("stage", "") if is_sent else None)
     wait = None if stage is None else records.stages[stage].wait
-    schema = _schema_of(event.model)
+    schema = _schema_of(event.body_model)
     fields, status, errors = fields_of(schema), 200, dict[str, str]()
     if is_sent:
         status, errors = _send(site, request, event, fields, wait)
@@ -169,9 +169,9 @@ def _send(
     form = request.state.form
     try:
         document = _document(fields, form)
-        if fields is None and (typo := typo_in_event(event.model, document)):
+        if fields is None and (typo := typo_in_event(event.body_model, document)):
             return 400, {WHOLE: redact(typo.text)}
-        body = read_model(event.model, document)
+        body = read_model(event.body_model, document)
     except ValidationError as error:
         return 400, _errors_by_field(error, fields or [])
     except Exception as error:  # noqa: BLE001 - invalid JSON, or anything from a user's validator

@@ -138,8 +138,8 @@ def _events(sagas: Iterable[Saga]) -> dict[str, list[type[BaseModel]]]:
     """Return each event's models, including those of older flows that may still be sleeping."""
     found: dict[str, list[type[BaseModel]]] = {}
     for event in (one for saga in sagas if isinstance(saga, Flow) for one in saga.events):
-        if event.model not in found.setdefault(event.name, []):
-            found[event.name].append(event.model)
+        if event.body_model not in found.setdefault(event.name, []):
+            found[event.name].append(event.body_model)
     return found
 
 

@@ -38,6 +38,7 @@ from raytx.orchestrator.runtime.participant import (
 )
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
+from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
 from raytx.orchestrator.wire.messages import RESUME, Caution, Command, Kind
@@ -200,7 +201,7 @@ class ServiceBench:
         command = Command(transaction, name, _RUN_KINDS[state], 1, 1, name, payload)
         run = self._transact if operation.locks else self._start
         try:
-            return fresh_context().run(run, operation, command, state)
+            return unboxed(fresh_context().run(run, operation, command, state))
         except RefusedRequest as error:
             cause = error.__cause__
             raise (

@@ -194,7 +194,7 @@ class Signals:
 
 def _is_repeat(event: Event[Any], first: bytes, body: bytes) -> bool:
     """Whether a body equals that of the first event, allowing for an earlier model or release."""
-    if same_content(first, body) or extends(codec_of(event.model), body, first):
+    if same_content(first, body) or extends(codec_of(event.body_model), body, first):
         return True
     try:
         return same_content(encode_again(event, first), body)

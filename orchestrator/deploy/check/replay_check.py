@@ -26,6 +26,7 @@ from raytx.orchestrator.storage.place import SagaDefinition
 from raytx.orchestrator.values.added_fields import extends, without_added
 from raytx.orchestrator.values.codec import (
     Codec,
+    codec_of,
     decode_plain,
     describe,
     encode_plain,
@@ -483,7 +484,12 @@ class FlowReplay(Replay):
         """
         for stored in self._records().events:
             if event := self._saga.by_event.get(stored.event):
-                self._read_whole(f"event {event.name!r}", _NEW_INPUT, event.read, stored.body)
+                self._read_whole(
+                    f"event {event.name!r}",
+                    _NEW_INPUT,
+                    codec_of(event.body_model).decode,
+                    stored.body,
+                )
 
     def _replay(self) -> None:
         """Run the flow's function up to its last logged stage.

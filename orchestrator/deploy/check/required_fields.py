@@ -56,7 +56,7 @@ def _caller_models(app: App) -> Iterator[tuple[str, type[BaseModel]]]:
     for name, saga in newest(app.sagas).items():
         yield _input_of(name), saga.input
         for event in saga.events if isinstance(saga, Flow) else ():
-            yield f"the event {event.name} of {name}", event.model
+            yield f"the event {event.name} of {name}", event.body_model
     for service in app.services:
         for name, query in getattr(service, "bound_queries", {}).items():
             yield f"the query {name} of {service.name}", query.request

@@ -9,6 +9,7 @@ from typing import Any
 
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import same_content
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.testing.simulation.workload import sample_bodies
@@ -26,7 +27,7 @@ def bodies_of(event: Event[Any]) -> list[bytes]:
     Raises:
         DefiniteError: E_SAGA_DEFINITION if an example is invalid, or no body can be generated.
     """
-    schema, model = event.model.model_json_schema(), event.model.__name__
+    schema, model = event.body_model.model_json_schema(), event.body_model.__name__
     try:
         bodies = [*map(event.encode, schema.get("examples", ()))] or [*sample_bodies(event)]
     except DefiniteError as error:
@@ -38,7 +39,7 @@ def bodies_of(event: Event[Any]) -> list[bytes]:
             f"event {event.name!r}: the test cannot generate a valid {model}. Add sample bodies "
             f"to the class: {HOW_TO_GIVE_EXAMPLES}",
         )
-    first = event.read(bodies[0]).model_dump(by_alias=True)
+    first = codec_of(event.body_model).decode(bodies[0]).model_dump(by_alias=True)
     for variant in _variants(first, schema, schema.get("$defs", {})):
         # A validator may forbid the combination.
         with suppress(DefiniteError):

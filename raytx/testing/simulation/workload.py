@@ -202,7 +202,7 @@ def snapshot_queries(app: App, payloads: Sequence[bytes]) -> list[SnapshotQuery]
 @lru_cache(maxsize=64)
 def sample_bodies(event: Event[Any]) -> list[bytes]:
     """Return up to two encoded bodies, from the model's `examples` or generated from its types."""
-    schema = event.model.model_json_schema()
+    schema = event.body_model.model_json_schema()
     samples = schema.get("examples") or [_made_up(schema, schema, first) for first in (True, False)]
     bodies = []
     for sample in samples[:2]:

@@ -220,15 +220,7 @@ OldSeat = namedtuple("OldSeat", "row")  # noqa: PYI024
     "kind",
     [DataSeat, CheckedSeat, DictSeat, TupleSeat, OldSeat, dict, list, int, Any, Seat | None, None],
 )
-def test_requests_and_inputs_must_be_pydantic_models(kind):
-    def prepare_sit(self, state, request): ...
-
-    prepare_sit.__annotations__ = {"request": kind, "return": Seat}
-    error = refusal(made(prepare_sit=prepare_sit))
-    assert (
-        "prepare_sit must annotate its request with a pydantic model, `class ...(BaseModel)`"
-        in error.message
-    )
+def test_an_input_must_be_a_pydantic_model(kind):
     error = refusal(lambda: Saga(name="sit", input=kind, steps=[step()]))
     assert error.code == ErrorCode.SAGA_DEFINITION
     assert "`input` must be a pydantic model, `class ...(BaseModel)`" in error.message

@@ -37,11 +37,11 @@ def stateless(self: Any, request: Seat) -> Seat:
     return request
 
 
-def untyped(self: Any, state: State, request: dict) -> Seat:
+def untyped(self: Any, state: State, request) -> Seat:
     return Seat()
 
 
-def resultless(self: Any, state: State, request: Seat) -> None: ...
+def resultless(self: Any, state: State, request: Seat): ...
 
 
 def define(*bases: type, **members: Any) -> Service:
@@ -78,7 +78,7 @@ def test_compensating_handlers_are_refused_on_a_serializable_service(part: str) 
         ({"transact_book": yielding}, "contains a yield"),
         ({"transact_book": stateless}, "must take 2: write `def transact_book"),
         ({"transact_book": staticmethod(book)}, "must be a plain method"),
-        ({"transact_book": untyped}, "must annotate its request with a pydantic model"),
+        ({"transact_book": untyped}, "must annotate its request with a type"),
         ({"transact_book": resultless}, "must annotate one result besides Refused with"),
     ],
 )

@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[4]
 PROGRAM = """
 from datetime import timedelta
 from pydantic import BaseModel
-from raytx import Client, Event, Flow, Handle, Outcome, Refused, Saga, Service, State, Tx
+from raytx import Call, Client, Event, Flow, Handle, Outcome, Refused, Saga, Service, State, Tx
 
 class Order(BaseModel): ...
 class Verdict(BaseModel): ...
@@ -28,6 +28,32 @@ approval = Event("approval", Verdict)
 class Orders(Service):
     def query_mine(self, state: State, request: Order) -> Placed | Refused:
         return Placed(tracking="1")
+
+    def query_count(self, state: State, seat: str) -> int | Refused:
+        return 1
+
+    def transact_book(self, state: State, seat: str) -> str | Refused:
+        return seat
+
+    async def prepare_pay(self, call: Call, cents: list[int]) -> int | Refused:
+        return 1
+
+agreed, note, ping = Event("agreed", bool), Event("note", str | None), Event("ping", None)
+
+async def plain(tx: Tx, client: Client, orders: Orders) -> None:
+    (await tx.step(orders.transact_book, "12A")).upper()
+    (await tx.step(orders.prepare_pay, [1])).bit_length()
+    (await client.query(orders.query_count, "12A")).bit_length()
+    is_agreed: bool = await tx.wait(agreed)
+    client.signal(note, "late", key="k")
+    client.signal(ping, key="k")
+
+    await tx.step(orders.transact_book, 12)  # wrong
+    await tx.step(orders.prepare_pay, ["1"])  # wrong
+    (await tx.step(orders.prepare_pay, [1])).upper()  # wrong
+    (await tx.wait(note)).upper()  # wrong
+    client.signal(agreed, "yes", key="k")  # wrong
+    client.query(orders.query_count, 12)  # wrong
 
 async def use(client: Client, saga: Saga) -> None:
     handle: Handle[Placed] = client.submit(flow, Order(), deadline_ms=timedelta(hours=1))

@@ -316,13 +316,13 @@ def yielding(self: Any, state: State, request: Owned) -> Text:
 def without_request(self: Any, state: State) -> Text: ...
 
 
-def plain_answer(self: Any, state: State, request: Owned) -> dict: ...
+def unknown_answer(self: Any, state: State, request: Owned) -> State: ...
 
 
-def plain_request(self: Any, state: State, request: dict) -> Text: ...
+def unknown_request(self: Any, state: State, request: State) -> Text: ...
 
 
-def no_answer(self: Any, state: State, request: Owned) -> None: ...
+def no_answer(self: Any, state: State, request: Owned): ...
 
 
 @pytest.mark.parametrize(
@@ -333,9 +333,9 @@ def no_answer(self: Any, state: State, request: Owned) -> None: ...
         ("query_x", without_request, "takes 1 arguments after self, but must take 2: write `def"),
         ("query_x", staticmethod(right), "must be a plain method"),
         ("query_X", right, "lower-case letters"),
-        ("query_x", plain_answer, "one answer besides Refused with a pydantic model"),
-        ("query_x", no_answer, "one answer besides Refused with a pydantic model"),
-        ("query_x", plain_request, "its request with a pydantic model"),
+        ("query_x", unknown_answer, "one answer besides Refused with a type"),
+        ("query_x", no_answer, "one answer besides Refused with a type"),
+        ("query_x", unknown_request, "its request with a type"),
     ],
 )
 def test_an_invalid_query_is_refused_when_it_is_called(name: str, method: Any, says: str) -> None:

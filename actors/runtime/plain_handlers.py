@@ -1,0 +1,42 @@
+"""Adapts a handler that takes or returns a plain type to the boxes that the runtime uses."""
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from pydantic import BaseModel, ValidationError
+
+from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.definitions.tx import NoResult
+from raytx.orchestrator.values.boxes import Box, unboxed
+from raytx.orchestrator.values.readers import describe
+
+Handler = Callable[..., Any]
+
+
+def adapted(handler: Handler, result: type[BaseModel] | None, *, is_async: bool = False) -> Handler:
+    """Return a handler that unboxes its arguments and, if `result` is a box, fills it."""
+    box = result if result is not None and issubclass(result, Box) else None
+
+    def packed(value: Any) -> Any:
+        if box is None or isinstance(value, NoResult):
+            return value
+        try:
+            return box.model_validate(value)
+        except ValidationError as error:
+            raise TypeError(
+                f"{handler.__name__} returned a {type(value).__name__} that is not a valid "
+                f"{box.__name__}: {describe(error)}{location_of(handler)}"
+            ) from None
+
+    def call(*arguments: Any) -> Any:
+        return packed(handler(*map(unboxed, arguments)))
+
+    async def call_async(*arguments: Any) -> Any:
+        return packed(await handler(*map(unboxed, arguments)))
+
+    return wraps(handler)(call_async if is_async else call)
+
+
+def has_box(*models: type[BaseModel]) -> bool:
+    return any(issubclass(model, Box) for model in models)
