@@ -45,7 +45,9 @@ def test_an_actor_is_pinned_to_a_machine_and_survives_a_raylet_restart(
     nodes: list[dict[str, Any]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     remote = Mock()
-    monkeypatch.setattr(ray, "remote", lambda _: remote)
+    monkeypatch.setattr(
+        "raytx.orchestrator.deploy.supervisor.deployment._remote_class", lambda _: remote
+    )
     monkeypatch.setattr(ray, "nodes", lambda: nodes)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(get_node_id=lambda: "own"))
     place, path = DataDirectory(tmp_path), "raytx.actors.shop:app"
