@@ -369,7 +369,7 @@ SERVICES: Final = (
     Bug(
         "locks are not rebuilt",
         "a restarted service has forgotten its locks",
-        (Edit(f"{_STORE}.lock_rows", "return found", "return []"),),
+        (Edit(f"{_STORE}.stored_lock_rows", "return found", "return []"),),
         "generated",
     ),
     Bug(

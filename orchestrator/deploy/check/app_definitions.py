@@ -123,7 +123,7 @@ def _source_digest(app: App, app_path: str) -> str:
         *(saga.input for saga in app.sagas),
         *(step.request for saga in app.sagas for step in saga.steps),
         *(flow.run for flow in flows),
-        *(event.body_model for flow in flows for event in flow.events),
+        *(event.model for flow in flows for event in flow.events),
     ]
     modules = {inspect.getmodule(one.func if isinstance(one, partial) else one) for one in parts}
     packages = {_package_of(one) for one in modules if one and getattr(one, "__file__", None)}

@@ -37,7 +37,7 @@ def digest_of_loaded(app: App) -> str:
         *(saga.input for saga in app.sagas),
         *(step.request for saga in app.sagas for step in saga.steps),
         *(flow.run for flow in flows),
-        *(event.body_model for flow in flows for event in flow.events),
+        *(event.model for flow in flows for event in flow.events),
     ]
     modules = {getattr(getattr(part, "func", part), "__module__", "") for part in parts}
     words = _describe(parts, modules, set())
