@@ -158,7 +158,7 @@ class StepView(msgspec.Struct, frozen=True):
     @property
     def is_tombstone(self) -> bool:
         """Whether the step was rolled back before any prepare arrived."""
-        return self.state == "ROLLED_BACK" and self.request is None
+        return _is_tombstone(self)
 
 
 class StageView(msgspec.Struct, frozen=True):
@@ -506,7 +506,7 @@ def _row_events(service: str, row: LedgerRow) -> Iterator[Ranked]:
         )
 
     last_ms = row.finished_ms or row.prepared_ms
-    if row.state == "ROLLED_BACK" and row.request is None:
+    if _is_tombstone(row):
         yield _FINISHED, event(last_ms, "ROLLED_BACK (before any prepare)")
     elif row.state in ("PREPARED", "ASKED", "REFUSED"):
         yield _PREPARED, event(last_ms if row.state == "REFUSED" else row.prepared_ms, row.state)
@@ -564,6 +564,12 @@ def _steps(
         views[lock.row.step, service] = _with_locks(views[lock.row.step, service], lock)
     found = list(views.values())
     return _in_flow_order(found, stored.flow, begun.began_ms) if stored.flow else found
+
+
+def _is_tombstone(step: StepView | LedgerRow) -> bool:
+    # A request may itself be None, but a prepared row was written before it was finished.
+    is_written_once = step.prepared_ms in (0, step.finished_ms)
+    return step.state == "ROLLED_BACK" and step.request is None and is_written_once
 
 
 def _with_locks(step: StepView, lock: LockedStep) -> StepView:

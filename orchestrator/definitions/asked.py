@@ -274,7 +274,7 @@ class Asked:
         self, target: Target, request: Any, name: str | None, retry: RetryPolicy, site: CallSite
     ) -> FlowStep:
         step = self._numbered(target[:3], self._encoded(target, request), name, retry, site)
-        if type(request) is (model := target.request.model) or issubclass(model, Box):
+        if type(request) is (model := target.request.model) or Box in model.__mro__:
             step.marks = marks_of(model)  # type: ignore[arg-type]  # a class is hashable
         if self.is_replaying:
             step.given = request
