@@ -189,7 +189,9 @@ class AimedCluster(SimulatedCluster):
             if victim is not None and victim.role != "client"
         ]
         if not faults or not rng.between(choice, 0, 2):
-            planned = [partial(self._set_off, one) for one in self._pending]
+            planned: list[Callable[[], None]] = [
+                partial(self._set_off, one) for one in self._pending
+            ]
             faults.append(rng.pick(choice, [*self.interferences, *planned]))
         self.note("strike", f"at {event}")
         for fault in faults:
