@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
@@ -30,12 +31,21 @@ from raytx.orchestrator.wire.messages import (
     SubmitRequest,
 )
 from raytx.orchestrator.wire.records import Act, encode
+from raytx.testing.simulation.calm_phase import OUTCOMES, REQUESTS
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import Ports, SimulatedProcess
 from raytx.testing.simulation.workload import NO_ARGUMENTS, Answer, Signal, Submit, TimedSnapshot
 
 RETRY_S = 0.7
 SNAPSHOT_TIMEOUT_S = 120.0
+# These refusals depend on the moment at which a submit arrives, so another copy may succeed.
+_PASSING = (
+    ErrorCode.OVERLOADED,
+    ErrorCode.DRAINING,
+    ErrorCode.UNAVAILABLE,
+    ErrorCode.DISK_FULL,
+    ErrorCode.UNKNOWN_SAGA,
+)
 
 
 class SimulatedClient(SimulatedProcess):
@@ -45,6 +55,8 @@ class SimulatedClient(SimulatedProcess):
     waiting = 0
 
     def boot(self) -> None:
+        # By request number, how many more copies of a submit were sent than were answered.
+        self._unanswered = Counter[int]()
         self.connection = Connection(
             self.cluster.shards,
             lambda shard: Ports(self)(shard_actor(shard), "exchange"),
@@ -58,6 +70,14 @@ class SimulatedClient(SimulatedProcess):
     @property
     def _waiting_max(self) -> int:
         return self.cluster.shards * self.cluster.options.open_max
+
+    async def call(self, role: str, method: str, payload: Any) -> bytes:
+        if method != "exchange":
+            return await super().call(role, method, payload)
+        self._unanswered.update(one.number for one in REQUESTS.decode(payload).submits)
+        answer = await super().call(role, method, payload)
+        self._unanswered.subtract(one.number for one in OUTCOMES.decode(answer).outcomes)
+        return answer
 
     def follow(self) -> None:
         """Reconnect to the deployment's new run, as a client does after a reload."""
@@ -220,6 +240,12 @@ class SimulatedClient(SimulatedProcess):
                 Guarantee.KEPT, f"{known} is in the log, but its key is reported as unknown"
             )
 
+    def _check_definite(self, message: OutcomeMessage) -> None:
+        is_passing = message.status is OutcomeStatus.REJECTED and message.code in _PASSING
+        if is_passing and self._unanswered[message.number] > 0:
+            text = f"a caller gets a definite {message.code}, but a copy of its submit may succeed"
+            self.cluster.violation(Guarantee.KEPT, text)
+
     def _settled(self, make: Callable[[int], Request], handle: Handle, known: str) -> None:
         """Record the caller's answer, or retry after an indefinite error."""
         request = make(handle.number)
@@ -234,6 +260,7 @@ class SimulatedClient(SimulatedProcess):
             else:
                 self.loop.call_later(RETRY_S, self._ask, make)
             return
+        self._check_definite(message)
         if message.code == ErrorCode.UNKNOWN:
             self._check_unknown(known)
         self.waiting -= 1

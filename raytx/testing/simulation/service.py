@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -25,6 +25,7 @@ from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.storage.vote_rows import read_votes
 from raytx.orchestrator.wire.ids import began_ms_of, partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Staged, StoredTransaction
@@ -67,6 +68,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         # The prepared steps that the service has not asked about, with the time of the last reply
         # for each step.
         self._held: dict[tuple[str, str], int] = {}
+        # For each partition whose shard has failed to answer, the inquiries that were sent since
+        # then without looking up its owner.
+        self._blind_inquiries: dict[int, int] = {}
         self.step_checks: StepChecks
         # The `async def` handlers that have run for the request that is currently reaching the
         # provider.
@@ -127,12 +131,17 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self._held = {
                 key: ms for key, ms in self._held.items() if partition_of(key[0]) != payload
             }
-        began_ms = self.cluster.now_ms
+        began_ms, answer = self.cluster.now_ms, b""
+        asked = self._check_addressee(payload) if method == "inquire" else ()
         try:
             answer = await super().call(role, method, payload)
         finally:
             if method in _ASKING:
                 self._discount_wait(began_ms)
+            if method == "owner":
+                self._blind_inquiries.pop(payload, None)
+            elif asked and (not answer or COMMANDS.decode(answer).is_misdirected):
+                self._doubt_owners(asked)
         if method == "inquire":
             batch = COMMANDS.decode(answer)
             commands = batch.commands
@@ -144,6 +153,22 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 # must reach the loop.
                 self.loop.call_soon(self._check_decided, command)
         return answer
+
+    def _doubt_owners(self, partitions: Iterable[int]) -> None:
+        # A service acts on a round of inquiries only when all its calls have ended.
+        if not any(call.method in _ASKING for call in self.calls):
+            self._blind_inquiries = dict.fromkeys(partitions, 0) | self._blind_inquiries
+
+    def _check_addressee(self, inquiries: bytes) -> list[int]:
+        """Check that inquiries do not rely on a doubtful owner, and return their partitions."""
+        partitions = sorted({partition_of(one.transaction) for one in INQUIRIES.decode(inquiries)})
+        for partition in filter(self._blind_inquiries.__contains__, partitions):
+            self._blind_inquiries[partition] += 1
+            # One inquiry may have been addressed before the failure.
+            if self._blind_inquiries[partition] > 1:
+                text = f"keeps asking a shard that may no longer own partition {partition}"
+                self._report(Guarantee.EFFICIENT, text)
+        return partitions
 
     def _discount_wait(self, since_ms: int) -> None:
         """Do not count the wait for an inquiry against the steps that are queued behind it."""
@@ -179,6 +204,26 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             if is_recent or stores.lacks_synced_row(self.role, txn, step):
                 text = f"serves without the commit of {txn} {step}, which was applied"
                 self._report(Guarantee.KEPT, text)
+
+    def wrote(self) -> None:
+        """Check that the service keeps the ledger rows of every commit that it may have to redo."""
+        log = self.cluster.served_log()
+        if not (self.serving and log and log.votes and self.role in self.cluster.app.serializable):
+            return
+        store = self.actor._store  # noqa: SLF001
+        for txn in filter(store.retention.has_expired, log.votes):
+            # The log's process may be outdated, so ask its store too.
+            if store.tables.ledger_rows([txn]) and self._may_redo(txn):
+                text = f"may purge the rows of {txn}, whose commit the log still lists for a redo"
+                self._report(Guarantee.EXACTLY_ONCE, text)
+
+    def _may_redo(self, transaction: str) -> bool:
+        log = self.cluster.stores.read_log()
+        rows = [log.votes[transaction]] if transaction in log.votes else []
+        votes = read_votes(rows, self.actor._store.tables.damaged)  # noqa: SLF001
+        states = self.cluster.stores.history_of(self.role, transaction)
+        is_applied = any(one.state == "COMMITTED" for one in states)
+        return is_applied and any(one.rows_at(self.role) for one in votes)
 
     def _has_row(self, transaction: str, step: str) -> bool:
         """Whether a step has a ledger row, or may have had one that was purged."""
