@@ -62,6 +62,9 @@ DOWNTIMES_MS = (0,) * 28 + (60_000, DAY_MS // 2, 2 * DAY_MS, 50 * DAY_MS)
 BLOCK = 100
 # Every flow from this number on has an after-commit step.
 REPORTING = BLOCK * 2_000_000
+# In these flows, each feature is either absent or nearly everywhere, and timeouts can be as short
+# as a message's delay. Moderate flows hardly ever use one feature several times in a row.
+EXTREME = range(BLOCK * 1_500_000, REPORTING)
 RUSHES = (4, 6, 8) * 16 + (12, 16) * 3 + (24, 64)
 
 
@@ -123,7 +126,8 @@ def plan_of(saga: str, number: int) -> Plan:
         ms = draw.choice((0, 20, 600, 600, 3 * DAY_MS, 40 * DAY_MS))
         return Stage(draw.choice(kinds), (), draw.random() < 0.8, ms, draw.randrange(1_000))
 
-    holds, waits, sends, falls_back, pauses = (style.choice((0, 0.15, 0.6)) for _ in range(5))
+    shares = (0, 0.95) if number in EXTREME else (0, 0.15, 0.6)
+    holds, waits, sends, falls_back, pauses = (style.choice(shares) for _ in range(5))
     stages = [gather(COMPENSATING) for _ in some(2, holds)]
     stages += [
         other("wait", "wait", "receive", "receive", "sleep", "until") for _ in some(3, waits)
@@ -142,10 +146,17 @@ def plan_of(saga: str, number: int) -> Plan:
         stages.insert(draw.randint(0, len(stages)), other("start", "signal", "after_commit"))
     stages += [other("abort") for _ in some(1, 0.2)]
     plan = _plan(draw, style, services, ("no", "no", "never"))
+    plan = _with_timeouts(plan, draw, style) if number in EXTREME else plan
     plan = _keeping_the_counter(plan._replace(stages=stages), has_parts=pauses > 0)
     # A flow that adds to the counter must not go on without one of its steps.
     attempts = some(2, style.choice((0, 0.2, 0.8)) * (plan.role != "add"))
     return _with_attempts(plan, [other("abort") for _ in attempts], draw)
+
+
+def _with_timeouts(plan: Plan, draw: random.Random, style: random.Random) -> Plan:
+    choices = style.choice(((0,), (0, 0, 20, 300), (20, 20, 300)))
+    tasks = [one._replace(timeout_ms=draw.choice(choices) or one.timeout_ms) for one in plan.tasks]
+    return plan._replace(tasks=tasks)
 
 
 def _with_attempts(plan: Plan, endings: list[Stage], draw: random.Random) -> Plan:
@@ -422,7 +433,7 @@ class GeneratedWorkload(Workload):
                 (4, 6, 8),
             )
         first = REPORTING if options.outage_ms else 0
-        return replace(
+        options = replace(
             options,
             transactions=rng.pick("crowd", crowds),
             first_example=first + BLOCK * rng.between("block", 0, 1_000_000),
@@ -440,6 +451,7 @@ class GeneratedWorkload(Workload):
             feed_reads=rng.pick("feed reads", (0,) * 5 + (3,)),
             exports=rng.pick("exports", (0,) * 9 + (1,)),
         )
+        return options if first or rng.between("extreme", 0, 3) else _extreme(options, rng)
 
     def migrated(self, migrations: int) -> App:
         return _release(migrations)
@@ -453,6 +465,19 @@ class GeneratedWorkload(Workload):
             ErrorCode.REPLAY,
         )
         return (text for text in errors if any(sign in text for sign in signs))
+
+
+def _extreme(options: Options, rng: SeededRandom) -> Options:
+    return replace(
+        options,
+        first_example=rng.pick("extreme block", EXTREME[::BLOCK]),
+        transactions=min(options.transactions, 6),
+        mix=0.0,
+        random_limits=0.8,
+        open_max=rng.pick("extreme slots", (options.open_max, 4)),
+        # A step that times out causes messages that the calm phase would count as needless.
+        calm=0,
+    )
 
 
 @cache
