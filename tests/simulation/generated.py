@@ -443,6 +443,8 @@ class GeneratedWorkload(Workload):
             transient=options.transient / 2,
             ticks=rng.between("ticks", 0, 9) == 0,
             reloads=options.reloads or rng.pick("more reloads", (0,) * 9 + (1,)),
+            # A handover keeps the number of shards, so only a full restart can change it.
+            deployments=options.deployments or options.reshard * rng.pick("restarts", (0, 0, 1, 2)),
             migrations=rng.pick("migrations", (0,) * 8 + (1, 2)),
             handover=rng.between("by handover", 0, 3) > 0,
             bad_migration=rng.pick("bad migration", ("", "", "entries", "service")),

@@ -68,6 +68,14 @@ class AimedCluster(SimulatedCluster):
             self._pending.remove(fault)
             fault()
 
+    def start_missing(self, role: str) -> None:
+        """Start some processes late, so that the others must do without them for seconds."""
+        is_on = self.faulty and self.options.strikes and self.rng.is_chosen("slow starts", 0.5)
+        if is_on and role != "client" and self.rng.hits("slow start", 0.25):
+            self.after(self._length_ms("start"), None, partial(super().start_missing, role))
+        else:
+            super().start_missing(role)
+
     def skip_to(self, wall_ms: int) -> None:
         """Also count the events afresh, so that old flows get as many faults as new ones."""
         if wall_ms > self.wall_ms + self.options.retention_ms:

@@ -141,6 +141,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
             from_zombie = self.cluster.is_zombie(append.incarnation)
             self.cluster.coverage.appended(append, reply, from_zombie=from_zombie)
             if not reply.dropped:
+                self.cluster.retentions.setdefault(reply.watermark_ms, reply.exempt)
                 self._check_fence(request.call, reply)
                 # The reply may cover only the first records, if answering all of them would make it
                 # too large.

@@ -114,6 +114,8 @@ class Network(World):
         # The steps in `refusals` that have been refused so far.
         self.refused: set[str] = set()
         self.doubled: list[NetworkMessage] = []
+        # Each watermark that the log has told a shard, with its first and shortest exempt list.
+        self.retentions: dict[int, list[str]] = {}
         # These callbacks run when the cluster is at rest, and may report a violation.
         self.final_checks: list[Callable[[], None]] = []
         # The keys that each transaction has used, by service and number of migrations.

@@ -186,6 +186,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if self.cluster.stores.has_written(self.role):
             self.cluster.coverage.fire("service_rebuilt")
         self._check_redone()
+        self.wrote()
 
     def carried_steps(self) -> list[tuple[str, str]]:
         """Return the transaction and step of each lock row that exists only in memory."""
@@ -206,14 +207,20 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 self._report(Guarantee.KEPT, text)
 
     def wrote(self) -> None:
-        """Check that the service keeps the ledger rows of every commit that it may have to redo."""
+        """Check that the service keeps the ledger rows of every commit that it may have to redo.
+
+        This must hold whichever of the log's retentions a delayed message brings next.
+        """
         log = self.cluster.served_log()
         if not (self.serving and log and log.votes and self.role in self.cluster.app.serializable):
             return
         store = self.actor._store  # noqa: SLF001
-        for txn in filter(store.retention.has_expired, log.votes):
+        own, told = store.retention, self.cluster.retentions.items()
+        possible = [own, *(own.joined(ms, exempt) for ms, exempt in told if ms > own.watermark_ms)]
+        for txn in log.votes:
+            may_expire = any(one.has_expired(txn) for one in possible)
             # The log's process may be outdated, so ask its store too.
-            if store.tables.ledger_rows([txn]) and self._may_redo(txn):
+            if may_expire and store.tables.ledger_rows([txn]) and self._may_redo(txn):
                 text = f"may purge the rows of {txn}, whose commit the log still lists for a redo"
                 self._report(Guarantee.EXACTLY_ONCE, text)
 
