@@ -139,8 +139,8 @@ class Asked:
         self.blocks: list[list[FlowStep]] = []
         # How many of those blocks are gathers.
         self.gather_depth = 0
-        # The steps of every block that has not ended, also in suspended branches, by identity.
-        self._open_blocks: dict[int, list[FlowStep]] = {}
+        # The steps of every block that has not ended, also in suspended branches.
+        self._open_blocks: list[list[FlowStep]] = []
         # The names of the compensating steps that were sent but cannot commit, in order.
         self.abandoned: list[str] = []
         # The first rule that the function has broken, which ends the flow.
@@ -219,11 +219,12 @@ class Asked:
     def open_block(self) -> list[FlowStep]:
         """Return the list that collects the steps of a new block while it is among `blocks`."""
         steps: list[FlowStep] = []
-        self._open_blocks[id(steps)] = steps
+        self._open_blocks.append(steps)
         return steps
 
     def close_block(self, steps: list[FlowStep]) -> None:
-        del self._open_blocks[id(steps)]
+        # Avoid `id`, for which the check of determinism would blame the flow.
+        self._open_blocks = [one for one in self._open_blocks if one is not steps]
 
     def begin_attempt(self) -> list[FlowStep]:
         self.blocks.append(steps := self.open_block())
@@ -240,7 +241,7 @@ class Asked:
 
     def revocable(self) -> list[FlowStep]:
         """Return the steps that a block has abandoned, or may yet abandon."""
-        return [*self.undone, *(step for block in self._open_blocks.values() for step in block)]
+        return [*self.undone, *(step for block in self._open_blocks for step in block)]
 
     def abandon(self, steps: list[FlowStep]) -> None:
         """Give up the steps of a block that has raised."""
