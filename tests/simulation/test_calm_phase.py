@@ -160,7 +160,7 @@ def test_the_first_seeds_of_the_shop_reach_the_rare_paths(monkeypatch: pytest.Mo
         reached["purge"] += bool(
             cluster.decisions.keys() - cluster.log.contents.transactions.keys()
         )
-        reached["reload"] += any(what == "reload" for _, what, _ in cluster.trace)
+        reached["reload"] += any(what in ("reloaded", "stop") for _, what, _ in cluster.trace)
         reached["calm phase"] += cluster.calm is not None and not cluster.calm.disturbed
         reached["overload"] += any(one.outcome.code == "E_OVERLOADED" for one in cluster.answers)
         return findings(cluster)

@@ -105,7 +105,7 @@ def test_a_few_schedules_give_every_check_something_to_compare(monkeypatch) -> N
     monkeypatch.setattr(schedule, "findings", observed)
     monkeypatch.setattr(programs, "_loop", lambda: (reached.update(["loop"]), loop()))
     options = Options(**CROWD, signal=0.4, snapshots=2, migrations=1, reshard=True)
-    options = replace(options, retention_ms=1_000)
+    options = replace(options, retention_ms=1_000, shards=2)
     expected = {"transactions", "refusals", "snapshots", "keys", "restarts", "clock", "purged"}
     expected |= {"event accepted", "migration", "reshard", "relayed", "loop"}
     for seed in range(90):
