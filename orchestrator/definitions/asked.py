@@ -276,7 +276,7 @@ class Asked:
     ) -> FlowStep:
         step = self._numbered(target[:3], self._encoded(target, request), name, retry, site)
         if type(request) is (model := target.request.model) or Box in model.__mro__:
-            step.marks = marks_of(model)  # type: ignore[arg-type]  # a class is hashable
+            step.marks = marks_of(model)
         if self.is_replaying:
             step.given = request
         return step
