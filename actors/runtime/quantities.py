@@ -53,6 +53,11 @@ class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reas
             self._lock()
         return self._value
 
+    @cached_property
+    def args(self) -> tuple[Any, ...]:  # type: ignore[override]  # it can still be assigned
+        """The key, `needed`, `value` and `held`. Like `value`, this attribute reads the key."""
+        return self.key, self.needed, self.value, self.held
+
     def __reduce__(self) -> tuple[type[Self], tuple[str, int, int, int]]:
         return type(self), (self.key, self.needed, self.value, self.held)
 

@@ -4,6 +4,7 @@ import pytest
 
 from raytx import Refused, State, TooLittle
 from raytx.actors.runtime.locking.changes import decided_writes
+from raytx.actors.runtime.quantities import with_lock
 from raytx.actors.runtime.state import decode_value
 from raytx.orchestrator.wire.messages import Caution, Committing, first_execution
 from raytx.testing import ServiceBench
@@ -219,3 +220,10 @@ def test_a_query_lists_the_holds_and_a_step_cannot():
     assert seen.values == [[*takes, ["seat", 1, "b"]], takes, 3]
     with pytest.raises(RuntimeError, match="only in a query"):
         bench.prepare("c", "run", {"lines": ["holds"]})
+
+
+def test_the_args_of_too_little_include_the_value_and_so_read_the_key():
+    reads = []
+    error = with_lock(TooLittle("tea", 2, 4, 3), lambda: reads.append("tea"))
+    assert ("4" in f"{error} {error!r}", reads) == (False, [])
+    assert (error.args, reads) == (("tea", 2, 4, 3), ["tea"])
