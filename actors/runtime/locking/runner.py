@@ -183,7 +183,8 @@ class SerializableRunner(BatchRunner):
         self.contests, self._touched = Contests(self.locks), {}
         self._holds, self._continuing = StoredHolds(self.locks, self._store), []
         for entry in self.locks.entries.values():
-            entry.works = [_work_of(lock) for lock in entry.current_rows()]
+            held = self.locks.holds.executions.get(entry.transaction, 0)
+            entry.works = [_work_of(lock, held) for lock in entry.current_rows()]
 
     def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
         locks, add, has_prepares = self.locks, self._outcomes.append, False
@@ -675,7 +676,7 @@ def lock_row(
     return lock
 
 
-def _work_of(lock: LockRow) -> Work:
+def _work_of(lock: LockRow, held: int) -> Work:
     """Rebuild the prepare of a stored lock row. Its sender is unknown, so it gets no reply."""
     row = lock.row
     command = Command(
@@ -688,6 +689,7 @@ def _work_of(lock: LockRow) -> Work:
         row.request,
         execution=lock.execution,
         position=lock.position,
+        held=held,
     )
     return Work(command, "", answer=None)
 

@@ -57,3 +57,12 @@ def test_a_hold_that_an_earlier_release_stored_in_one_row_loses_no_part(rig, mon
     statuses(rig, resume(1, 4, 3), commit(1, "(resume)", 4))
     assert rig.state == {"q": 321}
     rig.assert_nothing_held()
+
+
+def test_a_resume_that_was_loaded_from_the_store_can_run_again(rig):
+    hold(rig, 1, "give q 1")
+    statuses(rig, resume(1), prepare(2, "put a 1"))
+    rig.restart()
+    step = prepare(1, "get a", step="t", execution=2, held=1, position=1)
+    assert set(statuses(rig, step)) == {"WORKING"}
+    assert statuses(rig, commit(2)) == ["ACK", "YES", "YES"]
