@@ -2,7 +2,7 @@
 
 import pytest
 
-from unit.actors.runtime.locking.locking_rig import rig_with
+from unit.actors.runtime.locking.locking_rig import chained, rig_with
 from unit.actors.runtime.locking.locking_stories import hold, release, resume, statuses, undo
 from unit.actors.scripted_services import commit, prepare, rollback, txn
 
@@ -174,3 +174,10 @@ def test_a_hold_is_what_the_flow_may_yet_remove(first, second, unsettled, held):
         rig.restart()
     statuses(rig, resume(1), commit(1, "(resume)", 2))
     assert "new" not in rig.state
+
+
+def test_the_deletion_of_a_key_that_an_entry_ahead_creates_is_held():
+    rig = rig_with("put q 1")
+    rig.send(chained(1, "put new 1"), chained(2, "del new"))
+    rig.send(release(2), commit(1))
+    assert rig.runner.holds().amount("new") == 1

@@ -122,3 +122,21 @@ def test_misuse_fails_the_flow(function, problem):
     bench = run(function)
     assert (bench.said("it"), bench.state("left")) == ("E_FLOW_FAILED", {})
     assert problem in bench.outcomes["it"].message
+
+
+def test_a_call_is_voided_only_once_the_log_says_so():
+    async def function(tx, _):
+        with suppress(KeyError):
+            async with tx.attempt():
+                await step(tx, "provider: charge", name="first")
+                raise KeyError
+        await step(tx, "provider: charge", name="second")
+
+    bench = bench_of(function)
+    bench.holds = lambda command: command.step == "first"
+    bench.submit("it", it=[])
+    bench.is_log_slow = True
+    bench.release()
+    assert finishes(bench) == {}
+    bench.let_log_catch_up()
+    assert finishes(bench) == {"first": Kind.ROLLBACK, "second": Kind.COMMIT}
