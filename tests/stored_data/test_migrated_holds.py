@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext, suppress
+
 import pytest
 
 from raytx import App, DefiniteError, Service
@@ -188,3 +190,41 @@ def test_the_hold_of_an_aborted_flow_blocks_no_migration(data, monkeypatch) -> N
     with start(data, migrating(lambda key, value: {f"{key} ml": value * 200})):
         until(lambda: not lock_rows(data))
     assert state_of(data) == {"tea ml": 2_000}
+
+
+def selling(block: str) -> App:
+    """Return an app whose sale is in no attempt, or in one that is open, failed or succeeded."""
+
+    async def sell(tx, order):
+        with suppress(KeyError):
+            async with nullcontext() if block == "none" else tx.attempt():
+                await tx.step(hall.transact_sell, order)
+                if block == "failed":
+                    raise KeyError
+                if block == "open":
+                    await tx.wait(theatre.paid)
+                    return
+        await tx.wait(theatre.paid)
+
+    return app_with(sell=sell)
+
+
+@only_sqlite
+@pytest.mark.parametrize(
+    ("old", "refused", "problem", "accepted", "left"),
+    [
+        ("none", "open", "cannot be undone", "succeeded", 7),
+        ("failed", "none", "kept the step sell", "failed", 10),
+    ],
+)
+def test_a_deploy_cannot_change_which_held_steps_an_attempt_undoes(
+    data, *, old, refused, problem, accepted, left
+) -> None:
+    with start(data, selling(old)) as client:
+        run(client, "restock", teas=10)
+        asleep(client, "sell", "ann")
+    with pytest.raises(DefiniteError, match=problem), start(data, selling(refused)):
+        pass
+    with start(data, selling(accepted)) as client:
+        assert pay(client, "ann").committed
+    assert state_of(data) == {"tea": left}

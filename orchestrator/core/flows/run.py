@@ -300,8 +300,11 @@ class FlowRun:
     def _replay(self, wall_ms: int) -> Next:
         """Run the function from its first line, with the answers that its locking steps had."""
         locking = {step.name: step for step in self._parts.steps if step.answer is not None}
+        places = {name: place for place, name in enumerate(locking)}
         following = self.restart(wall_ms)
         while isinstance(following, Send) and any(step.name in locking for step in following.steps):
+            # A step that is sent after all follows its siblings at its service, and so in the part.
+            self._parts.steps.sort(key=lambda step: places.get(step.name, len(places)))
             needed = [step for step in following.steps if step.name in self._needed]
             answered, known = [step for step in following.steps if step not in needed], []
             for step in answered:
@@ -396,9 +399,7 @@ class FlowRun:
             stage = self.stages[self._position]
             known = self._unlogged.keys() | self._abandoned if stage.abandoned else ()
             if kept := next((name for name in stage.abandoned if name not in known), None):
-                # The locking steps before a stage may still fail a `gather`.
-                is_early = self._ask is not None and any(step.locking for step in self._ask.steps)
-                if is_early and (stage.part or not stage.only_abandons):
+                if self._may_yet_abandon(stage):
                     return None
                 return self._mismatch(f"kept the step {kept}", None, "has rolled it back")
             for name in stage.abandoned:
@@ -408,6 +409,15 @@ class FlowRun:
                 break
             self._position += 1
         return None
+
+    def _may_yet_abandon(self, stage: Staged) -> bool:
+        """Whether the function awaits something that precedes a stage, and may fail a block."""
+        if (ask := self._ask) is None:
+            return False
+        if ask.wait is not None:
+            return bool(self._inbox and self._inbox.logged_before(stage.number))
+        is_locking = any(step.locking for step in ask.steps)
+        return is_locking and bool(stage.part or not stage.only_abandons)
 
     def _follow(self, wall_ms: int) -> Next | None:
         """Handle the function's latest await, or its return."""
@@ -441,6 +451,8 @@ class FlowRun:
         parts = self._parts
         if self._position <= parts.last_stage:
             return self._replay_part(locking, wall_ms) if locking else self._stage(steps, wall_ms)
+        if parts.last_stage >= 0 and (failure := self._check_undone()):
+            return failure
         must_undo = self._asked.undone and parts.to_undo(self._asked.undone)
         if self._asked.undone and parts.must_release(self._asked.undone):
             return self._begin_part(wall_ms) if must_undo else self._end_part(wall_ms)
@@ -467,6 +479,11 @@ class FlowRun:
         if self.is_replaying:
             return self._mismatch("asked for a further locking step", None)
         return self._log_only(wall_ms)
+
+    def _check_undone(self) -> Fail | None:
+        """Fail if new code relies on a step that a logged part has undone."""
+        name = self._parts.wrongly_undone(self._asked.undone)
+        return self._mismatch(f"kept the step {name}", None, "has undone it") if name else None
 
     def _check_unsettled(self, steps: list[FlowStep]) -> Fail | None:
         """Fail if new code would undo a step for which the hold no longer keeps anything back."""
@@ -563,7 +580,8 @@ class FlowRun:
             return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
         woken = self._wakes.get(number)
         if woken is None:
-            return self._check_unsettled(self._asked.revocable()) or Sleep(self.stages[number])
+            failure = self._check_undone() or self._check_unsettled(self._asked.revocable())
+            return failure or Sleep(self.stages[number])
         self._position += 1
         self._asked.now_ms = woken.at_ms
         # The limit on events already bounds the waits that end by receiving one.
@@ -677,8 +695,8 @@ class FlowRun:
             return _fault("this call was never awaited: write await before it", site)
         if self.is_replaying or (self._inbox and self._inbox.logged_before(self._position)):
             return self._mismatch("returned", None)
-        if parts.last_stage >= 0 and (name := parts.wrongly_undone(asked.undone)):
-            return self._mismatch(f"kept the step {name}", None, "has undone it")
+        if parts.last_stage >= 0 and (failure := self._check_undone()):
+            return failure
         if parts.must_resume or (asked.undone and parts.to_undo(asked.undone)):
             return self._begin_part(wall_ms)
         return self._commit(self._value)

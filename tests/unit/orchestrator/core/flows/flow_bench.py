@@ -20,6 +20,7 @@ from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
 from raytx.orchestrator.wire.messages import (
+    BUILT_IN,
     ActKind,
     ActRequest,
     Command,
@@ -269,7 +270,7 @@ class FlowBench:
 def _serve(command: Command) -> Reply:
     if command.kind is not Kind.PREPARE:
         return _reply(command, Status.ACK)
-    if decode_plain(command.request)["n"] < 0:
+    if command.operation not in BUILT_IN and decode_plain(command.request)["n"] < 0:
         return _reply(command, Status.NO, code="NEGATIVE")
     return _reply(command, Status.YES, result=command.request)
 

@@ -21,9 +21,17 @@ from raytx import (
     WaitTimeout,
 )
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.core.flows.parts import identity_of, logged_step_of
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Send, Sleep
 from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, StepAnswer, Woken
+from raytx.orchestrator.wire.records import (
+    UNANSWERED,
+    Begun,
+    FlowRecords,
+    Signalled,
+    StepAnswer,
+    Woken,
+)
 
 ID = "0" * 32
 BEGAN_MS, NOW_MS = 1_000, 2_000
@@ -400,3 +408,24 @@ def test_an_invalid_event_names_the_wrong_field():
         approval.encode({"n": "many"})
     with pytest.raises(DefiniteError, match=r"E_UNKNOWN_EVENT.*it has approval"):
         flow_of(returns_at_once).event_named("aproval")
+
+
+def test_a_part_lists_its_steps_in_the_order_in_which_they_were_sent():
+    async def branch(tx):
+        await add(tx, 2)
+        await tx.step(stock.prepare_take, Number(n=1))
+        await add(tx, 3)
+
+    async def function(tx, _):
+        await tx.gather(add(tx), branch(tx))
+
+    run = run_of(function)
+    late = logged_step_of(run.start(BEGAN_MS).steps[0])
+    run.left_out[identity_of(late)] = StepAnswer(late.name, code=UNANSWERED, is_left_out=True)
+    send, sent = run.restart(BEGAN_MS), []
+    while send.steps:
+        sent += [step.name for step in send.steps if step.locking]
+        send = answer(run, send, 1)
+    run.close()
+    # The service would take any step before the first unsettled one as final.
+    assert (sent, send.record.part.unsettled) == (["add.2", "add"], ("add.2",))
