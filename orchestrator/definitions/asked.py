@@ -162,7 +162,8 @@ class Asked:
         self.parks_on_fault = False
         self.has_branch_contexts = True
         self._counts: dict[str, int] = {}
-        self._starts: dict[str, int] = {}
+        # The places in `performs` of the starts with each key.
+        self._starts: dict[str, list[int]] = {}
         self.limit, self._misuses = limit, 0
 
     def checked(self) -> Asked:
@@ -282,16 +283,19 @@ class Asked:
         return step
 
     def count_start(self, key: str) -> int:
-        """Count a start, and return how many earlier ones had the same key."""
-        earlier = self._starts.get(key, 0)
-        self._starts[key] = earlier + 1
-        return earlier
+        """Count the earlier starts with a key, except those that a block has dropped.
+
+        A flow that is repeated after a restore may need a different number of attempts.
+        """
+        return sum(not self.performs[place].abandoned for place in self._starts.get(key, ()))
 
     def send(self, request: StartStep | SignalStep, site: CallSite) -> None:
         """Add a step that raytx itself performs after the commit."""
         operation = "start" if isinstance(request, StartStep) else "signal"
         target = OWN_SERVICE, operation, "perform"
         self.performs.append(self._numbered(target, encode(request), None, FINISH_RETRY, site))
+        if isinstance(request, StartStep):
+            self._starts.setdefault(request.key, []).append(len(self.performs) - 1)
 
     def _numbered(
         self,

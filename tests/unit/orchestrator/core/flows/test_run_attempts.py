@@ -56,3 +56,23 @@ def test_a_flow_whose_attempt_was_added_or_removed_is_parked_before_its_next_ste
     bench.restart(declining(has_attempt=had_attempt))
     bench.act(ActKind.RETRY)
     assert "ship" in bench.steps(Kind.COMMIT)
+
+
+def test_a_failed_attempt_does_not_change_the_identity_of_a_later_start():
+    """After a restore, another attempt may succeed, and its child must not pay a second time."""
+
+    async def function(tx, failures):
+        for number in range(failures.n + 1):
+            with suppress(Abort):
+                async with tx.attempt():
+                    tx.start("order", {"n": 0}, key="payout")
+                    if number < failures.n:
+                        raise Abort("DECLINED")
+
+    def start_after(failures):
+        bench = FlowBench(function)
+        bench.submit(n=failures)
+        (start,) = bench.stored().decided.flow.performs
+        return start.request
+
+    assert start_after(2) == start_after(0)
