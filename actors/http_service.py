@@ -30,7 +30,7 @@ from raytx.orchestrator.rpc.http_connections import (
     configured_proxy,
     is_http_url,
 )
-from raytx.orchestrator.values.boxes import model_for
+from raytx.orchestrator.values.boxes import boxed, model_for
 from raytx.orchestrator.values.codec import describe, field_name, parts_of
 from raytx.orchestrator.values.json_documents import json_form, read_model
 
@@ -150,7 +150,10 @@ class _Participant:
             return found
         content = found.get("result")
         try:
-            read = read_model(result, {} if content is None else content)
+            # A missing result is None if the type allows that, and otherwise an empty object.
+            if content is None and boxed(result, None) is None:
+                content = {}
+            read = read_model(result, content)
             if message.endswith(".prepare"):
                 # Check that the result can be encoded, because the commit or rollback must send the
                 # result back to the service.

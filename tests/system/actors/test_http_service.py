@@ -287,8 +287,8 @@ async def test_requests_are_signed_and_the_secret_is_never_shown(
             {"operations": ["Award"]},
             "`operations` contains the invalid name 'Award': use at most 64",
         ),
-        (URL, {"operations": {"award": Award}}, r"two pydantic models for 'award': \(request, res"),
-        (URL, {"operations": {"award": (Award, dict)}}, "two pydantic models for 'award'"),
+        (URL, {"operations": {"award": Award}}, r"types .* for 'award': \(request, res"),
+        (URL, {"operations": {"award": (Award, 5)}}, "two types .* for 'award'"),
         (URL, {"after_commit": ["award"]}, "`operations` and `after_commit` both contain 'award'"),
     ],
 )
@@ -443,3 +443,10 @@ async def test_half_a_surrogate_pair_in_a_refusal_can_be_stored() -> None:
         assert (await ask(award(server.url), Kind.PREPARE)).message.encode().startswith(b"cut ")
         with pytest.raises(IndefiniteError, match="without a valid code"):
             await ask(award(server.url), Kind.PREPARE)
+
+
+@pytest.mark.parametrize("kind", [None, int | None, dict[str, int] | None])
+async def test_a_null_result_is_none_if_its_type_allows_that(kind) -> None:
+    async with served(yes()) as server:
+        service = HttpService("loyalty", server.url, operations={"award": (JsonObject, kind)})
+        assert (await ask(service, Kind.PREPARE)).root is None
