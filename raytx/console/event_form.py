@@ -1,6 +1,7 @@
 """The form that sends an event to a flow.
 
-A model whose fields are all scalars gets one input per field. Any other model is entered as JSON.
+A model whose fields are all scalars gets one input per field. So does such a dataclass, and a
+scalar gets a single input. Anything else is entered as JSON.
 """
 
 import json
@@ -26,6 +27,7 @@ from raytx.orchestrator.errors import (
     invalid_input,
 )
 from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.boxes import Box, boxed
 from raytx.orchestrator.values.codec import describe
 from raytx.orchestrator.values.json_documents import read_document, read_model
 from raytx.orchestrator.values.redaction import is_secret_name, redact
@@ -65,6 +67,8 @@ class Field(NamedTuple):
     may_be_empty: bool
     is_required: bool
     has_default: bool
+    # Whether the input is the whole body, and not one of its members.
+    is_body: bool = False
 
     def read(self, text: str) -> dict[str, Any]:
         """Return this field's entry for the event body; empty for an untouched or blank input."""
@@ -92,7 +96,7 @@ def event_page(site: Site, request: Request) -> Response:
     stage = _stage_of(records, event, values.get("stage", "") if is_sent else None)
     wait = None if stage is None else records.stages[stage].wait
     schema = _schema_of(event.body_model)
-    fields, status, errors = fields_of(schema), 200, dict[str, str]()
+    fields, status, errors = _inputs(event, schema), 200, dict[str, str]()
     if is_sent:
         status, errors = _send(site, request, event, fields, wait)
         if not errors:
@@ -116,7 +120,7 @@ def event_page(site: Site, request: Request) -> Response:
 
 def fields_of(schema: Schema) -> list[Field] | None:
     """Return the inputs for a model's JSON schema, or None if the model is not flat."""
-    if schema.get("type") != "object" or schema.get("additionalProperties"):
+    if "properties" not in schema or schema.get("additionalProperties"):
         return None
     required = schema.get("required", ())
     fields = [
@@ -124,6 +128,18 @@ def fields_of(schema: Schema) -> list[Field] | None:
         for name, part in schema.get("properties", {}).items()
     ]
     return list(filter(None, fields)) if all(fields) else None
+
+
+def _inputs(event: Event[Any], schema: Schema) -> list[Field] | None:
+    """Return the inputs for an event of any type, or None if it must be entered as JSON."""
+    if not issubclass(event.body_model, Box):
+        return fields_of(schema)
+    options = _options(schema, schema)
+    if field := _field(event.name, {}, options, is_required=True):
+        return [field._replace(is_body=True)]
+    if len(options) > 1:
+        return None
+    return [] if options[0].get("type") == "null" else fields_of({**schema, **options[0]})
 
 
 def _event_of(site: Site, stored: StoredTransaction, name: str) -> Event[Any]:
@@ -171,7 +187,8 @@ def _send(
         document = _document(fields, form)
         if fields is None and (typo := typo_in_event(event.body_model, document)):
             return 400, {WHOLE: redact(typo.text)}
-        body = read_model(event.body_model, document)
+        nothing = boxed(event.body_model, None) if fields == [] else None
+        body = nothing or read_model(event.body_model, document)
     except ValidationError as error:
         return 400, _errors_by_field(error, fields or [])
     except Exception as error:  # noqa: BLE001 - invalid JSON, or anything from a user's validator
@@ -194,7 +211,8 @@ def _document(fields: list[Field] | None, form: Mapping[str, str]) -> Any:
     if fields is None:
         return read_document(form.get("body", "").encode())
     entries = (one.read(form.get(PREFIX + one.name, "")) for one in fields)
-    return {name: value for entry in entries for name, value in entry.items()}
+    members = {name: value for entry in entries for name, value in entry.items()}
+    return members.get(fields[0].name) if fields and fields[0].is_body else members
 
 
 def _errors_by_field(error: ValidationError, fields: list[Field]) -> dict[str, str]:

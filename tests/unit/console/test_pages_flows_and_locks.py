@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import html
 import re
+from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from typing import Any, Literal
@@ -12,6 +13,8 @@ import msgspec
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, RootModel, SecretStr, create_model
 
+from raytx import Event
+from raytx.console import event_form
 from raytx.console.event_form import fields_of
 from raytx.console.security import Access
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
@@ -336,3 +339,28 @@ def test_an_untouched_field_keeps_its_default_and_stays_unset():
     assert inputs["urgent"].choices["null"] == "None"
     changed = inputs["urgent"].read("null") | inputs["copies"].read("") | inputs["text"].read("")
     assert changed == {"urgent": None, "copies": None, "text": ""}
+
+
+@dataclass
+class Parcel:
+    grams: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "typed", "body"),
+    [
+        (bool, {"approval": "false"}, False),
+        (str | None, {"approval": ""}, None),
+        (Decimal, {"approval": "1.10"}, Decimal("1.10")),
+        (SecretStr, {"approval": "canary"}, SecretStr("canary")),
+        (Parcel, {"grams": "2"}, Parcel(2)),
+        (None, {}, None),
+    ],
+)
+def test_an_event_of_a_plain_type_gets_inputs(site, monkeypatch, kind, typed, body):
+    monkeypatch.setattr(event_form, "_event_of", lambda *_: Event("approval", kind))
+    page = read(site, f"/transactions/{SLEEPING}/events/approval")
+    assert set(re.findall(r'name="field\.(\w+)"', page)) == set(typed)
+    assert ('type="password"' in page) == (kind is SecretStr)
+    send(site, SLEEPING, "approval", typed)
+    assert [one[2].root for one in site.link.signals] == [body]
