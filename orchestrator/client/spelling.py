@@ -7,6 +7,7 @@ many such members.
 
 import difflib
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import is_dataclass
 from functools import cache
 from itertools import islice
 from typing import Any, NamedTuple
@@ -16,7 +17,10 @@ from pydantic.fields import FieldInfo
 
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.values.boxes import Box
 from raytx.orchestrator.values.codec import encoded_reader, field_name
+from raytx.orchestrator.values.comparison import fields_of
+from raytx.orchestrator.values.schemas import nodes, schema_of
 
 # A name counts as a misspelling of another name if their `difflib` ratio is at least this high.
 _SIMILAR = 0.8
@@ -24,6 +28,8 @@ _SIMILAR = 0.8
 _COMPARED_MAX = 1_000
 
 Location = Sequence[int | str]
+# For each dataclass and TypedDict in a plain type, the spellings of each of its fields.
+Records = Sequence[dict[str, list[str]]]
 
 
 class Typo(NamedTuple):
@@ -53,7 +59,7 @@ def typo_in_event(model: type[BaseModel], body: Any) -> Typo | None:
         return hint(error, body)
     except Exception:  # noqa: BLE001 - from the app's validators; `Event.encode` reports it
         return None
-    return next(_dropped(value, body, []), None)
+    return next(_dropped(value, body, [], _records(model)), None)
 
 
 def near_misses(
@@ -97,30 +103,65 @@ def _at(value: Any, path: list[int | str]) -> Any:
     return value
 
 
-def _dropped(value: Any, given: Any, path: Location) -> Iterator[Typo]:
+def _dropped(value: Any, given: Any, path: Location, records: Records) -> Iterator[Typo]:
     """Describe the misspelt members that validation has dropped from a JSON value."""
     if isinstance(value, RootModel):
-        yield from _dropped(value.root, given, path)
+        yield from _dropped(value.root, given, path, records)
     elif isinstance(value, BaseModel) and isinstance(given, dict):
-        yield from _dropped_by_model(value, given, path)
+        yield from _dropped_by_model(value, given, path, records)
+    elif records and is_dataclass(value):
+        yield from _dropped(fields_of(value), given, path, records)
     elif isinstance(value, dict) and isinstance(given, dict):
+        yield from _dropped_by_record(value, given, path, records)
         for key, item in value.items():
-            yield from _dropped(item, given.get(str(key)), [*path, str(key)])
+            yield from _dropped(item, given.get(str(key)), [*path, str(key)], records)
     elif isinstance(value, list | tuple) and isinstance(given, list):
         for index, (item, member) in enumerate(zip(value, given, strict=False)):
-            yield from _dropped(item, member, [*path, index])
+            yield from _dropped(item, member, [*path, index], records)
 
 
-def _dropped_by_model(value: BaseModel, given: dict[str, Any], path: Location) -> Iterator[Typo]:
+def _dropped_by_model(
+    value: BaseModel, given: dict[str, Any], path: Location, records: Records
+) -> Iterator[Typo]:
     model, unset = type(value), []
     for name, field in model.model_fields.items():
         spellings = _spellings(name, field)
         if written := next((one for one in spellings if one in given), None):
-            yield from _dropped(getattr(value, name), given[written], [*path, written])
+            yield from _dropped(getattr(value, name), given[written], [*path, written], records)
         elif name not in value.model_fields_set:
             unset.append(spellings[0])
     if model.model_config.get("extra") != "allow":
         yield from (correction(path, *one) for one in near_misses(model, given, unset, _SIMILAR))
+
+
+def _dropped_by_record(
+    kept: dict[Any, Any], given: dict[str, Any], path: Location, records: Records
+) -> Iterator[Typo]:
+    # A TypedDict's value does not know its class, so consider every record that has its fields.
+    fields = [one for record in records if kept.keys() <= record.keys() for one in record.values()]
+    known = {name for spellings in fields for name in spellings}
+    unset = [spellings[0] for spellings in fields if given.keys().isdisjoint(spellings)]
+    for name in islice((name for name in given if name not in known), _COMPARED_MAX):
+        if meant := _near(name, unset, _SIMILAR):
+            yield correction(path, name, meant)
+
+
+@cache
+def _records(model: type[BaseModel]) -> Records:
+    found = []
+    for node in nodes(schema_of(model)) if issubclass(model, Box) else ():
+        if node["type"] == "typed-dict":
+            found.append(node["fields"])
+        elif node["type"] == "dataclass-args":
+            found.append({field["name"]: field for field in node["fields"]})
+    return [{name: [*_aliases(one), name] for name, one in fields.items()} for fields in found]
+
+
+def _aliases(field: dict[str, Any]) -> list[str]:
+    """Return the aliases in a field's core schema, which has a name, a path or several paths."""
+    alias = field.get("validation_alias", [])
+    choices = [alias] if isinstance(alias, str) else alias
+    return [str(one[0] if isinstance(one, list) else one) for one in choices]
 
 
 @cache
