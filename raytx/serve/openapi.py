@@ -26,6 +26,7 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import ITEM_CHARS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.transaction_log.queries import STATES
+from raytx.orchestrator.values.boxes import Box
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.serve import documents
 from raytx.serve.documents import KEY_HEADER
@@ -373,6 +374,11 @@ def _model_schemas(
 
 class _PortableSchema(GenerateJsonSchema):
     """Omits schema features that pydantic accepts but OpenAPI tools reject."""
+
+    def generate_inner(self, schema: Any) -> Json:
+        # Describe a box's content in place, or client generators would define a class named `str`.
+        is_box = schema["type"] == "model" and issubclass(schema["cls"], Box)
+        return super().generate_inner(schema["schema"] if is_box else schema)
 
     def str_schema(self, schema: StringSchema) -> Json:
         found = super().str_schema(schema)

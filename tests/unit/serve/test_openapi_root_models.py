@@ -8,6 +8,8 @@ from jsonschema import Draft202012Validator
 from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, RootModel
 
 from raytx import App, Event, Flow, Service, State, Tx
+from raytx.orchestrator.values.boxes import model_for
+from raytx.serve.openapi import _model_schemas
 from unit.orchestrator.client import market
 from unit.orchestrator.values.type_grammar import CENTS
 from unit.serve.api import caller
@@ -100,3 +102,9 @@ async def test_an_event_accepts_a_root_model_but_not_an_ambiguously_encoded_item
         assert (refused.status_code, refused.json()["field"]) == (400, "item")
     assert (await http.post(f"{SIGNAL}ann%2B%C3%A9%20@shop", json=["a"])).status_code == 202
     assert (await http.get("/v1/transactions?key=k&wait=10")).json()["value"] == ["a"]
+
+
+def test_a_plain_type_is_described_in_place_and_adds_no_component():
+    schemas, components = _model_schemas([model_for(str)], [model_for(list[Order])])
+    assert [one.get("type") for one in schemas.values()] == ["string", "array"]
+    assert list(components) == ["Order"]
