@@ -1,5 +1,7 @@
 """The block that `Tx.attempt` returns."""
 
+from typing import TYPE_CHECKING
+
 from raytx.orchestrator.definitions.asked import Asked, FlowStep
 
 
@@ -20,3 +22,11 @@ class Attempt:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         assert self._steps is not None
         self._asked.end_attempt(self._steps, has_failed=kind is not None)
+
+    # Hidden from type checkers, so that they still report these mistakes.
+    if not TYPE_CHECKING:
+
+        def __enter__(self, *_: object) -> None:
+            self._asked.checked().refuse("write `async with tx.attempt():` to begin an attempt")
+
+        __exit__ = __await__ = __enter__

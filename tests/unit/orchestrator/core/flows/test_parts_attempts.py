@@ -115,8 +115,14 @@ async def enters_twice(tx, _):
             await step(tx, "left: put a 1")
 
 
+async def omits_async(tx, _):
+    with tx.attempt():
+        await step(tx, "left: put a 1")
+
+
 @pytest.mark.parametrize(
-    ("function", "problem"), [(awaits_too_late, "has failed"), (enters_twice, "only once")]
+    ("function", "problem"),
+    [(awaits_too_late, "has failed"), (enters_twice, "only once"), (omits_async, "`async with")],
 )
 def test_misuse_fails_the_flow(function, problem):
     bench = run(function)
