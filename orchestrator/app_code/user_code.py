@@ -11,6 +11,7 @@ import traceback
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context, ContextVar, copy_context
+from dataclasses import fields, is_dataclass
 from itertools import islice
 from pathlib import Path
 from types import FrameType
@@ -49,6 +50,7 @@ _ROOT = Path(__file__).parents[2]
 _OWN = f"{_ROOT}/"
 # These raytx packages also contain example apps.
 _WITH_APPS = (f"{_OWN}actors/", f"{_OWN}loadgen/")
+_RUNTIME = f"{_OWN}actors/runtime/"
 _STANDARD = tuple(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "platstdlib"))
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 # The installed packages that define an app. The empty name stands for code that is not installed.
@@ -174,8 +176,9 @@ def app_line(steps: traceback.StackSummary, secrets: Iterable[str] = ()) -> str:
     if not steps:
         return ""
     at = steps[_own_step([step.filename for step in steps])]
+    is_example = at.filename.startswith(_WITH_APPS) and not at.filename.startswith(_RUNTIME)
     # The stack has no frame of the app.
-    if _is_raytx(at.filename) and not at.filename.startswith(_WITH_APPS):
+    if _is_raytx(at.filename) and not is_example:
         return ""
     source = f": {clipped(_without(secrets, at.line), SOURCE_CHARS_MAX)}" if at.line else ""
     return f" ({source_file_of(at.filename)}, line {at.lineno}, in {at.name}{source})"
@@ -361,10 +364,15 @@ def _secrets(error: BaseException) -> set[str]:
             found.update(_spellings(value.get_secret_value()))
         elif isinstance(value, BaseModel):
             waiting.extend(vars(value).values())
+        elif is_dataclass(type(value)):
+            # Search these last, because a dataclass may be large or part of a cycle.
+            waiting[:0] = (getattr(value, field.name, None) for field in fields(value))
         elif isinstance(value, dict):
             waiting.extend(value.values())
         elif isinstance(value, (list, tuple)):
             waiting.extend(value)
+        elif isinstance(value, (set, frozenset)):
+            waiting.extend(one for one in islice(value, _VALUES_MAX) if isinstance(one, Secret))
     return found
 
 

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import inspect
 import json
+from dataclasses import dataclass
 from decimal import Decimal
 
 import pytest
@@ -218,3 +219,16 @@ def test_no_secret_is_shown(call):
     for text in (describe_failure(error), traceback_end(error)):
         for secret in (SECRET, SECRET[:6], "raw-key", "letmein", "tok_visa", "4111"):
             assert secret not in text
+
+
+@dataclass(slots=True)
+class Keys:
+    words: frozenset[SecretStr]
+
+
+def test_a_secret_in_a_dataclass_or_a_set_is_hidden():
+    def unlock(keys):
+        raise ValueError([one.get_secret_value() for one in keys.words])
+
+    error = caught(lambda: unlock(Keys(frozenset({SecretStr(SECRET)}))))
+    assert "ValueError: ['[redacted]']" in describe_failure(error)
