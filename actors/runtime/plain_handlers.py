@@ -24,8 +24,9 @@ def adapted(handler: Handler, result: type[BaseModel] | None, *, is_async: bool 
         try:
             return box.model_validate(value)
         except ValidationError as error:
+            got = "None" if value is None else f"a {type(value).__name__}"
             raise TypeError(
-                f"{handler.__name__} returned a {type(value).__name__} that is not a valid "
+                f"{handler.__name__} returned {got}, but its annotation says "
                 f"{box.__name__}: {describe(error)}{location_of(handler)}"
             ) from None
 

@@ -1,8 +1,9 @@
 """The checks and the error of `State.take` and `State.add`, and the items of `State.holds`."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Self
 
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.values.redaction import redact
@@ -13,7 +14,8 @@ KEY_SHOWN_CHARS_MAX: Final = 256
 AMOUNT_MAX: Final = 2**63 - 1
 
 
-class Hold(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Hold:
     """What one waiting flow has reserved of one key.
 
     Attributes:

@@ -426,7 +426,9 @@ class _Text:
         if error.pos == self._at:
             found = self._text[self._at :].partition("\n")[0][:_SHOWN_CHARS]
             return _invalid_json(
-                line, f"not JSON: expected an object {{...}} or a list [...], found {found!r}"
+                line,
+                "not JSON: expected an object {...}, a list [...] or text in double quotes, "
+                f"found {found!r}",
             )
         if error.pos >= len(self._text):
             return _invalid_json(

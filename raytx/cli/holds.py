@@ -1,6 +1,7 @@
 """`raytx holds`: which waiting flows hold which keys."""
 
 from contextlib import closing
+from dataclasses import asdict, replace
 from typing import Annotated
 
 import typer
@@ -38,9 +39,9 @@ def holds(
         found = stored_holds(store).listed(prefix)
     if len(found) > limit:
         print_note(f"showing {limit:,} of {len(found):,}: give a longer prefix or a higher --limit")
-    shown = [one._replace(key=redact(one.key)) for one in found[:limit]]
+    shown = [replace(one, key=redact(one.key)) for one in found[:limit]]
     rows = [(one.key, f"{one.amount:,}", one.transaction) for one in shown]
     text = make_table("key", "amount", "transaction", rows=rows) if rows else "no matching holds"
     print_result(
-        {"holds": [one._asdict() for one in shown], "total": len(found)}, text, as_json=as_json
+        {"holds": [asdict(one) for one in shown], "total": len(found)}, text, as_json=as_json
     )

@@ -140,7 +140,7 @@ class ServiceBench:
             self.commit(transaction, operation)
         return result
 
-    def query(self, name: str, request: Any) -> Any:
+    def query(self, name: str, request: Any = None) -> Any:
         """Run a query, which sees the committed state and the holds of prepared operations.
 
         Args:
@@ -431,7 +431,7 @@ class SqlServiceBench(ServiceBench):
         self._transaction.rollback()
         self.db.close()
 
-    def query(self, name: str, request: Any) -> Any:
+    def query(self, name: str, request: Any = None) -> Any:
         """See `ServiceBench`; a query that writes raises psycopg's error."""
         query = find_query(self.service.bound_queries, self.service.name, name)
         return self._read(query.ask, query.read_request(_encoded(request)))[0]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import astuple
 from typing import Any
 
 import msgspec
@@ -44,7 +45,7 @@ def run_script(state: State, script: Script) -> Seen | Refused:  # noqa: C901, P
                 except TooLittle as short:
                     seen.append(short.value)
             case ["holds", *prefix]:
-                seen.append([list(hold) for hold in state.holds(*prefix)])
+                seen.append([list(astuple(hold)) for hold in state.holds(*prefix)])
             case ["give", key, amount]:
                 state.add(key, int(amount))
             case ["held", key]:

@@ -11,7 +11,8 @@ import pytest
 from pydantic import AfterValidator, BaseModel, PositiveInt
 from typing_extensions import TypeAliasType
 
-from raytx import DefiniteError, Event, Refused, SerializableService
+from raytx import DefiniteError, Event, Hold, Refused, SerializableService
+from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.testing import ServiceBench
 
 
@@ -106,3 +107,30 @@ def test_a_type_that_pydantic_does_not_know_is_refused():
     for wrong in (Socket, "bool", 1):
         with pytest.raises(DefiniteError, match="`model` must be a type"):
             Event("news", wrong)
+
+
+def test_a_forgotten_return_names_only_the_handlers_line():
+    with pytest.raises(TypeError) as caught:
+        bench_of(str, lambda _: None).done("t", "echo", "a")
+    # In a deployment, no frame of the app calls the handler.
+    text = describe_failure(caught.value.with_traceback(caught.tb.tb_next))
+    assert "transact_echo returned None, but its annotation says str" in text
+    assert text.endswith(", transact_echo)")
+
+
+def test_a_query_may_take_nothing_and_answer_with_holds():
+    class Fleet(SerializableService):
+        name = "fleet"
+
+        def transact_rent(self, state, request: str) -> None:
+            state.take(request, 2, floor=-5)
+
+        def query_holds(self, state, request: None) -> list[Hold]:
+            return state.holds()
+
+    bench = ServiceBench(Fleet())
+    bench.prepare("t", "rent", "tent")
+    bench.hold("t")
+    holds, model = bench.query("holds"), bench.service.bound_queries["holds"].answer
+    expected = {"key": "tent", "amount": 2, "transaction": holds[0].transaction}
+    assert model(holds).model_dump(mode="json") == [expected]

@@ -87,7 +87,13 @@ def test_line_numbers_match_those_of_an_editor():
         ('{"a": "x', "column 7: a string has no closing quote"),
         ("{'a': 1}", "a name in double quotes"),
         ('{"a": True}', "column 7: expected a value"),
-        ("a;b\n1;2", "line 1: not JSON: expected an object {...} or a list [...], found 'a;b'"),
+        (
+            "a;b\n1;2",
+            (
+                "line 1: not JSON: expected an object {...}, a list [...] or text in double "
+                "quotes, found 'a;b'"
+            ),
+        ),
         (
             '{"a": 1}\n{"b": {"price": [1, NaN]}}',
             "line 2: b.price.1: NaN is not a JSON number: write null",
