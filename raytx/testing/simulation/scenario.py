@@ -142,7 +142,7 @@ class Scenario:
     def signalled(
         self,
         event: str | Event[Any],
-        body: Any,
+        body: Any = None,
         *,
         key: str = "",
         item: str = "",
