@@ -466,7 +466,9 @@ class GeneratedWorkload(Workload):
             ErrorCode.BUILDER_FAILED,
             ErrorCode.REPLAY,
         )
-        return (text for text in errors if any(sign in text for sign in signs))
+        # A wrong release is meant to fail its replays.
+        own = (text for text in errors if "aborted with CHANGED (" not in text)
+        return (text for text in own if any(sign in text for sign in signs))
 
 
 def _extreme(options: Options, rng: SeededRandom) -> Options:

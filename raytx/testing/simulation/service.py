@@ -25,6 +25,7 @@ from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
+from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.vote_rows import read_votes
 from raytx.orchestrator.wire.ids import began_ms_of, partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
@@ -197,6 +198,11 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
     def _check_redone(self) -> None:
         """Check that queries will see every commit that a predecessor has reported as applied."""
         stores, retention = self.cluster.stores, self.actor._store.retention  # noqa: SLF001
+        try:
+            self.actor._store.tables.confirm()  # noqa: SLF001
+        except SupersededError:
+            # A successor may have redone the commits first. This process answers no query.
+            return
         for txn, step in self._applied_before:
             if self._has_row(txn, step):
                 continue
