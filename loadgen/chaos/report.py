@@ -14,7 +14,7 @@ from rich.table import Table
 from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, OUTSIDE, TOTAL, FaultKind
 from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.recovery_times import InjectedFault
-from raytx.loadgen.checker.report import verdict
+from raytx.loadgen.checker.report import Invariant, verdict
 
 TERMINAL_S_MAX = 10.0
 
@@ -80,7 +80,7 @@ class ChaosReport:
         found = list(self.failures)
         for name, check in self.checks.items():
             if not check.ok:
-                found.append(f"{name}: {check.to_json().get('violations')} violations")
+                found.append(f"{name}: {_what_failed(check.to_json())}")
         if self.terminal_s is None:
             found.append("transactions were still open long after the last fault")
         elif self.terminal_s > self.terminal_s_max:
@@ -304,3 +304,11 @@ class ChaosView:
             ended = f"{outcomes['COMMITTED']:,} committed, {outcomes['ABORTED']:,} aborted"
             lines.append(f"orders: {ended}, {in_flight:,} in flight")
         return Group(table, *lines)
+
+
+def _what_failed(result: Mapping[str, Any]) -> str:
+    """Tell a broken guarantee from a run that a slow machine has left too small."""
+    count, worst = result["violations"], result.get("worst") or result.get("worst_violation")
+    if result.get("by_invariant", {}).get(Invariant.ENOUGH) == count:
+        return f"no guarantee was broken, but the run tested too little ({worst}): raise --minutes"
+    return f"{count} violations" + (f", such as {worst}" if worst else "")

@@ -19,11 +19,11 @@ from raytx.orchestrator.wire.ids import partition_of_key
 
 
 class Checking:
-    def __init__(self, ok=True):
-        self.ok = ok
+    def __init__(self, ok=True, **details):
+        self.ok, self.details = ok, details
 
     def to_json(self):
-        return {"violations": 0 if self.ok else 3}
+        return {"violations": 0 if self.ok else 3, **self.details}
 
 
 def fault(kind=FaultKind.KILL, actor="log", took_ms=500.0, **more):
@@ -71,6 +71,11 @@ def test_the_time_allowed_to_finish_includes_the_wait_for_an_unknown_effect():
     ("change", "why"),
     [
         ({"checks": {"offline audit": Checking(ok=False)}}, "offline audit: 3 violations"),
+        ({"checks": {"history": Checking(ok=False, by_invariant={"N": 3})}}, "tested too little"),
+        (
+            {"checks": {"history": Checking(ok=False, by_invariant={"N": 2}, worst="A half")}},
+            "3 violations, such as A half",
+        ),
         ({"terminal_s": None}, "still open"),
         ({"terminal_s": 10.1}, "10.1 s after the last fault"),
         ({"faults": [*GOOD.faults, fault(took_ms=None)]}, "no outcome followed"),
