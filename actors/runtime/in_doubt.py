@@ -1,6 +1,8 @@
 """Tracks steps that have been prepared for too long, and schedules their inquiries, without I/O."""
 
 from collections.abc import Collection, Iterable
+from heapq import nsmallest
+from itertools import islice
 
 from raytx.actors.runtime.ledger import Key
 from raytx.orchestrator.retry import RetryPolicy
@@ -88,12 +90,11 @@ class InDoubtTracker:
         self._asked.pop(key, None)
 
     def due(self, now_ms: int, keys_max: int) -> list[Key]:
-        """Return up to `keys_max` steps that are due, and reschedule each with backoff."""
-        due = [key for key, (_, due_ms) in self._asked.items() if due_ms <= now_ms][:keys_max]
-        for key, due_ms in self._waiting.items():
-            if due_ms > now_ms or len(due) >= keys_max:
-                break
-            due.append(key)
+        """Return up to `keys_max` due steps, longest due first, and reschedule each one."""
+        repeats = ((key, due_ms) for key, (_, due_ms) in self._asked.items())
+        candidates = (*repeats, *islice(self._waiting.items(), keys_max))
+        since_ms = {key: due_ms for key, due_ms in candidates if due_ms <= now_ms}
+        due = nsmallest(keys_max, since_ms, key=since_ms.__getitem__)
         for key in due:
             self._waiting.pop(key, None)
             times = self._asked.get(key, (0, 0))[0] + 1

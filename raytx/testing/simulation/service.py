@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, cast
 
 from pydantic import BaseModel
 
+from raytx.actors.runtime import inquirer
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, CallThread
 from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
@@ -69,6 +70,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         # The prepared steps that the service has not asked about, with the time of the last reply
         # for each step.
         self._held: dict[tuple[str, str], int] = {}
+        self._tracked_max = 0
         # For each partition whose shard has failed to answer, the inquiries that were sent since
         # then without looking up its owner.
         self._blind_inquiries: dict[int, int] = {}
@@ -388,9 +390,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 Guarantee.LIVE, f"{self.role} did not answer {name} until it was sent again"
             )
         sender.unanswered[*key, command.kind] = _Unanswered(command, since_ms)
+        self._tracked_max = max(self._tracked_max, len(self.actor._in_doubt))  # noqa: SLF001
         if command.kind in _FINISHERS:
             held_ms = self._silent_ms(self._held.pop(key, now_ms))
             options = self.cluster.options
+            # Each page of inquiries that is ahead of the step may wait for the disk too.
+            held_ms -= self._tracked_max // inquirer.INQUIRIES_MAX * options.slow_disk_ms
             is_asking = any(call.method in _ASKING for call in self.calls)
             if (
                 not is_asking

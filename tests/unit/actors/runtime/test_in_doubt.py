@@ -70,3 +70,10 @@ def test_a_waiting_step_is_in_doubt_only_once_its_shard_falls_silent() -> None:
     assert tracker.in_doubt == 1
     assert tracker.answered(tracker.due(100_000, 10), set()) == keys
     assert tracker.in_doubt == 2
+
+
+def test_repeated_inquiries_do_not_crowd_out_a_first_one() -> None:
+    tracker, old, new = InDoubtTracker(100), ("a" * 32, "pay"), ("b" * 32, "pay")
+    tracker.refresh(old, 0)
+    tracker.refresh(new, 1)
+    assert [tracker.due(now_ms, 1) for now_ms in (200, 2_000)] == [[old], [new]]
