@@ -90,11 +90,13 @@ class InDoubtTracker:
         self._asked.pop(key, None)
 
     def due(self, now_ms: int, keys_max: int) -> list[Key]:
-        """Return up to `keys_max` due steps, longest due first, and reschedule each one."""
+        """Return the `keys_max` steps that have been due longest, and reschedule each one."""
         repeats = ((key, due_ms) for key, (_, due_ms) in self._asked.items())
         candidates = (*repeats, *islice(self._waiting.items(), keys_max))
         since_ms = {key: due_ms for key, due_ms in candidates if due_ms <= now_ms}
-        due = nsmallest(keys_max, since_ms, key=since_ms.__getitem__)
+        due = list(since_ms)
+        if len(due) > keys_max:
+            due = nsmallest(keys_max, due, key=since_ms.__getitem__)
         for key in due:
             self._waiting.pop(key, None)
             times = self._asked.get(key, (0, 0))[0] + 1
