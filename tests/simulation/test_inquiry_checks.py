@@ -21,7 +21,8 @@ def service() -> SimulatedService:
     vars(service).update(
         role="depot",
         cluster=Mock(faulty=False, shards=2, now_ms=10_000, options=Options(in_doubt_after_ms=400)),
-        actor=Mock(_state="serving"),
+        actor=Mock(_state="serving", _in_doubt={}),
+        _tracked_max=0,
         serving=True,
         calls=[],
         continued_ms=0,
