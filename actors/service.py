@@ -48,7 +48,11 @@ __all__ = [
     "TooLittle",
 ]
 
-_KEEP_DATA_ELSEWHERE = ("raytx.actors.sql_service", "raytx.actors.http_service")
+_KEEP_DATA_ELSEWHERE = (
+    "raytx.actors.sql_service",
+    "raytx.actors.http_service",
+    "raytx.actors.database_service",
+)
 
 
 class Service:
@@ -98,7 +102,7 @@ class Service:
     state_migrations: Sequence[StateMigration] = ()
     # These attributes are documented in `Participant`.
     has_own_tables = False
-    is_serializable = False
+    is_serializable = has_own_database = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)

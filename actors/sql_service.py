@@ -2,25 +2,18 @@
 
 # ruff: noqa: PLC0415 - psycopg is an extra
 
-import inspect
-import sys
 from collections.abc import Iterable
-from types import MethodType
 from typing import Any, Final
 
-from raytx.actors.runtime.operation import definition_error
+from raytx.actors.runtime.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Service
-from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import StoreSnapshot
-from raytx.orchestrator.values.annotations import resolved, without_aliases
 
 # If one transaction has more subtransactions than this, PostgreSQL slows down reads in all
 # sessions.
 SUBTRANSACTIONS_MAX: Final = 64
-TIMEOUT_MS_MAX: Final = 3_600_000
-_WITH_CONNECTION: Final = ("prepare_", "commit_", "rollback_", "perform_", "query_")
 
 
 class SqlService(Service):
@@ -58,17 +51,10 @@ class SqlService(Service):
     batch_max: int = SUBTRANSACTIONS_MAX // 2
 
     def __init__(self) -> None:
-        _adapt_to_sqlalchemy(self)
+        adapt_to_sqlalchemy(self)
         super().__init__()
-        for name in ("lock_timeout", "statement_timeout"):
-            if hasattr(self, name):
-                raise definition_error(type(self), name, f"has no unit: write {name}_ms")
-        _check_limit(self, "batch_max", SUBTRANSACTIONS_MAX)
-        _check_limit(self, "statement_timeout_ms", TIMEOUT_MS_MAX)
-        _check_limit(self, "lock_timeout_ms", TIMEOUT_MS_MAX)
-        if self.lock_timeout_ms >= self.statement_timeout_ms:
-            problem = f"must be below statement_timeout_ms; got {self.lock_timeout_ms}"
-            raise definition_error(type(self), "lock_timeout_ms", problem)
+        check_limit(self, "batch_max", SUBTRANSACTIONS_MAX)
+        check_timeouts(self)
 
     def audit(
         self,
@@ -95,48 +81,3 @@ class SqlService(Service):
             return call_on_snapshot(snapshot, lambda db: self.audit(db, rows, purged=purged))
 
         return StoreReader(snapshot, audit)
-
-
-def _adapt_to_sqlalchemy(service: SqlService) -> None:
-    """Replace each method that asks for SQLAlchemy with one that takes a psycopg connection."""
-    if "sqlalchemy" not in sys.modules:
-        return
-    from sqlalchemy import Connection
-    from sqlalchemy.orm import Session
-
-    cls = type(service)
-    for name in [one for one in dir(cls) if one.startswith(_WITH_CONNECTION) or one == "audit"]:
-        method = inspect.getattr_static(cls, name)
-        kind = _class_of_connection(method)
-        if issubclass(kind, Session | Connection):
-            with from_extra("sqlalchemy", "a handler with SQLAlchemy"):
-                from raytx.actors.runtime.sqlalchemy_adapter import with_sqlalchemy
-
-            vars(service)[name] = MethodType(with_sqlalchemy(method, kind), service)
-        elif kind.__module__.startswith("sqlalchemy."):
-            problem = f"cannot receive a {kind.__name__}: use SQLAlchemy's Session or Connection"
-            raise definition_error(cls, name, problem)
-
-
-def _class_of_connection(method: object) -> type:
-    """Return the class that annotates a method's first parameter after `self`, or `object`."""
-    if not inspect.isfunction(method):
-        return object
-    for parameter in list(inspect.signature(method).parameters.values())[1:2]:
-        try:
-            kind = without_aliases(
-                resolved(parameter.annotation, inspect.unwrap(method).__globals__)
-            )
-        except (NameError, TypeError, AttributeError):
-            # If the method is a handler, the service's own checks report the annotation.
-            return object
-        if isinstance(kind, type):
-            return kind
-    return object
-
-
-def _check_limit(service: SqlService, name: str, highest: int) -> None:
-    value: object = getattr(service, name)
-    if type(value) is not int or not 1 <= value <= highest:
-        problem = f"must be a whole number from 1 to {highest}; got {value!r}"
-        raise definition_error(type(service), name, problem)

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from raytx import old_names
 
 if TYPE_CHECKING:
+    from raytx.actors.database_service import DatabaseService, DjangoService
     from raytx.actors.http_service import HttpService
     from raytx.actors.runtime.state_migrations import backward_compatible
     from raytx.actors.service import (
@@ -72,7 +73,9 @@ __all__ = [
     "Changes",
     "Client",
     "Context",
+    "DatabaseService",
     "DefiniteError",
+    "DjangoService",
     "ErrorCode",
     "Event",
     "FaultSettings",
@@ -136,6 +139,7 @@ _LATER = {
         ),
         "raytx.actors.service",
     ),
+    **dict.fromkeys(("DatabaseService", "DjangoService"), "raytx.actors.database_service"),
     "HttpService": "raytx.actors.http_service",
     "SqlService": "raytx.actors.sql_service",
     "backward_compatible": "raytx.actors.runtime.state_migrations",

@@ -30,6 +30,7 @@ from raytx.actors.runtime.migrator import Migrator, migration_record
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.query_server import QueryServer, SnapshotAt, refuse_all
 from raytx.actors.runtime.service_kinds import queries_of, runner_of
 from raytx.actors.runtime.service_parts import ServiceParts
@@ -192,10 +193,9 @@ class ServiceActor(Actor):
             refusals = refuse_all(batch.queries, *self._why_not_serving())
             return [replace(one, is_migrating=self._is_migrating) for one in refusals]
         if self._query_server is None:
-            found = queries_of(self._service, self._store.tables)
             self._query_server = QueryServer(
                 self._spec.name,
-                found,
+                self._queries(),
                 self._store,
                 self._writer,
                 self._runner.quarantine,
@@ -215,6 +215,9 @@ class ServiceActor(Actor):
         view = partial(View, name, self._operations, self._store, position, undo=undo)
         snapshot = SnapshotAt(position, lambda: view(locks=self._runner.locks))
         return await server.answer(batch.queries, snapshot)
+
+    def _queries(self) -> Mapping[str, Query]:
+        return queries_of(self._service, self._store.tables)
 
     async def status(self) -> bytes:
         """Report role, name, pid, node, epoch, state, restarts, detail and metrics, as msgpack.
@@ -297,7 +300,7 @@ class ServiceActor(Actor):
         self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))
         self._make_background_jobs()
         await self._register()
-        await self._redo_commits(held)
+        await self._recover(held)
         await self._open_quarantine()
         self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
         self._watchdog.watch("external calls", thread.progress, lambda: thread.ident)
@@ -357,7 +360,7 @@ class ServiceActor(Actor):
             self._locking = runner
         return first_open_steps(self._store, runner)
 
-    async def _redo_commits(self, held: list[Key]) -> None:
+    async def _recover(self, held: list[Key]) -> None:
         """Apply the commits that may have been reported and then lost; see `unsynced`."""
         redo = await self._owner.redo(self._spec.name, self._store.tables.epoch)
         if self._locking is None:

@@ -163,7 +163,7 @@ class BatchRunner:
         provider: Provider | None = None,
     ) -> None:
         self.fence = Fence(store.epochs())
-        self._service, self._operations, self._store = service, operations, store
+        self._service, self.operations, self._store = service, operations, store
         self._provider = provider
         self.quarantine: Quarantine | None = None
         self.undo: UndoLog | None = None
@@ -250,7 +250,7 @@ class BatchRunner:
 
     def why_no_snapshots(self) -> str:
         """Return why this service cannot take part in snapshots, or "" if it can."""
-        return why_no_snapshots(self._operations)
+        return why_no_snapshots(self.operations)
 
     def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
         """Return those of the given steps that still await a decision, with an inquiry for each."""
@@ -379,7 +379,7 @@ class BatchRunner:
             action is Action.OTHER_REQUEST
             and row is not None
             and row.request != command.request
-            and (operation := self._operations.get(command.operation))
+            and (operation := self.operations.get(command.operation))
             and batch.new_context().run(
                 extends, operation.request_codec, command.request, row.request
             )
@@ -533,7 +533,7 @@ class BatchRunner:
         return batch.acknowledge(command, ledger.finished(prepared, command, batch.now_ms))
 
     def _operation_of(self, row: Row) -> Operation:
-        operation = self._operations.get(row.operation)
+        operation = self.operations.get(row.operation)
         if operation is None or not operation.prepares:
             raise _NoOperationError(
                 f"service {self._service!r} no longer has the operation {row.operation!r}: deploy "
@@ -580,7 +580,7 @@ class BatchRunner:
         return ledger.answer(work.command, status, ErrorCode.DISK_FULL, message)
 
     def _read(self, command: Command, *, accepted: bool) -> tuple[Operation, BaseModel]:
-        operation = self._operations.get(command.operation)
+        operation = self.operations.get(command.operation)
         if operation is None or operation.prepares is not (command.kind is Kind.PREPARE):
             message = (
                 f"service {self._service!r} has no operation {command.operation!r} "
@@ -603,20 +603,7 @@ class BatchRunner:
         return ledger.answer(command, Status.NO, code, message)
 
     def _failed(self, work: Work, error: BaseException) -> Reply:
-        message = describe_failure(error)
-        command = work.command
-        log_event(
-            "handler_failed",
-            level="ERROR",
-            transaction=command.transaction,
-            service=self._service,
-            step=command.step,
-            status=command.kind.name,
-            attempt=command.attempt,
-            code=ErrorCode.SERVICE_ERROR,
-            message=message,
-            traceback=traceback_end(error),
-        )
+        message = log_failure(self._service, work.command, error)
         return ledger.answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
 
     # The method that runs for each action. For actions that are not listed, the reply comes from
@@ -645,6 +632,24 @@ class _NoOperationError(Exception):
 
     The message is retried, because a later deployment may add the operation.
     """
+
+
+def log_failure(service: str, command: Command, error: BaseException) -> str:
+    """Log a handler's exception, and return its description."""
+    message = describe_failure(error)
+    log_event(
+        "handler_failed",
+        level="ERROR",
+        transaction=command.transaction,
+        service=service,
+        step=command.step,
+        status=command.kind.name,
+        attempt=command.attempt,
+        code=ErrorCode.SERVICE_ERROR,
+        message=message,
+        traceback=traceback_end(error),
+    )
+    return message
 
 
 def is_fatal(error: BaseException) -> bool:

@@ -370,11 +370,14 @@ def _bind(service: object, name: str, part: str) -> Operation:
 
 def _locking_operation_names(cls: type, others: Mapping[str, set[str]]) -> list[str]:
     """Find and check the `transact_x` methods; a serializable service has no other handlers."""
+    kind = "SerializableService, where every write takes a lock"
+    if getattr(cls, "has_own_database", False):
+        kind = "DatabaseService, whose steps raytx commits and rolls back"
     for name, parts in others.items():
         raise definition_error(
             cls,
             f"{_first_part(parts)}_{name}",
-            "is not allowed in a SerializableService, where every write takes a lock: "
+            f"is not allowed in a {kind}: "
             f"{_write(f'transact_{name}')}, or move the method to a Service. If the method is not "
             "a handler, rename it",
         )

@@ -1,8 +1,10 @@
 """Loads a service's app and opens its database. The simulator replaces this module's class."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from raytx.actors.runtime.async_calls import CallThread
+from raytx.actors.runtime.databases.jobs import Database
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.quarantine import Quarantine
 from raytx.actors.runtime.service_kinds import operations_of, tables_of
@@ -11,6 +13,7 @@ from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.telemetry.watchdog import Watchdog
 
 
 class ServiceProcess(Process):
@@ -35,6 +38,19 @@ class ServiceProcess(Process):
             DefiniteError: raytx refuses to use the database.
         """
         return Store(tables_of(service, spec))
+
+    def open_database(
+        self,
+        service: Any,
+        store: str,
+        operations: Mapping[str, Operation],
+        watchdog: Watchdog,
+        failed: Callable[[BaseException], None],
+    ) -> Database:
+        """Return the database of a `DatabaseService`, whose store has this uuid."""
+        from raytx.actors.runtime.databases import lane, threads  # noqa: PLC0415 - psycopg is an extra
+
+        return threads.ThreadedDatabase(lane.Shared(service, store, operations), watchdog, failed)
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
         """Load the quarantine from the previous process's crash marks.

@@ -1,4 +1,4 @@
-"""The parts of the runtime that differ between a `SqlService` and the other kinds of service."""
+"""The parts of the runtime that differ between the kinds of service."""
 
 # ruff: noqa: PLC0415 - psycopg is an extra
 
@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
@@ -14,6 +15,20 @@ from raytx.actors.runtime.store import Store
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import ServiceTables, service_kind
+
+
+class _WithoutBatches(BatchRunner):
+    """The runner of a `DatabaseService`, whose steps do not pass through its store."""
+
+    def why_no_snapshots(self) -> str:
+        return "it is a DatabaseService, whose data is in a database of its own"
+
+    def check_kind(self) -> None:
+        super().check_kind()
+        self._refuse_other_kind(self._store.open_keys(limit=1), "Service", "")
+
+    def _refuse_other_kind(self, held: list[Key], was: str, _now: str) -> None:
+        super()._refuse_other_kind(held, was, "DatabaseService")
 
 
 def tables_of(service: Any, spec: ParticipantSpec) -> ServiceTables:
@@ -36,7 +51,7 @@ def operations_of(service: Any) -> Mapping[str, Operation]:
 
 
 def queries_of(service: Any, tables: Any) -> Mapping[str, Query]:
-    if not service.has_own_tables:
+    if not (service.has_own_tables or service.has_own_database):
         return bind_queries(service)
     from raytx.actors.runtime.sql_runner import queries_on
 
@@ -49,6 +64,8 @@ def runner_of(
     store: Store,
     provider: Provider | None = None,
 ) -> BatchRunner:
+    if service.has_own_database:
+        return _WithoutBatches(service.name, operations, store, provider)
     if not service.has_own_tables:
         kind = SerializableRunner if service.is_serializable else BatchRunner
         return kind(service.name, operations, store, provider)

@@ -165,7 +165,7 @@ def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]
 
 
 def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
-    """Return the queries of a `SqlService`.
+    """Return the queries of a `SqlService` or a `DatabaseService`.
 
     Each query receives a read-only transaction instead of the state.
     """

@@ -13,7 +13,7 @@ from raytx.orchestrator.core.timers import Timers
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Caution, Command, Kind, Reply
+from raytx.orchestrator.wire.messages import SEAL, Caution, Command, Kind, Reply
 from raytx.orchestrator.wire.records import TransactionState
 
 # The id of a timer that concerns no transaction.
@@ -59,6 +59,7 @@ class Delivery:
             self.arm(txn, progress.due_ms)
         caution, is_speculative, restarts = _NO_CAUTION, False, 0
         may_skip_sync, origin = False, txn.begun.origin
+        identity, ticket = "" if origin is None else origin.identity, 0
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
             self._call.effects.urgent.add(step.service)
@@ -71,6 +72,9 @@ class Delivery:
                 if caution is Caution.STRICT and restarts < DOUBTED_RESTARTS_MAX:
                     # While this step waits, another service may void the votes behind its request.
                     is_speculative |= len(execution.entries) > 1
+                if step.service in txn.databases:
+                    identity = txn.begun.receipt_identity
+                    ticket = execution.tickets.get(step.service, 0)
         self._call.effects.commands[step.service].append(
             Command(
                 txn.id,
@@ -91,8 +95,9 @@ class Delivery:
                 restarts,
                 may_skip_sync,
                 txn.held.execution,
-                "" if origin is None else origin.identity,
+                identity,
                 txn.held.unsettled,
+                ticket,
             )
         )
 
@@ -135,6 +140,9 @@ class Delivery:
         Commits and rollbacks are still sent, because they release holds.
         """
         if progress.step.service not in self.paused or kind not in (Kind.PREPARE, Kind.PERFORM):
+            return False
+        if progress.step.operation == SEAL:
+            # The other databases may have prepared already.
             return False
         progress.note_error(ErrorCode.PAUSED, f"{progress.step.service} is paused by an operator")
         if kind is _PREPARE and txn.outlasts_trouble:

@@ -82,6 +82,9 @@ class Execution(msgspec.Struct, eq=False):
     def freeze(self) -> None:
         self._move(ExecutionEvent.FREEZE)
 
+    def thaw(self) -> None:
+        self._move(ExecutionEvent.THAW)
+
     def successor(self, caution: Caution, stalled: StepProgress | None) -> Execution:
         """Return the execution that restarts this one, or that waits for a `stalled` step."""
         state = ExecutionState.SUSPENDED if stalled else ExecutionState.RUNNING

@@ -13,7 +13,8 @@ A new execution begins if a step's request has changed with an earlier result, o
   until the stalled step is retried or, for a compensating step, until that step has voted.
 
 A transaction never gives way once it is *frozen*, which means that it has sent a compensating step
-whose request may rest on its locks, or that it is ending a part.
+whose request may rest on its locks, or that it is ending a part. A part with SQL steps is frozen
+only until its next locking step.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
+from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import (
+    A_CONNECTION,
+    A_ROW,
     ALL_EXECUTIONS,
     Caution,
     Command,
@@ -348,6 +352,10 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
 def describe_wait(lock: LockWait) -> str:
     if lock.key is None:
         return f"its vote rests on transaction {lock.holder}, which is not decided yet"
+    if lock.key == A_CONNECTION:
+        return f"all of the service's connections are in use, one by transaction {lock.holder}"
+    if lock.key == A_ROW:
+        return f"a row or table is locked by {'transaction ' * is_id(lock.holder)}{lock.holder}"
     return f"{_key_text(lock.key)} is locked by transaction {lock.holder}"
 
 

@@ -8,11 +8,22 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.executions import execution_of, finishing_execution, release_command
+from raytx.orchestrator.core.executions import (
+    EXECUTIONS_PER_WAKE,
+    execution_of,
+    finishing_execution,
+    release_command,
+)
 from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction, fate_of
 from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, epoch_of_execution
+from raytx.orchestrator.wire.messages import (
+    Command,
+    Inquiry,
+    Kind,
+    counter_of_execution,
+    epoch_of_execution,
+)
 from raytx.orchestrator.wire.records import (
     NO_PART,
     Begun,
@@ -52,6 +63,10 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
         # A sleeper needs no locks, so its entry is an orphan or a hold. The holds of a cancelled
         # sleeper are rolled back when the sleeper wakes.
         is_over = inquiry.execution or _may_roll_back(records, inquiry.step)
+        if inquiry.is_sealed:
+            # The vote of a later wake means that the log has lost that wake.
+            wakes = counter_of_execution(inquiry.execution) // EXECUTIONS_PER_WAKE
+            is_over = wakes <= len(records.wakes)
         command = _release(inquiry, epoch, records.held_part) if is_over else None
     else:
         command = None if stored.decided is None else settle(inquiry, stored.decided, epoch)
@@ -65,6 +80,9 @@ def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command |
     late prepare. A carried row may belong to a transaction whose Begun was never stored. Any other
     row may belong to a decision that the log has lost, and is never rolled back.
     """
+    if inquiry.is_sealed:
+        # A restore of the service's own database can bring back the vote of a purged commit.
+        return None
     if inquiry.is_carried or (
         inquiry.execution and began_ms_of(inquiry.transaction) < watermark_ms
     ):
@@ -108,6 +126,8 @@ def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
     waiting for a lock, because the row may then be part of a deadlock.
     """
     if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
+        return False
+    if inquiry.is_sealed and txn.decision_may_be_lost:
         return False
     if inquiry.execution <= txn.held.execution:
         return True

@@ -46,7 +46,11 @@ class LockingVotes:
         execution, status = txn.execution, reply.status
         if execution is None or execution.number != reply.execution:
             return
-        if execution.is_frozen or not txn.is_undecided:
+        is_final, is_sql = (
+            execution.is_frozen or not txn.is_undecided,
+            progress.step.service in txn.databases,
+        )
+        if is_final or (is_sql and self._reruns(txn, execution, progress, reply)):
             return
         if reply.ticket and not self._executions.chains.note_ticket(txn, progress, reply.ticket):
             return
@@ -76,6 +80,20 @@ class LockingVotes:
                 self._delivery.retry_at(txn, progress, 0)
         self._delivery.arm(txn, txn.deadline_ms)
         self._executions.restart(txn, Caution.ALONE)
+
+    def _reruns(
+        self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
+    ) -> bool:
+        """Run a flow again if a database has lost its open transaction; return True if so."""
+        if reply.has_committed:
+            txn.forbid_abort()
+        known = execution.tickets.get(progress.step.service, reply.ticket)
+        if reply.status is not Status.DOUBTED and reply.ticket in (0, known):
+            return False
+        if reply.code:
+            progress.note_error(reply.code, reply.message)
+        self._executions.restart(txn)
+        return True
 
     def _on_transient(
         self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply

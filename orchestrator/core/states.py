@@ -92,12 +92,15 @@ class ExecutionState(IntEnum):
 class ExecutionEvent(StrEnum):
     RESUME = "resume"
     FREEZE = "freeze"
+    # A part with SQL steps goes on after its compensating steps, and may wait for locks again.
+    THAW = "thaw"
 
 
 EXECUTION_TRANSITIONS: dict[tuple[ExecutionState, ExecutionEvent], ExecutionState] = {
     (ExecutionState.SUSPENDED, ExecutionEvent.RESUME): ExecutionState.RUNNING,
     (ExecutionState.RUNNING, ExecutionEvent.FREEZE): ExecutionState.FROZEN,
     (ExecutionState.FROZEN, ExecutionEvent.FREEZE): ExecutionState.FROZEN,
+    (ExecutionState.FROZEN, ExecutionEvent.THAW): ExecutionState.RUNNING,
 }
 
 

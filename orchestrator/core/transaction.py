@@ -95,6 +95,8 @@ class Transaction(msgspec.Struct, eq=False):
     execution: Execution | None = None
     # The latest part that the log has stored, or `NO_PART` if the flow holds nothing.
     held: Part = NO_PART
+    # The flow's services that have databases of their own.
+    databases: frozenset[str] = frozenset()
     id: str = ""
     # The partition of the id, which is also the partition of the key.
     partition: int = 0
@@ -262,6 +264,9 @@ class Transaction(msgspec.Struct, eq=False):
 
     def cancel(self) -> None:
         self.cancelled = True
+
+    def forbid_abort(self) -> None:
+        self.decision_may_be_lost = True
 
     def allow_abort(self) -> None:
         self.decision_may_be_lost = False

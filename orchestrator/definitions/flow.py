@@ -30,6 +30,7 @@ class FlowService(Protocol):
 
     name: str
     is_serializable: bool
+    has_own_database: bool
 
     @property
     def bound(self) -> Mapping[str, Any]: ...
@@ -65,6 +66,8 @@ class Flow(Saga, Generic[InputT, ValueT]):
     # The callable operations, keyed by both "service.operation" and "service.method".
     targets: Mapping[str, Target] = field(init=False, repr=False)
     has_locking_steps: bool = field(init=False, repr=False)
+    # The names of the services that have databases of their own.
+    databases: frozenset[str] = field(init=False, repr=False)
     by_event: Mapping[str, Event[Any]] = field(init=False, repr=False)
     value_type: Any = field(init=False, repr=False)
     # None if `run` has no return annotation, in which case callers get plain data.
@@ -75,6 +78,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
         self._check_run()
         self._set(targets=self._index_services(), by_event=self._index_events())
         self._set(has_locking_steps=any(one.part == "transact" for one in self.targets.values()))
+        self._set(databases=frozenset(one.name for one in self.services if one.has_own_database))
         self._set(value_type=self._return_annotation())
         self._set(value_codec=self._value_codec())
 

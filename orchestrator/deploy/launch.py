@@ -83,6 +83,8 @@ def checked_app(app_path: str, settings: Settings | None) -> App:
 def check_settings(app: App, settings: Settings | None) -> None:
     for service in app.services:
         service.check_settings()
+    for database in app.databases.values():
+        database.check_database()
     check_faults(settings.faults if settings else (), app)
 
 

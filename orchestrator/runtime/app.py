@@ -26,7 +26,7 @@ from raytx.orchestrator.app_code.user_code import (
 )
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.executions import lock_plan
-from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.flow import Flow, FlowService
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
@@ -100,6 +100,11 @@ class App:
     def serializable(self) -> frozenset[str]:
         """The names of the serializable services, whose steps take locks."""
         return frozenset(one.name for one in self.services if one.is_serializable)
+
+    @property
+    def databases(self) -> Mapping[str, Any]:
+        """Each `DatabaseService`, by name."""
+        return {one.name: one for one in self.services if one.has_own_database}
 
     @property
     def saga_names(self) -> set[str]:
@@ -176,6 +181,12 @@ class App:
                 f"{where}: {step.service!r} is serializable, so it cannot run a step after the "
                 f"decision: remove {when}=True, or use a Service with a perform_ method",
             )
+        if service.has_own_database:
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION,
+                f"{where}: {step.service!r} is a DatabaseService, which only flows can use: write "
+                "the saga as a Flow",
+            )
         if prepares == step.is_performed:
             needs = "perform" if step.is_performed else "prepare, commit and rollback"
             raise DefiniteError(
@@ -211,7 +222,7 @@ class App:
             deployed = self.by_service.get(service.name)
             if deployed is None:
                 problem = "is not in the app: add it to App(services=...)"
-            elif deployed.is_serializable != service.is_serializable or any(
+            elif _kind_of(deployed) != _kind_of(service) or any(
                 deployed.operations().get(name) != operation.prepares
                 for name, operation in service.bound.items()
             ):
@@ -224,6 +235,10 @@ class App:
             raise DefiniteError(
                 ErrorCode.SAGA_DEFINITION, f"flow {flow.name!r}: service {service.name!r} {problem}"
             )
+
+
+def _kind_of(service: Participant | FlowService) -> tuple[bool, bool]:
+    return service.is_serializable, service.has_own_database
 
 
 def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:

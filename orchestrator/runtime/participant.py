@@ -135,8 +135,10 @@ class Participant(Protocol):
     name: str
     # Whether the state is in the app's own PostgreSQL tables instead of the service's store.
     has_own_tables: bool
-    # Whether this is a `SerializableService`, all of whose steps are locking steps.
+    # Whether all steps are locking steps, as at a `SerializableService` or a `DatabaseService`.
     is_serializable: bool
+    # Whether this is a `DatabaseService`, which has neither state nor ledger in the deployment.
+    has_own_database: bool
 
     def operations(self) -> Mapping[str, bool]:
         """Map each operation's name to True if the operation prepares, or False if it is a perform.

@@ -23,17 +23,28 @@ _EXECUTION_COUNTER_BITS = 24
 _TICKET_BITS = 40
 
 # The operations of the steps that raytx adds to a flow. A resume locks the flow's held changes
-# again. An undo discards the changes of the steps that its request lists.
-RESUME, UNDO = "(resume)", "(undo)"
-BUILT_IN = (RESUME, UNDO)
+# again. An undo discards the changes of the steps that its request lists. A seal prepares the
+# flow's open transaction in a service's own database.
+RESUME, UNDO, SEAL = "(resume)", "(undo)", "(seal)"
+BUILT_IN = (RESUME, UNDO, SEAL)
+# The keys of a `LockWait` in such a database.
+A_ROW, A_CONNECTION = "(a row)", "(a connection)"
 # The step and the operation of the lock row that stores a hold.
 HOLD = "(held)"
-# The request of a resume, and the result of both built-in steps: an empty map as msgpack.
+# The request of a resume or seal, and the result of all built-in steps: an empty map as msgpack.
 NO_FIELDS = b"\x80"
 
 
 def first_execution(epoch: int) -> int:
     return epoch << _EXECUTION_COUNTER_BITS | 1
+
+
+def counter_of_execution(execution: int) -> int:
+    return execution & ((1 << _EXECUTION_COUNTER_BITS) - 1)
+
+
+def seal_name(service: str) -> str:
+    return f"(seal {service})"
 
 
 def first_ticket(store_epoch: int) -> int:
@@ -83,7 +94,8 @@ class Status(IntEnum):
     # resent.
     NOT_SERVING = 8
     # A locking step failed on values that may be inconsistent, and its entry was dropped. This is
-    # not an error: the transaction should run again as STRICT.
+    # not an error: the transaction should run again as STRICT. From a service with its own
+    # database, it means that the open transaction is gone.
     DOUBTED = 9
     # A commit or rollback is done and visible, but not durable yet. The command must be sent again,
     # without `may_skip_sync`.
@@ -137,10 +149,13 @@ class Command(Wire, frozen=True):
     may_skip_sync: bool = False
     # The execution of the flow's latest logged part, which the service first turns into a hold.
     held: int = 0
-    # The transaction's identity for providers, if that is not its id; see `identities`.
+    # The transaction's identity for providers, if that is not its id; see `identities`. For a
+    # prepare in a service's own database, this is `Begun.receipt_identity`.
     identity: str = ""
     # `Part.unsettled` of the part that `held` names.
     unsettled: tuple[str, ...] | None = None
+    # In a service's own database, the open transaction that has answered the earlier steps, or 0.
+    ticket: int = 0
 
     @property
     def stores_vote(self) -> bool:
@@ -154,7 +169,7 @@ class LockWait(Wire, frozen=True):
     # The locked key. It is None if the step has voted, but its vote rests on `holder`.
     key: str | None
     # The transaction that holds the lock, or an older transaction that is waiting for the same
-    # lock.
+    # lock. In a service's own database, this may instead describe another program.
     holder: str
 
 
@@ -189,6 +204,8 @@ class Reply(Wire, frozen=True):
     # If the service has not stored the vote, its encoded lock row, which must be logged with the
     # COMMIT. The row is empty if it is too large for that.
     carried: bytes | None = None
+    # Whether a receipt proves that the order has committed before the log lost its decision.
+    has_committed: bool = False
 
 
 class CommandBatch(Wire, frozen=True):
@@ -243,6 +260,8 @@ class Inquiry(Wire, frozen=True):
     is_contested: bool = False
     # Whether the row is only in memory. Its transaction may then never have reached the log.
     is_carried: bool = False
+    # Whether this is a prepared transaction in the service's own database.
+    is_sealed: bool = False
 
 
 class Parent(Wire, frozen=True, tag="parent"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum, IntEnum, auto
+from hashlib import blake2b
 
 import msgspec
 
@@ -102,6 +103,13 @@ class Begun(Wire, frozen=True, tag="begun"):
     def identity(self) -> str:
         """The text with which the idempotency keys of the transaction's steps begin."""
         return (self.origin.identity if self.origin else "") or self.transaction
+
+    @property
+    def receipt_identity(self) -> str:
+        """The order's name in receipts, which stays the same if a restore makes it begin again."""
+        if self.origin and self.origin.identity:
+            return self.origin.identity
+        return blake2b(self.fingerprint[:16] + self.key.encode(), digest_size=16).hexdigest()
 
     @property
     def may_sleep(self) -> bool:

@@ -52,9 +52,7 @@ SYNCS: Final = (
         "after a crash, queries miss a commit that was reported as applied",
         (
             Edit(
-                "raytx.actors.runtime.actor:ServiceActor._redo_commits",
-                "self._locking is None",
-                "True",
+                "raytx.actors.runtime.actor:ServiceActor._recover", "self._locking is None", "True"
             ),
         ),
         "locking order",

@@ -102,6 +102,7 @@ LAYERS = (
     "actors.service",
     "actors.http_service",
     "actors.sql_service",
+    "actors.database_service",
     "orchestrator.deploy",
     "doctor",
     "orchestrator.client",

@@ -60,7 +60,13 @@ ROLLBACK_WAIT_MS = 1_000
 FIRST_TIMER_MS = 1_000
 _NO_RECORDS = FlowRecords()
 # These refusals of a locking step concern the protocol, so no fallback could help.
-_FATAL = (ErrorCode.LATE_PREPARE, ErrorCode.EXPIRED, ErrorCode.FINGERPRINT, ErrorCode.VIOLATION)
+_FATAL = (
+    ErrorCode.LATE_PREPARE,
+    ErrorCode.EXPIRED,
+    ErrorCode.FINGERPRINT,
+    ErrorCode.VIOLATION,
+    ErrorCode.FAILOVER,
+)
 _NOT_NEEDED = "another step in the same gather failed first"
 
 
@@ -92,7 +98,9 @@ class FlowDriver(Driver[Transaction]):
         records = (stored and stored.flow) or _NO_RECORDS
         wakes = records.wakes
         times = (WAKE_DEADLINE_MS, wakes[-1].at_ms) if wakes else (begun.duration_ms, 0)
-        txn = Transaction(begun, saga, epoch, self, *times, len(wakes), FlowProgress(records))
+        databases = saga.databases if isinstance(saga, Flow) else frozenset()
+        flow = FlowProgress(records)
+        txn = Transaction(begun, saga, epoch, self, *times, len(wakes), flow, databases=databases)
         if records.stages:
             txn.note_held(records.held_part)
             self.reset_steps(txn)
@@ -249,7 +257,8 @@ class FlowDriver(Driver[Transaction]):
 
     def will_freeze(self, txn: Transaction) -> bool:
         run = _flow_of(txn).run
-        if run is not None and run.is_replaying:
+        # SQL steps need a durable Begun, and must not see values that rest on other transactions.
+        if txn.databases or (run is not None and run.is_replaying):
             return True
         return txn.begun.saga in self._freezing and not txn.held.execution
 
@@ -409,6 +418,8 @@ class FlowDriver(Driver[Transaction]):
             self._remember_pattern(txn, freezes=execution.is_frozen)
             conclude(txn, partial(self._obey, txn, following))
         elif execution.is_frozen or _is_locking(following):
+            if txn.databases and execution.is_frozen and _is_locking(following):
+                execution.thaw()
             self._obey(txn, following)
         elif execution.carried_bytes or rests_on_others(execution):
             self._remember_pattern(txn, freezes=True)

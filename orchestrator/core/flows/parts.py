@@ -3,6 +3,9 @@
 A *part* is a run of locking steps with no wait or compensating step between them. The running part
 is not logged, and runs again in every execution. A part that has ended is logged with a stage. Its
 steps never run again, and their services hold the changes until the transaction ends.
+
+An *SQL step* runs in a service's own database, where nothing can be held. Its part therefore lasts
+until the decision, across any compensating steps, and ends with a seal at each such database.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import FINISH_RETRY
 from raytx.orchestrator.wire.ids import fingerprint_of
-from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS, RESUME, UNDO
+from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS, RESUME, SEAL, UNDO, seal_name
 from raytx.orchestrator.wire.records import (
     UNANSWERED,
     AnsweredStep,
@@ -37,13 +40,14 @@ class Parts:
 
     Attributes:
         steps: the steps of the running part.
-        has_called: whether a compensating step has followed them.
+        has_called: whether a compensating step has followed them, so that the part must end.
         logged: the steps of the logged parts that the function has not asked for yet.
         last_stage: the number of the stage with the latest part, or -1.
         left_out: the answers of the steps that fail without being sent. It outlives the run.
     """
 
     __slots__ = (
+        "_databases",
         "_held",
         "_services",
         "_settled",
@@ -55,7 +59,13 @@ class Parts:
         "steps",
     )
 
-    def __init__(self, stages: Iterable[Staged], left_out: dict[StepIdentity, StepAnswer]) -> None:
+    def __init__(
+        self,
+        stages: Iterable[Staged],
+        left_out: dict[StepIdentity, StepAnswer],
+        databases: Collection[str] = (),
+    ) -> None:
+        self._databases = databases
         self.steps: list[FlowStep] = []
         self.has_called, self.last_stage, self.left_out = False, -1, left_out
         self.logged: dict[str, AnsweredStep] = {}
@@ -79,6 +89,19 @@ class Parts:
     def must_resume(self) -> bool:
         return bool(self._services) and not self.steps
 
+    @property
+    def first_sql_step(self) -> FlowStep | None:
+        steps = self.steps if self._databases else ()
+        return next((step for step in steps if step.service in self._databases), None)
+
+    def seals(self) -> list[FlowStep]:
+        """Return a seal for each database with an open transaction, unless they were sent."""
+        if not self.steps or self.steps[-1].operation == SEAL:
+            return []
+        sent = (step.service for step in self.steps if step.answer and not step.answer.is_left_out)
+        services = (one for one in dict.fromkeys(sent) if one in self._databases)
+        return [_built_in(seal_name(one), one, SEAL, NO_FIELDS) for one in services]
+
     def is_replayed(self, stage: Staged) -> bool:
         """Whether the function has asked for all steps of the stage's part."""
         return not (stage.part and any(one.step.name in self.logged for one in stage.part.steps))
@@ -91,7 +114,7 @@ class Parts:
 
         Only the end of a part frees those changes for other transactions.
         """
-        return any(
+        return self.first_sql_step is None and any(
             step.name in self._held or (self.has_called and step.name not in self._undone)
             for step in abandoned
             if step.is_given_up
@@ -134,7 +157,9 @@ class Parts:
         return [
             AnsweredStep(logged_step_of(step), msgspec.structs.replace(answer, is_left_out=True))
             for step in self.steps
-            if (answer := step.answer) and (answer.is_left_out or answer.code in _PASSING)
+            if (answer := step.answer) and answer.code
+            # The refusal of an SQL step keeps no locks.
+            if answer.is_left_out or answer.code in _PASSING or step.service in self._databases
         ]
 
     def end(self, stage: int, revocable: Iterable[FlowStep]) -> Part | None:

@@ -12,7 +12,13 @@ import msgspec
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
-from raytx.orchestrator.wire.messages import BUILT_IN, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.messages import (
+    BUILT_IN,
+    SEAL,
+    OutcomeMessage,
+    OutcomeStatus,
+    StepResult,
+)
 from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
@@ -161,10 +167,16 @@ def needless_steps(decided: Decided) -> list[str]:
     """Return the locking steps of a COMMIT that get no message, because they do not commit.
 
     A commit applies a whole entry, and a rollback drops it. An entry with nothing but refusals is
-    therefore rolled back, and any other entry is only committed.
+    therefore rolled back, and any other entry is only committed. In a service's own database, the
+    seal stands for all steps.
     """
     end = decided.flow or FlowEnd()
     commits = set(decided.commits or ())
+    if end.locking and end.locking[-1].operation == SEAL:
+        sealed = {step.service for step in end.locking if step.operation == SEAL}
+        commits -= {
+            one.name for one in end.locking if one.service in sealed and one.operation != SEAL
+        }
     if all(step.name in commits for step in end.locking):
         return []
     services = {step.service for step in end.locking if step.name in commits}

@@ -197,7 +197,7 @@ class FlowRun:
         self._unlogged: dict[str, None] = {}
         self._abandoned: set[str] = set()
         self.is_premature = False
-        self._parts = Parts(self.stages, self.left_out)
+        self._parts = Parts(self.stages, self.left_out, self._flow.databases)
         self._sent: list[FlowStep] = []
         # What the function awaits. Once it has returned, this is None and `_value` is its result.
         self._ask: Ask | None = None
@@ -425,7 +425,8 @@ class FlowRun:
         if ask is None:
             return self._returned(wall_ms)
         if ask.wait is not None:
-            return self._wait(ask.wait, wall_ms)
+            sql = parts.first_sql_step
+            return _wait_after(sql, ask.wait) if sql else self._wait(ask.wait, wall_ms)
         locking, needed = [], []
         for step in ask.steps:
             if step.answer is not None:
@@ -551,7 +552,8 @@ class FlowRun:
 
     def _stage(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
         number = self._position
-        self._parts.has_called, self._sent = bool(self._parts.steps), steps
+        parts, self._sent = self._parts, steps
+        parts.has_called = bool(parts.steps) and parts.first_sql_step is None
         if self._inbox is not None and self._inbox.logged_before(number):
             return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
         if number == len(self.stages):
@@ -699,6 +701,10 @@ class FlowRun:
             return failure
         if parts.must_resume or (asked.undone and parts.to_undo(asked.undone)):
             return self._begin_part(wall_ms)
+        if self._flow.databases and (seals := parts.seals()):
+            self._sent = seals
+            parts.steps += seals
+            return Send(seals, None)
         return self._commit(self._value)
 
     def _commit(self, value: Any) -> Commit | Fail:
@@ -717,7 +723,7 @@ class FlowRun:
             for step in asked.steps
             if step.answer and not step.answer.code and not step.abandoned
         ]
-        if parts.last_stage >= 0 or asked.undone:
+        if parts.last_stage >= 0 or asked.undone or self._flow.databases:
             commits += [step.name for step in parts.steps if step.operation in BUILT_IN]
         performs = [_performed(step) for step in asked.performs if not step.abandoned]
         # These requests all go into the decision record, and a huge record would delay other
@@ -809,6 +815,15 @@ class FlowRun:
 
 def _fault(message: str, site: CallSite) -> Fail:
     return Fail(ErrorCode.FLOW_FAILED, f"{message} ({site})", is_fault=True)
+
+
+def _wait_after(step: FlowStep, wait: WaitFor) -> Fail:
+    return _fault(
+        f"a flow cannot wait after step {step.name!r}, because its rows in the database of "
+        f"{step.service!r} would stay locked: wait before that step, or return and let a second "
+        "flow wait, which you start with tx.start",
+        wait.site,
+    )
 
 
 def _was_sent(logged: LoggedStep, request: bytes) -> bool:

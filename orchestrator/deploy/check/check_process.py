@@ -382,6 +382,8 @@ class _Worker:
             check_faults(Settings.model_validate(running.all_settings).faults, app)
         for service in app.services if checks_settings else ():
             service.check_settings()
+        for database in app.databases.values() if checks_settings else ():
+            database.check_database()
         shapes = {name: shape_of(saga) for name, saga in newest(app.sagas).items()}
         return Outline(VERSION, list(app.by_service), shapes, self._definitions)
 

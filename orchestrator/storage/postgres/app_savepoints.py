@@ -7,6 +7,7 @@ writes fails the handler instead.
 """
 
 import itertools
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -18,8 +19,8 @@ from psycopg.pq import TransactionStatus
 _LEVELS_WITH_WRITES: Final = (
     "SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid' AND pid = pg_backend_pid()"
 )
-# The database transaction, and the handler's own savepoint.
-_OUTER_LEVELS: Final = 2
+# The database transaction, the handler's own savepoint, and those of any earlier steps.
+OUTER_LEVELS: Final = ContextVar("raytx_outer_levels", default=2)
 _ONE_TRANSACTION: Final = (
     "All sessions and connections of a handler share one database transaction: write through the "
     "one that the handler received"
@@ -120,7 +121,7 @@ class SharedSavepoints:
 
     def _drop_unwritten(self, unless_of: Borrower | None) -> None:
         while self._stack and (unless_of is None or self._stack[-1].owner is not unless_of):
-            if int(self._run(_LEVELS_WITH_WRITES)) >= _OUTER_LEVELS + len(self._stack):
+            if int(self._run(_LEVELS_WITH_WRITES)) >= OUTER_LEVELS.get() + len(self._stack):
                 return
             self._release_top()
 

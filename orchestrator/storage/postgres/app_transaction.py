@@ -8,7 +8,7 @@ transaction.
 
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import Any, Final, NamedTuple, NoReturn, TypeVar
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
 
 import psycopg
 from psycopg.adapt import AdaptersMap
@@ -27,27 +27,25 @@ _READ_WRITE: Final = "READ WRITE"
 _NO_TIMEOUTS: Final = """SET idle_in_transaction_session_timeout = 0;
 SELECT set_config('transaction_timeout', '0', false)
 WHERE current_setting('transaction_timeout', true) IS NOT NULL"""
-_MUST_NOT_END: Final = (
-    "must not end the transaction: return to keep the changes, raise to undo them"
-)
+MUST_NOT_END: Final = "must not end the transaction: return to keep the changes, raise to undo them"
 # Default to read-only, because statements after a handler's own ROLLBACK would commit at once.
-_BEGIN: Final = "BEGIN; SET default_transaction_read_only = on; COMMIT; BEGIN {mode}"
+BEGIN: Final = "BEGIN; SET default_transaction_read_only = on; COMMIT; BEGIN {mode}"
 ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
 # COMMIT evaluates every cursor WITH HOLD, and this cursor fails when evaluated. That prevents any
 # commit until `finish` allows it.
-_FORBID_COMMIT: Final = (
+FORBID_COMMIT: Final = (
     "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
 )
-# Together with `_RELEASE`, this script replaces DISCARD ALL. DISCARD ALL cannot run in a
+# Together with `RELEASE`, this script replaces DISCARD ALL. DISCARD ALL cannot run in a
 # transaction, and would drop psycopg's prepared statements.
-_RESET: Final = (
+RESET: Final = (
     "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP"
 )
 # This query releases the session state that survives a rollback, and returns any statements that
 # must still be run.
-_RELEASE: Final = """
+RELEASE: Final = """DISCARD SEQUENCES;
 SELECT pg_advisory_unlock_all(), string_agg(format('DEALLOCATE %I', name), ';')
-FROM pg_prepared_statement() WHERE from_sql; DISCARD SEQUENCES"""
+FROM pg_prepared_statement() WHERE from_sql"""
 # PostgreSQL has no statement that restores the declared timing of constraints. All constraints are
 # therefore deferred, and those that this query selects are then made immediate by name. A
 # constraint can be named only if the role has access to its schema and no deferred constraint has
@@ -116,7 +114,7 @@ class AppTransaction:
         # initially immediate. The second has the ids of initially immediate constraint triggers
         # that cannot be addressed by name.
         self._immediate = self._unnamed = None
-        begin, rest = _BEGIN.format(mode=mode), f"{first}; {self._new_session()}; {_SAVEPOINT}"
+        begin, rest = BEGIN.format(mode=mode), f"{first}; {self._new_session()}; {_SAVEPOINT}"
         if mode == _READ_WRITE:
             script = f"{begin}; {_INITIALLY_IMMEDIATE}; {rest}"
             self._immediate, self._unnamed = connection.first_row(script)
@@ -129,7 +127,7 @@ class AppTransaction:
 
     def call(self, handler: Callable[..., T], *arguments: Any) -> T:
         """Call the app's code with psycopg's connection; call `keep` or `undo` afterwards."""
-        with _without_values(), _guarded(self.connection.driver) as driver:
+        with without_values(), guarded(self.connection.driver) as driver:
             return handler(driver, *arguments)
 
     def keep(self) -> None:
@@ -138,11 +136,7 @@ class AppTransaction:
         Raises `psycopg.Error` on failure, for example if a deferred constraint is violated. The
         caller must then call `undo`.
         """
-        if self._status() is TransactionStatus.INERROR:
-            raise psycopg.ProgrammingError(
-                "the handler caught a database error and continued: put the statement that may "
-                "fail in `with db.transaction():`"
-            )
+        check_no_error_was_caught(self.connection.driver)
         if self._unnamed and (
             late := self.connection.value(_TRIGGER_ON_WRITTEN_TABLE.format(triggers=self._unnamed))
         ):
@@ -151,14 +145,14 @@ class AppTransaction:
                 "select it by name: make sure that no INITIALLY DEFERRED constraint in its schema "
                 "has the same name, and that the role has USAGE on that schema"
             )
-        with _without_values():
+        with without_values():
             # Check deferred constraints now, because a violation at COMMIT would also fail the
             # steps of other transactions in the batch.
             self._next_savepoint(after="SET CONSTRAINTS ALL IMMEDIATE")
 
     def undo(self) -> None:
         """Undo the writes since the savepoint, and release their locks."""
-        self._status()
+        status_of(self.connection.driver)
         try:
             self._next_savepoint(after=f"ROLLBACK TO {_SAVEPOINT}")
         except psycopg.Error as error:
@@ -171,7 +165,7 @@ class AppTransaction:
     def rollback(self) -> None:
         """Undo everything and reset the connection; close the connection if the reset fails."""
         try:
-            self._status()
+            status_of(self.connection.driver)
             self._release(after=ROLLBACK)
         except (psycopg.Error, TransactionLostError):
             self.connection.close()
@@ -185,25 +179,35 @@ class AppTransaction:
         )
 
     def _new_session(self) -> str:
-        return f"{_RESET}; {self._settings}; {self.timeouts.statements}; {_FORBID_COMMIT}"
+        return f"{RESET}; {self._settings}; {self.timeouts.statements}; {FORBID_COMMIT}"
 
     def _release(self, after: str, then: str = "") -> None:
-        _, remaining = self.connection.first_row(f"{after}; {_RELEASE}; {then}")
+        _, remaining = self.connection.first_row(f"{after}; {RELEASE}; {then}")
         if remaining:
             self.connection.script(remaining)
 
-    def _status(self) -> TransactionStatus:
-        status = self.connection.driver.info.transaction_status
-        if status is TransactionStatus.UNKNOWN:
-            raise TransactionLostError(
-                "lost its connection, possibly because the server closed it for being idle in a "
-                "transaction"
-            )
-        if status is TransactionStatus.IDLE:
-            raise TransactionMisusedError(_MUST_NOT_END)
-        if status is TransactionStatus.ACTIVE:
-            raise TransactionMisusedError("left a statement running: read every stream to its end")
-        return status
+
+def status_of(driver: psycopg.Connection[Any]) -> TransactionStatus:
+    """Raise `TransactionLostError` unless a handler has left its transaction open."""
+    status = driver.info.transaction_status
+    if status is TransactionStatus.UNKNOWN:
+        raise TransactionLostError(
+            "lost its connection, possibly because the server closed it for being idle in a "
+            "transaction"
+        )
+    if status is TransactionStatus.IDLE:
+        raise TransactionMisusedError(MUST_NOT_END)
+    if status is TransactionStatus.ACTIVE:
+        raise TransactionMisusedError("left a statement running: read every stream to its end")
+    return status
+
+
+def check_no_error_was_caught(driver: psycopg.Connection[Any]) -> None:
+    if status_of(driver) is TransactionStatus.INERROR:
+        raise psycopg.ProgrammingError(
+            "the handler caught a database error and continued: put the statement that may "
+            "fail in `with db.transaction():`"
+        )
 
 
 def call_on_snapshot(snapshot: PostgresSnapshot, read: Callable[[Any], T]) -> T:
@@ -234,7 +238,7 @@ def is_conflict(error: BaseException) -> bool:
 
 
 @contextmanager
-def _guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any]]:
+def guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any]]:
     """Lend psycopg's real connection to the app's code.
 
     A proxy would not work, because libraries check the connection's type and cursors would bypass
@@ -257,11 +261,11 @@ def _guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any
 
 
 def _refuse_to_end() -> NoReturn:
-    raise psycopg.ProgrammingError(f"a handler {_MUST_NOT_END}")
+    raise psycopg.ProgrammingError(f"a handler {MUST_NOT_END}")
 
 
 @contextmanager
-def _without_values() -> Iterator[None]:
+def without_values() -> Iterator[None]:
     """Strip row values from database errors, because error texts are logged and stored."""
     try:
         yield
@@ -270,10 +274,17 @@ def _without_values() -> Iterator[None]:
         for error in errors:
             if isinstance(error, psycopg.Error):
                 error.args = (text_of(error),)
+            elif _is_copy_of_cause(error):
+                error.args = (text_of(cast("psycopg.Error", error.__cause__)),)
             members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
             linked = {error.__cause__, error.__context__, *members}
             errors.extend(one for one in linked if one is not None and one not in errors)
         raise
+
+
+def _is_copy_of_cause(error: BaseException) -> bool:
+    """Whether an ORM has raised psycopg's error again under a class of its own, as Django does."""
+    return isinstance(error.__cause__, psycopg.Error) and error.args == error.__cause__.args
 
 
 def text_of(error: psycopg.Error) -> str:

@@ -7,7 +7,7 @@ therefore stored as \1\1, and \1 as \1\2. This encoding preserves the sort order
 import os
 import re
 import struct
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import lru_cache, partial
 from itertools import count
 from typing import Any, Final, NamedTuple
@@ -79,10 +79,9 @@ class PostgresConnection(PostgresSql):
     """
 
     def __init__(self, url: DatabaseUrl, role: str, **options: str) -> None:
-        chosen: dict[str, Any] = {"application_name": f"raytx/{role}", **_DEFAULTS}
-        chosen |= conninfo_to_dict(url.conninfo) | url.secrets() | options
-        chosen["client_encoding"] = "UTF8"
-        self.driver = psycopg.connect(autocommit=True, **chosen)
+        self.driver, chosen = connect(
+            role, conninfo_to_dict(url.conninfo) | url.secrets() | options
+        )
         try:
             refuse_shared_session(self.driver, chosen)
             self._cursor = psycopg.RawCursor(self.driver)
@@ -112,6 +111,15 @@ class PostgresConnection(PostgresSql):
 
     def close(self) -> None:
         self.driver.close()
+
+
+def connect(
+    role: str, options: Mapping[str, Any]
+) -> tuple[psycopg.Connection[Any], dict[str, Any]]:
+    """Open a connection in autocommit mode, and return it with all the options that it has."""
+    chosen: dict[str, Any] = {"application_name": f"raytx/{role}", **_DEFAULTS, **options}
+    chosen["client_encoding"] = "UTF8"
+    return psycopg.connect(autocommit=True, **chosen), chosen
 
 
 class Array(NamedTuple):

@@ -46,7 +46,7 @@ class DatabaseUrl(NamedTuple):
 
     def secrets(self) -> dict[str, str]:
         named = os.environ.get("RAYTX_DATA", "")
-        url, found = _split(named) if is_url(named) else (None, {})
+        url, found = split_url(named) if is_url(named) else (None, {})
         given = {name: os.environ.get(self.variable(name), "") for name in _SECRETS}
         return (found if url == self else {}) | {name: one for name, one in given.items() if one}
 
@@ -80,7 +80,7 @@ def is_url(data: Path | str) -> bool:
 
 
 def has_password(data: str) -> bool:
-    return is_url(data) and bool(_split(data)[1])
+    return is_url(data) and bool(split_url(data)[1])
 
 
 def find_url(data: Path | str) -> DatabaseUrl | None:
@@ -93,12 +93,12 @@ def find_url(data: Path | str) -> DatabaseUrl | None:
             data = (Path(data).expanduser() / URL_FILE).read_text()
         except OSError:
             return None
-    url, secrets = _split(str(data))
+    url, secrets = split_url(str(data))
     os.environ.update({url.variable(name): secret for name, secret in secrets.items()})
     return url
 
 
-def _split(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
+def split_url(text: str) -> tuple[DatabaseUrl, dict[str, str]]:
     _, found, rest = text.strip().partition("://")
     if not found:
         raise _invalid_url(

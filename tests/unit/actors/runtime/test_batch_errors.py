@@ -375,7 +375,7 @@ def test_a_cached_request_is_used_only_for_its_own_row(rig: BatchRig) -> None:
     rig.one(P)
     row = rig.row()
     other = msgspec.structs.replace(row, request=encode_plain({"what": "ink"}))
-    operation, key = rig.runner._operations["hold"], (row.transaction, row.step)
+    operation, key = rig.runner.operations["hold"], (row.transaction, row.step)
     rig.runner._prepared.put(key, (row, Order(what="pen"), None))
     request, _ = rig.runner._request_and_result(operation, other)
     assert request.what == "ink"

@@ -254,7 +254,7 @@ def test_a_result_reaches_commit_and_rollback_unchanged(tmp_path, value, last, r
     assert vote.reply.status is Status.YES, vote.reply
     if reopened:
         runner = BatchRunner("desk", service_of(type(value), value).bound, store)
-        service = runner._operations["make"].commit.__self__
+        service = runner.operations["make"].commit.__self__
     (done,) = runner.run([message(last)], Retention(), 2)
     store.close()
     assert done.reply.status is Status.ACK, done.reply

@@ -1,0 +1,172 @@
+"""`DatabaseService` and `DjangoService`: services in PostgreSQL databases of their own."""
+
+# ruff: noqa: PLC0415 - psycopg and Django are optional
+
+import os
+from collections.abc import Callable, Iterable, Mapping
+from inspect import isfunction, signature
+from typing import Any, Final
+
+from raytx.actors.runtime.databases.actor import DatabaseActor
+from raytx.actors.runtime.operation import definition_error
+from raytx.actors.runtime.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
+from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.service import Service
+from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.extras import from_extra
+from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
+from raytx.orchestrator.storage.tables import StoreSnapshot
+
+CONNECTIONS_MAX: Final = 1_000
+
+
+class DatabaseService(Service):
+    """Base class of services that run SQL or ORM code in a PostgreSQL database of their own.
+
+    A subclass has a `name` and one method for each operation x: `transact_x(db, request)`, which
+    returns a result or `Refused`. `db` is a psycopg connection, or the SQLAlchemy `Session` or
+    `Connection` that its annotation names. There is no commit and no rollback to write: the steps
+    of a flow share one database transaction, which commits if and only if the flow does.
+
+    Rows stay locked until the flow's decision, so a flow cannot wait after such a step. Handlers
+    run in several threads, and may run again after a conflict or a crash. They may use sequences,
+    the clock and randomness, but must have no effects outside the database.
+
+    `query_x(db, request)` and `audit` get a read-only transaction.
+
+    Args:
+        url: overrides the attribute.
+
+    Attributes:
+        url: the database's URL, or a function that returns it. A function is called for each new
+            connection. The default is the environment variable RAYTX_NAME_URL, where NAME is the
+            service's name in capitals.
+        connections_max: how many flows may use the database at once. The service opens up to three
+            more connections.
+        lock_timeout_ms: how long a statement may wait for a lock before its flow runs again.
+        statement_timeout_ms: how long a statement may run before its step is retried.
+
+    Raises:
+        DefiniteError: E_SERVICE_DEFINITION, naming the method or attribute that is wrong.
+    """
+
+    is_serializable = has_own_database = True
+    url: Any = None
+    connections_max: int = 16
+    lock_timeout_ms: int = 2_000
+    statement_timeout_ms: int = 5_000
+
+    def __init__(self, url: str | Callable[[], str] | None = None) -> None:
+        if url is not None:
+            self.url = url
+        adapt_to_sqlalchemy(self)
+        super().__init__()
+        check_timeouts(self)
+        check_limit(self, "connections_max", CONNECTIONS_MAX)
+
+    def audit(
+        self,
+        db: Any,  # noqa: ARG002 - for subclasses
+        rows: Iterable[LedgerRow],  # noqa: ARG002 - for subclasses
+        *,
+        purged: bool = False,  # noqa: ARG002 - for subclasses
+    ) -> ServiceAudit:
+        """See `Service.audit`. There is no ledger, so `rows` is empty and `purged` is true."""
+        return ServiceAudit({}, [])
+
+    def connection_options(self) -> Mapping[str, Any]:
+        """Return libpq's options for a new connection, including the password.
+
+        Raises:
+            DefiniteError: E_CONFIG if the URL is missing or invalid.
+        """
+        with from_extra("postgres", f"service {self.name!r}"):
+            from raytx.actors.runtime.databases.connection import options_of
+
+        variable = f"RAYTX_{self.name.upper()}_URL"
+        url = os.environ.get(variable) if self.url is None else self._own_url()
+        if hasattr(url, "render_as_string"):
+            url = url.render_as_string(hide_password=False)
+        if not (isinstance(url, str) and url.strip()):
+            remedy = f"set {variable} or `url`" if self.url is None else "set its `url`"
+            message = (
+                f"service {self.name!r} has no database: {remedy} to postgresql://USER@HOST/NAME"
+            )
+            raise config_error(message, "url")
+        return options_of(self.name, url)
+
+    def isolation_level(self) -> str:
+        """Return the isolation level of the steps in lower case, or "" for the role's default."""
+        return ""
+
+    def check_database(self) -> None:
+        """Raise E_CONFIG if the URL is wrong, or the server lacks prepared transactions."""
+        options = self.connection_options()
+        from raytx.actors.runtime.databases.requirements import check_database
+
+        check_database(self.name, options, self.connections_max)
+
+    def external_operations(self) -> set[str]:
+        """All operations, because a restore of the deployment does not undo them."""
+        return set(self.bound)
+
+    def actor_class(self) -> type:
+        """The class that runs as the service's Ray actor."""
+        return DatabaseActor
+
+    def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
+        """Return a reader for the service's store, which has neither state nor ledger rows."""
+        return StoreReader(snapshot)
+
+    def _own_url(self) -> object:
+        if not callable(url := self.url):
+            return url
+        # A function without parameters becomes a method if it is assigned in the class body.
+        function = getattr(url, "__func__", url)
+        try:
+            return (
+                function() if isfunction(function) and not signature(function).parameters else url()
+            )
+        except Exception as error:  # noqa: BLE001 - its text may contain the password
+            raised = repr(error) if isinstance(error, KeyError) else type(error).__name__
+        message = (
+            f"service {self.name!r}: its `url` function raised {raised}{location_of(function)}"
+        )
+        raise config_error(message, "url")
+
+
+class DjangoService(DatabaseService):
+    """A `DatabaseService` whose handlers use Django's models.
+
+    While a handler runs, Django uses the step's transaction for `alias`, as if inside
+    `transaction.atomic()`, and refuses every other alias. `transaction.on_commit` callbacks run
+    after the flow has committed. Call `django.setup()` before the app's module imports any model.
+
+    Attributes:
+        alias: a PostgreSQL database in Django's `DATABASES` setting, used unless `url` is set.
+    """
+
+    alias: str = "default"
+
+    def __init__(self, url: str | Callable[[], str] | None = None) -> None:
+        with from_extra("django", "a DjangoService"):
+            from raytx.actors.runtime.databases.django_adapter import adapt_to_django
+
+        if not isinstance(self.alias, str):
+            raise definition_error(type(self), "alias", "must be a key of Django's DATABASES")
+        adapt_to_django(self)
+        super().__init__(url)
+
+    def connection_options(self) -> Mapping[str, Any]:
+        """Return libpq's options from `url`, or else from Django's settings."""
+        from raytx.actors.runtime.databases.django_adapter import options_of_alias
+
+        options = options_of_alias(self.name, self.alias)
+        return options if self.url is None else super().connection_options()
+
+    def isolation_level(self) -> str:
+        """Return the isolation level in the alias's `OPTIONS`, if it has one."""
+        from raytx.actors.runtime.databases.django_adapter import isolation_of_alias
+
+        return isolation_of_alias(self.alias)

@@ -1,0 +1,1 @@
+"""The runtime of a `DatabaseService`, whose votes are prepared transactions of PostgreSQL."""

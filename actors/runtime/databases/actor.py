@@ -1,0 +1,141 @@
+"""The Ray actor of a `DatabaseService`: connects its core to the shards and to its database.
+
+The service's store in the deployment has no ledger. It gives the service a lasting identity and a
+new epoch for each process, and keeps the number of the latest receipt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+
+from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.batch import Handled, Work
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.jobs import Database
+from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
+from raytx.actors.runtime.ledger import Key
+from raytx.actors.runtime.query import Query
+from raytx.actors.runtime.service_kinds import queries_of
+from raytx.orchestrator.telemetry.event_log import debug_enabled
+from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, Reply, Status, first_ticket
+
+# The meta value of the store that has `DatabaseCore.mark`, as decimal digits.
+RECEIPT_MARK: Final = "receipt_mark"
+# A silent shard must not make the calls with inquiries pile up.
+INQUIRY_CALLS_MAX: Final = 64
+
+
+class DatabaseActor(ServiceActor):
+    _core: DatabaseCore
+    _sweeper: Sweeper
+    _database: Database
+    _saved_mark = _inquiry_calls = 0
+
+    async def close(self) -> None:
+        if self._state == "serving":
+            await self._save_mark()
+        await super().close()
+
+    async def _recover(self, held: list[Key]) -> None:
+        """Look for votes and predecessors. The actor serves even if the database is down."""
+        await super()._recover(held)
+        service: Any = self._service
+        tables = self._store.tables
+        self._saved_mark = mark = int(tables.meta(RECEIPT_MARK, 0))
+        ticket = first_ticket(tables.epoch)
+        self._core = DatabaseCore(service.name, service.connections_max, ticket, mark)
+        self._sweeper, self._has_result = Sweeper(self._core), asyncio.Event()
+        self._database = self._process.open_database(
+            service, tables.uuid, self._runner.operations, self._watchdog, self._failed
+        )
+        self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._database.close())
+        await self._has_result.wait()
+
+    def _queries(self) -> Mapping[str, Query]:
+        return queries_of(self._service, self._database)
+
+    def _locks_in_memory(self) -> dict[str, Any]:
+        if self._state != "serving":
+            return {}
+        self._core.now_ms = int(self._monotonic_s() * 1_000)
+        return {"database": {"name": self._database.name, **self._sweeper.report()}}
+
+    def _may_purge_by(self, batch: CommandBatch) -> bool:
+        return self._state == "serving" and bool(batch.commands)
+
+    def _enqueue(self, works: list[Work]) -> None:
+        self._active.set()
+        self._call(_handle_all, self._core, works)
+
+    async def _attend_waiting(self) -> None:
+        while True:
+            if not self._sweeper.needs_ticks:
+                self._active.clear()
+                await self._active.wait()
+            await asyncio.sleep(TICK_MS / 1_000)
+            self._call(self._sweeper.tick)
+
+    async def _sweep_regularly(self) -> None:
+        saving = None
+        while True:
+            self._call(self._sweeper.sweep)
+            await asyncio.sleep(SWEEP_MS / 1_000)
+            # The sweep must go on while the deployment's own storage is slow.
+            if self._core.mark > self._saved_mark and (saving is None or saving.done()):
+                saving = self._spawn(self._save_mark())
+
+    async def _save_mark(self) -> None:
+        if (mark := self._core.mark) > self._saved_mark:
+            await self._writer.result(partial(self._store.save_meta, RECEIPT_MARK, b"%d" % mark))
+            self._saved_mark = mark
+
+    def _on_result(self, then: Callable[[Any], None], result: Any) -> None:
+        self._has_result.set()
+        self._call(then, result)
+
+    def _call(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Call into the core, and carry out its effects."""
+        core = self._core
+        core.now_ms, core.retention = int(self._monotonic_s() * 1_000), self._retention
+        try:
+            function(*arguments)
+        except Exception as error:  # noqa: BLE001 - the core's memory may be inconsistent
+            self._exit(error)
+        jobs, replies, inquiries = core.take_effects()
+        for lane, job, then in jobs:
+            self._database.run(lane, job, partial(self._on_result, then))
+        if replies:
+            self._report(replies)
+        if inquiries and self._inquiry_calls < INQUIRY_CALLS_MAX:
+            self._inquiry_calls += 1
+            self._spawn(self._inquire(inquiries))
+
+    async def _inquire(self, inquiries: list[Inquiry]) -> None:
+        self._meter.inquiries += len(inquiries)
+        self._meter.wounds += sum(one.wound for one in inquiries)
+        self._obey(await self._owner.ask_holders(inquiries))
+        self._inquiry_calls -= 1
+
+    def _deliver(self, outcomes: list[Handled]) -> None:
+        by_peer: dict[str, list[Reply]] = {}
+        for outcome in outcomes:
+            reply = outcome.reply
+            assert reply is not None
+            self._meter.answers[reply.kind][reply.status] += 1
+            if reply.status is Status.VIOLATION:
+                self._log_reply("violation", "ERROR", reply, reply.kind.name)
+            elif debug_enabled():
+                self._log_reply("step", "DEBUG", reply, f"{reply.kind.name} {reply.status.name}")
+            by_peer.setdefault(outcome.work.peer, []).append(reply)
+        for peer, replies in by_peer.items():
+            self._server.put(
+                peer, replies if self._faults is None else self._faults.filter_replies(replies)
+            )
+
+
+def _handle_all(core: DatabaseCore, works: list[Work]) -> None:
+    for work in works:
+        core.handle(work)

@@ -1,0 +1,215 @@
+"""A connection to a service's own database, and the SQL for its votes and receipts.
+
+Nothing here changes the session for longer than a transaction, so a pooler may share it. Commands
+such as `raytx settle` use this module too. Every method may raise `psycopg.Error`.
+"""
+
+# ruff: noqa: S608 - the statements contain only numbers and quoted literals
+
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import psycopg
+from psycopg import pq
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.errors import error_from_result
+
+from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
+from raytx.actors.runtime.store import Retention
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.storage.postgres.connection import connect
+from raytx.orchestrator.storage.postgres.url import split_url
+from raytx.orchestrator.wire.ids import oldest_id
+
+RECEIPTS_TABLE: Final = """CREATE TABLE IF NOT EXISTS raytx_receipts (
+    store text COLLATE "C",
+    identity text COLLATE "C",
+    txn text COLLATE "C" NOT NULL,
+    execution bigint NOT NULL,
+    number bigint NOT NULL,
+    steps bytea NOT NULL,
+    sealed_at timestamptz NOT NULL DEFAULT statement_timestamp(),
+    PRIMARY KEY (store, identity),
+    UNIQUE (store, txn),
+    UNIQUE (store, number, txn)
+)"""
+PURGED_MAX: Final = 5_000
+# `pg_blocking_pids` gives 0 for a prepared transaction, which is then found by its id.
+_WAITS: Final = """
+SELECT w.pid, w.application_name, blocker, h.application_name, CASE WHEN blocker = 0 THEN (
+    SELECT gid FROM pg_locks JOIN pg_locks held USING (transactionid)
+    JOIN pg_locks own ON own.virtualtransaction = held.virtualtransaction
+    JOIN pg_prepared_xacts ON transaction = own.transactionid
+    WHERE pg_locks.pid = w.pid AND NOT pg_locks.granted AND held.pid IS NULL LIMIT 1) END
+FROM pg_stat_activity w CROSS JOIN unnest(pg_blocking_pids(w.pid)) blocker
+LEFT JOIN pg_stat_activity h ON h.pid = blocker
+WHERE w.datname = current_database() AND (w.wait_event_type = 'Lock' OR w.state IS NULL)"""
+_FAILED: Final = pq.ExecStatus.FATAL_ERROR
+
+
+class DatabaseConnection:
+    """`options` are libpq's, and `store` is the uuid of the service's store in the deployment."""
+
+    def __init__(self, options: Mapping[str, Any], store: str) -> None:
+        self.driver, _ = connect("service", options)
+        self._prefix, self._store = f"raytx:{store}:", literal(store)
+        self._own = f"raytx_receipts WHERE store = {self._store}"
+        self._top = f"SELECT coalesce(max(number), 0) FROM {self._own}"
+
+    def rows(self, statements: str) -> list[list[str]]:
+        """Run statements in one round trip, and return the last one's rows as text."""
+        # libpq's blocking call takes the interpreter lock once, whereas a cursor polls.
+        result = self.driver.pgconn.exec_(statements.encode())
+        if result.status == _FAILED:
+            error = error_from_result(result)
+            raise error if error.sqlstate else psycopg.OperationalError(str(error))
+        return [
+            [(result.get_value(row, at) or b"").decode() for at in range(result.nfields)]
+            for row in range(result.ntuples)
+        ]
+
+    def close(self) -> None:
+        self.driver.close()
+
+    def votes_max(self) -> int:
+        return int(self.rows("SHOW max_prepared_transactions")[0][0])
+
+    def has_table(self) -> bool:
+        return bool(self.rows("SELECT to_regclass('raytx_receipts')")[0][0])
+
+    def create_table(self) -> None:
+        """Create the table of receipts. A role that may not do so can use an existing one."""
+        if not self.has_table():
+            self.rows(f"SELECT pg_advisory_xact_lock(hashtext('raytx_receipts')); {RECEIPTS_TABLE}")
+
+    def gid(self, vote: Vote) -> str:
+        """Return the name of a vote in `pg_prepared_xacts`."""
+        return f"{self._prefix}{vote.transaction}:{vote.execution}"
+
+    def votes(self) -> dict[Vote, int]:
+        """Return the service's prepared transactions, with their ages in ms."""
+        rows = self.rows(
+            "SELECT gid, (extract(epoch FROM clock_timestamp() - prepared) * 1000)::bigint "
+            "FROM pg_prepared_xacts WHERE database = current_database() ORDER BY prepared"
+        )
+        return {vote: max(int(age), 0) for gid, age in rows if (vote := self._vote_of(gid))}
+
+    def finish(self, vote: Vote, *, commits: bool) -> bool:
+        """Commit or roll back a vote, and return False if it does not exist."""
+        with suppress(psycopg.errors.UndefinedObject):
+            self.rows(f"{'COMMIT' if commits else 'ROLLBACK'} PREPARED {literal(self.gid(vote))}")
+            return True
+        return False
+
+    def top(self) -> int:
+        """Return the highest number of a receipt, or 0."""
+        return int(self.rows(self._top)[0][0])
+
+    def number_of(self, vote: Vote) -> int:
+        """Return the number of the receipt that a vote has committed, or 0."""
+        mine = f"txn = {literal(vote.transaction)} AND execution = {vote.execution:d}"
+        rows = self.rows(f"SELECT number FROM {self._own} AND {mine}")
+        return int(rows[0][0]) if rows else 0
+
+    def look_up(self, identity: str, after: str = "") -> tuple[Receipt | None, int]:
+        """Run the statements `after`, and return an order's receipt together with `top`."""
+        ((top, transaction, execution, number, steps),) = self.rows(
+            f"{after}; SELECT top, txn, execution, number, encode(steps, 'hex') "
+            f"FROM ({self._top}) highest(top) LEFT JOIN raytx_receipts "
+            f"ON store = {self._store} AND identity = {literal(identity)}"
+        )
+        if not number:
+            return None, int(top)
+        found = Receipt(identity, transaction, int(execution), int(number), bytes.fromhex(steps))
+        return found, int(top)
+
+    def insertion(self, new: Receipt, old: Receipt | None = None) -> str:
+        """Return the statements that store a receipt in place of an old one."""
+        insert = (
+            f"INSERT INTO raytx_receipts VALUES ({self._store}, {literal(new.identity)}, "
+            f"{literal(new.transaction)}, {new.execution:d}, {new.number:d}, "
+            f"decode('{new.steps.hex()}', 'hex'))"
+        )
+        if old is None:
+            return insert
+        same = f"identity = {literal(old.identity)} AND number = {old.number:d}"
+        return f"DELETE FROM {self._own} AND {same}; {insert}"
+
+    def purge(self, retention: Retention) -> None:
+        exempt = ", ".join(map(literal, retention.exempt))
+        self.rows(
+            "DELETE FROM raytx_receipts WHERE ctid = ANY(ARRAY("
+            f"SELECT ctid FROM {self._own} AND txn < '{oldest_id(retention.watermark_ms)}' "
+            f"AND sealed_at < to_timestamp({retention.watermark_ms / 1_000}) "
+            f"AND txn <> ALL(ARRAY[{exempt}]::text[]) AND number < ({self._top}) "
+            f"LIMIT {PURGED_MAX} FOR UPDATE SKIP LOCKED))"
+        )
+
+    def session_name(self, ticket: int) -> str:
+        """Return the `application_name` of an open transaction, as an SQL literal."""
+        return literal(f"{self._prefix}{ticket:x}")
+
+    def tickets(self) -> list[int]:
+        """Return the tickets of the open transactions of all of the service's processes."""
+        rows = self.rows(
+            "SELECT application_name FROM pg_stat_activity WHERE datname = current_database()"
+        )
+        return [ticket for (name,) in rows if (ticket := self._ticket_of(name))]
+
+    def interrupt(self, tickets: Iterable[int], *, ends: bool) -> None:
+        names = ", ".join(map(self.session_name, tickets))
+        self.rows(
+            f"SELECT pg_{'terminate' if ends else 'cancel'}_backend(pid) FROM pg_stat_activity "
+            f"WHERE datname = current_database() AND application_name = ANY(ARRAY[{names}]::text[])"
+        )
+
+    def waits(self) -> Waits:
+        found: Waits = {}
+        for pid, name, blocker, its_name, gid in self.rows(_WAITS):
+            holder = self._session(blocker, its_name)
+            if blocker == "0":
+                holder = self._vote_of(gid) or "a prepared transaction (see pg_prepared_xacts)"
+            found.setdefault(self._session(pid, name), []).append(holder)
+        return found
+
+    def _session(self, pid: str, name: str) -> Blocker:
+        owner = "raytx service" if name.startswith("raytx:") else "program"
+        return self._ticket_of(name) or f"another {owner} (PostgreSQL process {pid})"
+
+    def _ticket_of(self, name: str) -> int:
+        found = re.fullmatch(rf"{re.escape(self._prefix)}([0-9a-f]+)", name)
+        return int(found[1], 16) if found else 0
+
+    def _vote_of(self, gid: str) -> Vote | None:
+        found = re.fullmatch(
+            rf"{re.escape(self._prefix)}([0-9a-f]{{32}}):([1-9][0-9]{{0,17}})", gid
+        )
+        return Vote(found[1], int(found[2])) if found else None
+
+
+def literal(text: str) -> str:
+    return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+def options_of(service: str, url: str) -> dict[str, Any]:
+    """Parse a URL, or libpq's key=value form. The E_CONFIG for a bad one does not quote it."""
+    problem = "it must have the form postgresql://USER@HOST:PORT/DATABASE"
+    try:
+        if not re.match(r"\s*postgres(ql)?(\+\w+)?://", url):
+            return dict(conninfo_to_dict(url))
+        public, secrets = split_url(url)
+        return conninfo_to_dict(public.text) | secrets
+    except DefiniteError as error:
+        problem = error.message.removeprefix("data: ")
+    except (psycopg.Error, ValueError):
+        problem += ", with only libpq's options"
+    raise config_error(f"service {service!r} has an invalid `url`: {problem}", "url")
+
+
+def name_of(options: Mapping[str, Any]) -> str:
+    """Name a database for operators, without any secret."""
+    host = options.get("host") or options.get("hostaddr") or options.get("service") or "localhost"
+    port = f":{options['port']}" if options.get("port") else ""
+    return f"{options.get('dbname') or 'the default database'} on {host}{port}"

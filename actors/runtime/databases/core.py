@@ -1,0 +1,340 @@
+"""Runs the steps, seals and decisions of a service in its own database, without I/O or a clock.
+
+The steps of an execution share one open transaction, which its seal turns into a vote. The service
+may drop an open transaction at any time: the next message then names a ticket that no longer
+exists, and the flow runs again. A vote is finished only on a shard's word. Every message names its
+execution, so a stale shard can do no harm and needs no fence.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from heapq import heappop, heappush
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raytx.actors.runtime import ledger
+from raytx.actors.runtime.batch import Handled, Work
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.entries import Entry
+from raytx.actors.runtime.databases.jobs import Answer, Cause, Failure, Receipt, Vote
+from raytx.actors.runtime.store import Retention
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.ids import began_ms_of, begin_order
+from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO, Command, Inquiry, Kind, Status
+
+# A violated constraint refuses its step at this attempt. Earlier ones may only have lost a race.
+CONSTRAINT_ATTEMPTS: Final = 3
+_DONE: Final = Answer(NO_FIELDS)
+
+
+class Effects(NamedTuple):
+    """What the actor must do. Each job comes with its lane, and a function for its result."""
+
+    jobs: list[tuple[int, jobs.Job, Callable[[Any], None]]]
+    replies: list[Handled]
+    inquiries: list[Inquiry]
+
+
+class DatabaseCore:
+    """The caller sets `now_ms` and `retention` before each call, and then takes the effects.
+
+    Attributes:
+        votes: when each transaction that is, or may be, prepared was sealed.
+        mark: the highest number of a receipt that is known to have committed.
+        has_lost: whether the database lacks that receipt.
+        outage: why the database cannot be used, or "".
+        reruns: the steps whose flows are told to run again at the next tick, which paces them.
+    """
+
+    def __init__(self, service: str, lanes: int, first_ticket: int, mark: int) -> None:
+        self.service, self.now_ms, self.retention = service, 0, Retention()
+        self.effects = Effects([], [], [])
+        self.entries: dict[str, Entry] = {}
+        self.votes: dict[Vote, int] = {}
+        self.mark, self.has_lost = mark, False
+        self.outage, self.knows_votes = "it has not answered yet", False
+        self.reruns: list[Handled] = []
+        # The entry on each lane that is in use. It may have been dropped.
+        self.by_lane: dict[int, Entry] = {}
+        self.next_ticket = self._number = first_ticket
+        self._lanes_max = lanes
+        self._free = list(reversed(range(lanes)))
+        self._queue: list[tuple[str, int, Entry]] = []
+        # The commits and rollbacks that wait for a running `End` of their transaction.
+        self._ending: dict[str, list[Work]] = {}
+
+    def take_effects(self) -> Effects:
+        effects, self.effects = self.effects, Effects([], [], [])
+        return effects
+
+    def handle(self, work: Work) -> None:
+        if work.command.kind is Kind.PREPARE:
+            self._accept(work)
+        elif work.command.kind is Kind.PERFORM:
+            message = f"service {self.service!r} is a DatabaseService, which has no perform_ steps"
+            self._reply(work, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
+        else:
+            self._finish(work)
+
+    def is_live(self, entry: Entry) -> bool:
+        return self.entries.get(entry.transaction) is entry
+
+    def note_top(self, top: int, mark_before: int) -> None:
+        """Compare the highest receipt with the mark from before the database was asked."""
+        self.has_lost, self.mark = top < mark_before, max(self.mark, top)
+
+    def limit_lanes(self, votes_max: int) -> None:
+        self._lanes_max = max(votes_max, 1)
+
+    def problem(self) -> tuple[str, str] | None:
+        """Return the code and message with which new steps are turned away, if they are."""
+        subject = f"the database of service {self.service!r}"
+        if self.outage:
+            return ErrorCode.UNAVAILABLE, f"{subject} is unavailable: {self.outage}"
+        if not self.has_lost:
+            return None
+        return ErrorCode.STORE_REFUSED, (
+            f"{subject} has lost commits, or is not the database that the service used before: "
+            "`raytx audit` lists the missing transactions. Bring the newest data back, or run "
+            f"`raytx settle --accept-loss {self.service}`"
+        )
+
+    def report(self, entry: Entry) -> None:
+        """Tell the shard what the unanswered steps are waiting for."""
+        entry.is_reported = True
+        for position, work in entry.works.items():
+            if position >= len(entry.answers):
+                self._tell(entry, work)
+
+    def _accept(self, work: Work) -> None:
+        command = work.command
+        entry = self.entries.get(command.transaction)
+        if entry is not None and entry.execution > command.execution:
+            message = "the step has been prepared again by a later execution"
+            self._reply(work, Status.NO, ErrorCode.LATE_PREPARE, message)
+            return
+        if entry is None or entry.execution < command.execution:
+            entry = None
+            self._end_before(command)
+        if command.ticket and (entry is None or entry.ticket != command.ticket):
+            self._reply(work, Status.DOUBTED)
+        elif entry is None and (problem := self.problem()):
+            self._reply(work, Status.NOT_SERVING, *problem)
+        else:
+            self._add(entry or self._new_entry(command), work)
+
+    def _end_before(self, command: Command) -> None:
+        """Roll back the earlier executions, which can no longer be decided."""
+        end = self._end_of(command.transaction, command.execution - 1, commits=False)
+        if (earlier := self.entries.get(command.transaction)) or end.rollbacks:
+            self._end(earlier, end)
+
+    def _new_entry(self, command: Command) -> Entry:
+        entry = self.entries[command.transaction] = Entry(
+            command.transaction, command.execution, self.next_ticket, command.epoch, self.now_ms
+        )
+        self.next_ticket += 1
+        return entry
+
+    def _add(self, entry: Entry, work: Work) -> None:
+        position = work.command.position
+        before = entry.works.get(position)
+        if before is None or before.command.attempt <= work.command.attempt:
+            entry.works[position] = work
+        if (
+            before is not None
+            or entry.is_reported
+            or (position and position - 1 not in entry.works)
+        ):
+            self._tell(entry, work)
+        self._advance(entry)
+
+    def _advance(self, entry: Entry) -> None:
+        """Work through the entry's steps, until one has to wait for a lane or for the database."""
+        while self.is_live(entry) and entry.busy_ms is None and (work := entry.next_work):
+            command = work.command
+            if entry.lane is None:
+                entry.busy_ms = self.now_ms
+                heappush(self._queue, (begin_order(entry.transaction), entry.ticket, entry))
+                self._grant_lanes()
+            elif command.operation == SEAL:
+                self._seal(entry, command)
+            elif command.operation == UNDO:
+                self._undo(entry, msgspec.msgpack.decode(command.request, type=list[str]))
+            elif entry.past is None:
+                self._start(entry, jobs.Run(command), self._answer)
+            elif answer := entry.past_answer(command):
+                self._answer(entry, answer)
+            else:
+                self._refuse_second_commit(entry, f"a different request for {command.step!r}")
+
+    def _grant_lanes(self) -> None:
+        while self._queue and self._free and len(self.by_lane) < self._lanes_max:
+            if self.is_live(entry := heappop(self._queue)[2]):
+                entry.lane, entry.lock = self._free.pop(), None
+                self.by_lane[entry.lane] = entry
+                begin = jobs.Begin(entry.ticket, entry.works[0].command.identity)
+                self._start(entry, begin, partial(self._on_began, self.mark))
+
+    def _on_began(self, mark_before: int, entry: Entry, began: jobs.Began) -> None:
+        self.note_top(began.top, mark_before)
+        receipt = entry.receipt = began.receipt
+        if problem := self.problem():
+            self._fail(entry, Failure(Cause.UNREACHABLE, *problem))
+        # The key of a transaction below the watermark has expired, and may belong to a new order.
+        elif receipt and (
+            receipt.transaction == entry.transaction
+            or began_ms_of(receipt.transaction) >= self.retention.watermark_ms
+        ):
+            entry.replay(receipt)
+
+    def _undo(self, entry: Entry, names: list[str]) -> None:
+        if stays := entry.tangled_with(set(names)):
+            message = (
+                f"step {stays!r} ran in the database of {self.service!r} after a step of a failed "
+                "tx.gather or tx.attempt, so that block cannot be undone: run the two one after "
+                "the other"
+            )
+            self._answer(entry, Answer(b"", ErrorCode.FLOW_FAILED.value, message))
+            return
+        first = min(map(entry.kept.pop, names))
+        if entry.past is None:
+            self._start(entry, jobs.Undo(first), self._answer)
+        else:
+            self._answer(entry, None)
+
+    def _seal(self, entry: Entry, command: Command) -> None:
+        if entry.past is not None and not entry.repeats_past():
+            self._refuse_second_commit(entry, "different steps")
+            return
+        self._number = max(self._number, self.mark) + 1
+        receipt = Receipt(command.identity, *entry.vote, self._number, entry.encoded_steps())
+        self.votes.setdefault(entry.vote, self.now_ms)
+        self._start(entry, jobs.Seal(receipt, entry.receipt), self._answer)
+
+    def _refuse_second_commit(self, entry: Entry, difference: str) -> None:
+        assert entry.receipt is not None
+        message = (
+            f"the database of {self.service!r} has already committed this order, as transaction "
+            f"{entry.receipt.transaction} and with {difference}"
+        )
+        self._fail(entry, Failure(Cause.MISFIT, ErrorCode.FAILOVER, message))
+
+    def _start(self, entry: Entry, job: jobs.Job, then: Callable[[Entry, Any], None]) -> None:
+        assert entry.lane is not None
+        entry.busy_ms = self.now_ms
+        self.effects.jobs.append((entry.lane, job, partial(self._on_result, entry, then)))
+
+    def _on_result(self, entry: Entry, then: Callable[[Entry, Any], None], result: Any) -> None:
+        entry.busy_ms, entry.lock, entry.is_reported = None, None, False
+        if self.is_live(entry):
+            (self._fail if isinstance(result, Failure) else then)(entry, result)
+            self._advance(entry)
+
+    def _answer(self, entry: Entry, answer: Answer | None) -> None:
+        self._tell(entry, entry.note_answer(answer or _DONE))
+
+    def _fail(self, entry: Entry, failure: Failure) -> None:
+        (cause, code, message), work = failure, entry.works[len(entry.answers)]
+        command, is_seal = work.command, work.command.operation == SEAL
+        is_final = command.attempt >= CONSTRAINT_ATTEMPTS and not command.may_park
+        if cause is Cause.CONSTRAINT and is_final:
+            self._answer(entry, Answer(b"", str(code), message))
+            return
+        del entry.works[command.position]
+        self.report(entry)
+        if cause is Cause.MISFIT:
+            self._reply(work, Status.NO, code, message, has_committed=entry.past is not None)
+        elif cause is Cause.CONFLICT or is_seal:
+            # Unlike a retry, a rerun frees the votes in the other databases at once.
+            why = ("", "") if cause is Cause.CONFLICT else (code, message)
+            self.reruns.append(Handled(work, ledger.answer(command, Status.DOUBTED, *why)))
+        else:
+            status = Status.NOT_SERVING if cause is Cause.UNREACHABLE else Status.ERROR
+            self._reply(work, status, code, message)
+        is_usable = cause in (Cause.RAISED, Cause.CONSTRAINT, Cause.MISFIT) and not is_seal
+        if not (is_usable and entry.works):
+            self._end(entry, jobs.End(entry.transaction))
+
+    def _finish(self, work: Work) -> None:
+        command = work.command
+        transaction, commits = command.transaction, command.kind is Kind.COMMIT
+        end = self._end_of(transaction, command.execution, commits=commits)
+        entry = self.entries.get(transaction)
+        if entry is not None and (commits or entry.execution <= command.execution):
+            self._end(entry, end, work)
+        elif not self.knows_votes and (problem := self.problem()):
+            self._reply(work, Status.NOT_SERVING, *problem)
+        elif transaction in self._ending:
+            self._ending[transaction].append(work)
+            self._reply(work, Status.WORKING)
+        else:
+            self._end(None, end, work)
+
+    def _end_of(self, transaction: str, execution: int, *, commits: bool) -> jobs.End:
+        known = (vote.execution for vote in self.votes if vote.transaction == transaction)
+        if commits:
+            return jobs.End(transaction, tuple(one for one in known if one != execution), execution)
+        return jobs.End(transaction, tuple(one for one in known if one <= execution))
+
+    def _end(self, entry: Entry | None, end: jobs.End, work: Work | None = None) -> None:
+        """Drop an entry and finish votes. On the entry's lane, this follows any running seal."""
+        lane = jobs.FINISH_LANE
+        if entry is not None:
+            del self.entries[entry.transaction]
+            lane = lane if entry.lane is None else entry.lane
+            if entry.lock and entry.lane is not None:
+                self.interrupt((entry.ticket,))
+        if lane != jobs.FINISH_LANE or end.rollbacks or end.commit:
+            self._ending.setdefault(end.transaction, [])
+            self.effects.jobs.append((lane, end, partial(self._on_ended, lane, end, work)))
+        elif work is not None:
+            self._reply(work, Status.ACK)
+
+    def interrupt(self, tickets: tuple[int, ...], *, ends: bool = False) -> None:
+        if tickets:
+            job = jobs.Interrupt(tickets, ends)
+            self.effects.jobs.append((jobs.WATCH_LANE, job, lambda _: None))
+
+    def _on_ended(
+        self, lane: int, end: jobs.End, work: Work | None, result: jobs.Ended | Failure
+    ) -> None:
+        if self.by_lane.pop(lane, None):
+            self._free.append(lane)
+            self._grant_lanes()
+        waiting = self._ending.pop(end.transaction, [])
+        if isinstance(result, Failure):
+            status = Status.NOT_SERVING if result.cause is Cause.UNREACHABLE else Status.ERROR
+            for one in filter(None, (work, *waiting)):
+                self._reply(one, status, result.code, result.message)
+            return
+        for execution in (*end.rollbacks, end.commit):
+            self.votes.pop(Vote(end.transaction, execution), None)
+        self.mark = max(self.mark, result.number)
+        if work is not None:
+            self._acknowledge(work, is_missing=bool(end.commit and not result.number))
+        for one in waiting:
+            self._finish(one)
+
+    def _acknowledge(self, work: Work, *, is_missing: bool) -> None:
+        command = work.command
+        if not is_missing or command.resolved or self.retention.has_expired(command.transaction):
+            self._reply(work, Status.ACK)
+            return
+        message = (
+            f"the database of {self.service!r} has neither the prepared transaction nor its "
+            "receipt: it was restored, or somebody ran ROLLBACK PREPARED. Enter the changes by "
+            "hand, and then resolve this step"
+        )
+        self._reply(work, Status.VIOLATION, ErrorCode.VIOLATION, message)
+
+    def _tell(self, entry: Entry, work: Work) -> None:
+        self.effects.replies.append(Handled(work, entry.reply_to(work.command)))
+
+    def _reply(self, work: Work, status: Status, *why: str, **more: Any) -> None:
+        if work.peer:
+            reply = ledger.answer(work.command, status, *why, **more)
+            self.effects.replies.append(Handled(work, reply))

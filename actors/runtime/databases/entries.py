@@ -1,0 +1,115 @@
+"""The steps of one execution in a service's own database, without I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import msgspec
+
+from raytx.actors.runtime import ledger
+from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.databases.jobs import Answer, Receipt, Vote
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.messages import BUILT_IN, Command, LockWait, Reply, Status
+
+
+class RecordedStep(NamedTuple):
+    """A step as its receipt stores it. `is_kept` says whether its changes commit."""
+
+    fingerprint: bytes
+    answer: Answer
+    is_kept: bool
+
+
+_RECORDED = msgspec.msgpack.Decoder(dict[str, RecordedStep])
+
+
+@dataclass(eq=False, slots=True)
+class Entry:
+    """One open transaction, from its first step until its vote is finished. Times are monotonic."""
+
+    transaction: str
+    execution: int
+    ticket: int
+    epoch: int
+    began_ms: int
+    # The latest message at each position, and the answers to the first positions.
+    works: dict[int, Work] = field(default_factory=dict)
+    answers: list[Answer] = field(default_factory=list)
+    # The positions of the steps whose changes are in the transaction, by name.
+    kept: dict[str, int] = field(default_factory=dict)
+    lane: int | None = None
+    # Since when the entry has been waiting for a lane or a job; None while it is idle.
+    busy_ms: int | None = None
+    lock: LockWait | None = None
+    # Whether the shard knows why the unanswered steps are taking long.
+    is_reported: bool = False
+    # The receipt that the seal must replace. If `past` is set, the receipt proves that the order
+    # has already committed here, so its steps are answered from `past` and no handler runs.
+    receipt: Receipt | None = None
+    past: dict[str, RecordedStep] | None = None
+
+    @property
+    def vote(self) -> Vote:
+        return Vote(self.transaction, self.execution)
+
+    @property
+    def next_work(self) -> Work | None:
+        return self.works.get(len(self.answers))
+
+    def note_answer(self, answer: Answer) -> Work:
+        """Record the answer to the next step, and return that step's message."""
+        work = self.works[len(self.answers)]
+        self.answers.append(answer)
+        if not answer.code and work.command.operation not in BUILT_IN:
+            self.kept[work.command.step] = work.command.position
+        return work
+
+    def tangled_with(self, undone: Collection[str]) -> str | None:
+        """Name a step that must stay, but that would be rolled back together with these."""
+        first = min(self.kept[name] for name in undone)
+        return next((n for n, at in self.kept.items() if at > first and n not in undone), None)
+
+    def replay(self, receipt: Receipt) -> None:
+        self.past = _RECORDED.decode(receipt.steps)
+
+    def past_answer(self, command: Command) -> Answer | None:
+        """Return the answer in the receipt, if the step had the same request then."""
+        found = (self.past or {}).get(command.step)
+        return found.answer if found and found.fingerprint == _fingerprint(command) else None
+
+    def repeats_past(self) -> bool:
+        return self.kept.keys() == {name for name, one in (self.past or {}).items() if one.is_kept}
+
+    def encoded_steps(self) -> bytes:
+        commands = (self.works[at].command for at in range(len(self.answers)))
+        steps = {
+            one.step: RecordedStep(_fingerprint(one), answer, one.step in self.kept)
+            for one, answer in zip(commands, self.answers, strict=True)
+        }
+        return msgspec.msgpack.encode(self.past or steps)
+
+    def reply_to(self, command: Command) -> Reply:
+        """Return a step's vote, or say what the step is waiting for."""
+        if command.position > len(self.answers):
+            return ledger.answer(command, Status.WORKING, ticket=self.ticket)
+        if command.position == len(self.answers):
+            ticket = self.ticket if self.lock else 0
+            return ledger.answer(command, Status.WORKING, lock=self.lock, ticket=ticket)
+        result, code, message = self.answers[command.position]
+        return ledger.answer(
+            command,
+            Status.NO if code else Status.YES,
+            code,
+            message,
+            result=result,
+            ticket=self.ticket,
+            has_locks=True,
+            has_committed=self.past is not None,
+        )
+
+
+def _fingerprint(command: Command) -> bytes:
+    return fingerprint_of(command.operation, command.request)

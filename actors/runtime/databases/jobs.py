@@ -1,0 +1,173 @@
+"""The jobs that a service gives to its own database, and their results.
+
+A *lane* is one connection, which runs its jobs in order. Each open transaction has a lane to
+itself. Any job may give a `Failure` instead of the result that its docstring names.
+"""
+
+from collections.abc import Callable
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple, Protocol
+
+from raytx.actors.runtime.store import Retention
+from raytx.orchestrator.wire.messages import Command
+
+# These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
+FINISH_LANE: Final = -1
+WATCH_LANE: Final = -2
+
+
+class Vote(NamedTuple):
+    """A prepared transaction."""
+
+    transaction: str
+    execution: int
+
+
+class Answer(NamedTuple):
+    """A step's result or, if `code` is set, its refusal."""
+
+    result: bytes
+    code: str = ""
+    message: str = ""
+
+
+class Receipt(NamedTuple):
+    """The row that commits together with a flow's changes, and so proves that they committed.
+
+    Attributes:
+        identity: names the order, and stays the same if a restore makes the order begin again.
+        number: rises with every seal, so the highest one shows whether commits were lost.
+        steps: the steps and their answers, as `entries` encodes them.
+    """
+
+    identity: str
+    transaction: str
+    execution: int
+    number: int
+    steps: bytes
+
+
+class Cause(Enum):
+    """Why a job has failed. After the last three, an open transaction is unusable."""
+
+    # The handler raised, or violated a constraint. Its step was undone.
+    RAISED = auto()
+    CONSTRAINT = auto()
+    # The request, the result or the whole transaction can never be accepted.
+    MISFIT = auto()
+    # A lock timeout, a deadlock, or a second receipt for the same order.
+    CONFLICT = auto()
+    # The connection or the transaction was lost. A seal or a commit may still have taken effect.
+    LOST = auto()
+    UNREACHABLE = auto()
+
+
+class Failure(NamedTuple):
+    cause: Cause
+    code: str
+    message: str
+
+
+class Begin(NamedTuple):
+    """Open a transaction whose session is named by the ticket. The result is a `Began`."""
+
+    ticket: int
+    identity: str
+
+
+class Began(NamedTuple):
+    """The committed receipt with the order's identity, and the highest number of any receipt."""
+
+    receipt: Receipt | None
+    top: int
+
+
+class Run(NamedTuple):
+    """Call a handler in a savepoint, which a refusal rolls back. The result is an `Answer`."""
+
+    command: Command
+
+
+class Undo(NamedTuple):
+    """Roll back the step at this position and all later ones."""
+
+    position: int
+
+
+class Seal(NamedTuple):
+    """Delete the receipt that `Begin` found, insert a new one, and prepare the transaction."""
+
+    receipt: Receipt
+    replaces: Receipt | None
+
+
+class End(NamedTuple):
+    """Roll back the lane's open transaction, and finish the votes of these executions.
+
+    Missing votes are skipped. The result is an `Ended`.
+    """
+
+    transaction: str
+    rollbacks: tuple[int, ...] = ()
+    commit: int = 0
+
+
+class Ended(NamedTuple):
+    """`number` is that of the receipt of the execution to commit, or 0 if there is no receipt."""
+
+    number: int
+
+
+class Survey(NamedTuple):
+    """Create the table of receipts if it is missing, and return a `Surveyed`."""
+
+
+class Surveyed(NamedTuple):
+    """The service's votes with their ages in ms, and the tickets of its open transactions.
+
+    Both include those of other processes. `votes_max` is the server's limit on votes.
+    """
+
+    votes: dict[Vote, int]
+    tickets: list[int]
+    top: int
+    votes_max: int
+
+
+class FindWaits(NamedTuple):
+    """Return `Waits`: the blockers of each session that waits for a lock."""
+
+
+# A ticket, a vote, or the description of a session that does not belong to the service.
+Blocker = int | Vote | str
+Waits = dict[Blocker, list[Blocker]]
+
+
+class Interrupt(NamedTuple):
+    """Cancel the running statements of these tickets or, with `ends`, end their sessions."""
+
+    tickets: tuple[int, ...]
+    ends: bool = False
+
+
+class Purge(NamedTuple):
+    """Delete some expired receipts, but never the one with the highest number."""
+
+    retention: Retention
+
+
+Job = Begin | Run | Undo | Seal | End | Survey | FindWaits | Interrupt | Purge
+
+
+class Database(Protocol):
+    """A service's own database."""
+
+    @property
+    def name(self) -> str:
+        """Identifies the database to operators, without its password."""
+
+    def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
+        """Queue a job. `done` later receives the result on the event loop."""
+
+    def close(self) -> None:
+        """Drop the queued jobs, and close the connections, without waiting."""

@@ -1,0 +1,289 @@
+"""Runs the jobs of one lane on PostgreSQL, and turns every error into a `Failure`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, Protocol, TypeVar
+
+import psycopg
+from psycopg.errors import InvalidSavepointSpecification
+from psycopg.pq import TransactionStatus
+
+from raytx.actors.runtime.batch import (
+    UNASKED,
+    RefusedRequest,
+    encode_result,
+    log_failure,
+    read_request,
+)
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.connection import DatabaseConnection, name_of
+from raytx.actors.runtime.databases.jobs import Answer, Cause, Failure, Vote
+from raytx.actors.runtime.databases.requirements import without_votes
+from raytx.actors.runtime.databases.session import Session, deferred_constraints
+from raytx.actors.runtime.operation import Operation, Refused
+from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, traceback_end
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.storage.postgres import app_transaction as app
+from raytx.orchestrator.storage.postgres.connection import describe, may_pass
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import Command
+
+T = TypeVar("T")
+
+_UNPREPARABLE: Final = (
+    ". A prepared transaction cannot use NOTIFY, LISTEN or temporary tables, not even in a "
+    "trigger: move that work into a tx.after_commit step"
+)
+
+
+class DatabaseSettings(Protocol):
+    """The attributes of a `DatabaseService` that its lanes need."""
+
+    name: str
+    connections_max: int
+    lock_timeout_ms: int
+    statement_timeout_ms: int
+
+    def connection_options(self) -> Mapping[str, Any]: ...
+
+    def isolation_level(self) -> str: ...
+
+
+@dataclass(eq=False)
+class Shared:
+    """What the lanes of one service have in common. `store` is the uuid of its store."""
+
+    service: DatabaseSettings
+    store: str
+    operations: Mapping[str, Operation]
+    name: str = ""
+    deferred: str = ""
+    # The receipt's number and the callbacks of each vote that this process has sealed.
+    sealed: dict[Vote, tuple[int, list[Callable[[], object]]]] = field(default_factory=dict)
+
+
+class _UnreachableError(Exception):
+    """No connection could be opened. The argument says why."""
+
+
+class Lane:
+    """One connection, which is opened when it is needed; used from one thread."""
+
+    def __init__(self, shared: Shared) -> None:
+        self._shared, self._service = shared, shared.service
+        self._session: Session | None = None
+        self._is_open = self._is_handling = False
+
+    @property
+    def runs_app_code(self) -> bool:
+        """Whether a handler is running, and not waiting for the server. Any thread may ask."""
+        session = self._session
+        if not (self._is_handling and session):
+            return False
+        return session.connection.driver.pgconn.transaction_status != TransactionStatus.ACTIVE
+
+    def do(self, job: jobs.Job) -> Any:
+        try:
+            return self._do(job)
+        except _UnreachableError as error:
+            return Failure(Cause.UNREACHABLE, ErrorCode.UNAVAILABLE, clipped(str(error)))
+        except (app.TransactionMisusedError, InvalidSavepointSpecification) as error:
+            self.close()
+            misuse = app.MUST_NOT_END if isinstance(error, psycopg.Error) else error
+            message = f"a handler of service {self._service.name!r} {misuse}"
+            return Failure(Cause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
+        except (psycopg.Error, app.TransactionLostError) as error:
+            self.close()
+            text = app.text_of(error) if isinstance(error, psycopg.Error) else f"the step {error}"
+            message = f"{self._shared.name}: {text.strip().splitlines()[0]}"
+            return Failure(Cause.LOST, ErrorCode.UNAVAILABLE, clipped(message))
+
+    def read(self, timeouts: app.Timeouts, query: Callable[..., T], *arguments: Any) -> T:
+        """See `Session.read`. Raises `TransactionLostError` if the database does not answer."""
+        if self._is_open:
+            # A query's time limit has interrupted the previous call.
+            self.close()
+        self._is_open = True
+        try:
+            found = self._connected(lambda session: session.read(timeouts, query, *arguments))
+        except _UnreachableError as error:
+            raise app.TransactionLostError(str(error)) from None
+        self._is_open = False
+        return found
+
+    def close(self) -> None:
+        session, self._session, self._is_open = self._session, None, False
+        if session is not None:
+            session.connection.close()
+
+    def _do(self, job: jobs.Job) -> Any:
+        if isinstance(job, jobs.Run):
+            return fresh_context().run(self._run, job.command)
+        if isinstance(job, jobs.Undo):
+            return self._current().undo(job.position)
+        if isinstance(job, jobs.Seal):
+            return self._seal(job)
+        if isinstance(job, jobs.End):
+            return self._end(job)
+        return self._connected(lambda session: self._do_alone(session, job))
+
+    def _do_alone(self, session: Session, job: jobs.Job) -> Any:
+        """Run a job that needs no open transaction, and so can be repeated on a new connection."""
+        connection, service = session.connection, self._service
+        match job:
+            case jobs.Begin(ticket, identity):
+                self._is_open = True
+                timeouts = app.Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
+                return session.begin(ticket, identity, timeouts, service.isolation_level())
+            case jobs.Survey():
+                if not (votes_max := connection.votes_max()):
+                    raise _UnreachableError(without_votes(service.name, service.connections_max))
+                connection.create_table()
+                self._shared.deferred = deferred_constraints(connection)
+                votes, tickets = connection.votes(), connection.tickets()
+                return jobs.Surveyed(votes, tickets, connection.top(), votes_max)
+            case jobs.FindWaits():
+                return connection.waits()
+            case jobs.Interrupt(interrupted, ends):
+                connection.interrupt(interrupted, ends=ends)
+            case jobs.Purge(retention):
+                connection.purge(retention)
+        return None
+
+    def _run(self, command: Command) -> Answer | Failure:
+        session = self._current()
+        session.enter(command.position)
+        self._is_handling = True
+        try:
+            answer = self._answer(session, command)
+        except app.TransactionLostError:
+            raise
+        except BaseException as error:  # noqa: BLE001 - a handler may raise anything
+            session.undo(command.position)
+            return self._failure_of(command, error)
+        finally:
+            self._is_handling = False
+        if answer.code:
+            session.undo(command.position)
+        return answer
+
+    def _answer(self, session: Session, command: Command) -> Answer:
+        if (operation := self._shared.operations.get(command.operation)) is None:
+            message = f"service {self._service.name!r} has no operation {command.operation!r}"
+            raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
+        request = read_request(operation, command, accepted=False)
+        result = session.call(lambda db: operation.start(command, db, request, UNASKED))
+        if isinstance(result, Refused):
+            return Answer(b"", result.code, result.message)
+        encoded, _ = encode_result(operation, result)
+        session.keep(self._shared.deferred)
+        return Answer(encoded)
+
+    def _failure_of(self, command: Command, error: BaseException) -> Failure:
+        if isinstance(error, RefusedRequest):
+            return Failure(Cause.MISFIT, *error.args)
+        if isinstance(error, RaytxError):
+            return Failure(Cause.RAISED, error.code, clipped(redact(error.message)))
+        if app.is_conflict(error):
+            return Failure(Cause.CONFLICT, "", "")
+        if isinstance(error, psycopg.errors.QueryCanceled):
+            # The service itself cancels the statements of flows that give way, so log nothing.
+            return Failure(Cause.RAISED, ErrorCode.SERVICE_ERROR, describe_failure(error))
+        cause = Cause.CONSTRAINT if isinstance(error, psycopg.IntegrityError) else Cause.RAISED
+        return Failure(
+            cause, ErrorCode.SERVICE_ERROR, log_failure(self._service.name, command, error)
+        )
+
+    def _seal(self, seal: jobs.Seal) -> Failure | None:
+        receipt = seal.receipt
+        try:
+            callbacks = self._current().seal(seal)
+        except psycopg.Error as error:
+            if app.is_conflict(error) or error.diag.table_name == "raytx_receipts":
+                return Failure(Cause.CONFLICT, "", "")
+            if may_pass(error) or isinstance(error, InvalidSavepointSpecification):
+                raise
+            advice = _UNPREPARABLE if isinstance(error, psycopg.NotSupportedError) else ""
+            message = (
+                f"the database of {self._service.name!r} refused to prepare the transaction: "
+                f"{app.text_of(error)}{advice}"
+            )
+            return Failure(Cause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(redact(message)))
+        self._is_open = False
+        self._shared.sealed[Vote(receipt.transaction, receipt.execution)] = (
+            receipt.number,
+            callbacks,
+        )
+        return None
+
+    def _end(self, end: jobs.End) -> jobs.Ended:
+        if self._is_open:
+            self._current().rollback()
+            self._is_open = False
+        for execution in end.rollbacks:
+            self._finish(Vote(end.transaction, execution), commits=False)
+        return jobs.Ended(
+            end.commit and self._finish(Vote(end.transaction, end.commit), commits=True)
+        )
+
+    def _finish(self, vote: Vote, *, commits: bool) -> int:
+        """Finish a vote, and return the number of its receipt if it has committed."""
+        existed = self._connected(lambda session: session.connection.finish(vote, commits=commits))
+        number, callbacks = self._shared.sealed.pop(vote, (0, []))
+        if not commits:
+            return 0
+        if not (existed and number):
+            number = self._connected(lambda session: session.connection.number_of(vote))
+        for callback in callbacks if number else ():
+            self._call_after_commit(vote, callback)
+        return number
+
+    def _call_after_commit(self, vote: Vote, callback: Callable[[], object]) -> None:
+        self._is_handling = True
+        try:
+            with app.without_values():
+                fresh_context().run(callback)
+        except BaseException as error:  # noqa: BLE001 - the transaction has committed regardless
+            log_event(
+                "handler_failed",
+                level="ERROR",
+                transaction=vote.transaction,
+                service=self._service.name,
+                code=ErrorCode.SERVICE_ERROR,
+                message=f"an on_commit callback raised {describe_failure(error)}",
+                traceback=traceback_end(error),
+            )
+        finally:
+            self._is_handling = False
+
+    def _current(self) -> Session:
+        if self._session is None:
+            raise app.TransactionLostError("lost its connection")
+        return self._session
+
+    def _connected(self, work: Callable[[Session], T]) -> T:
+        """Do repeatable work, and use a new connection if the old one turns out to be broken."""
+        if (session := self._session) is not None:
+            try:
+                return work(session)
+            except psycopg.Error:
+                if not session.connection.driver.closed:
+                    raise
+            self.close()
+        self._session = self._connect()
+        return work(self._session)
+
+    def _connect(self) -> Session:
+        shared = self._shared
+        try:
+            options = self._service.connection_options()
+            shared.name = name_of(options)
+            return Session(DatabaseConnection(options, shared.store))
+        except DefiniteError as error:
+            raise _UnreachableError(error.message) from None
+        except psycopg.Error as error:
+            raise _UnreachableError(f"cannot reach {shared.name}: {describe(error)}") from None

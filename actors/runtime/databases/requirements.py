@@ -1,0 +1,55 @@
+"""Checks at a deploy that a service's own database can take part in transactions."""
+
+from collections.abc import Mapping
+from contextlib import closing
+from typing import Any
+
+import psycopg
+from psycopg import pq
+from psycopg.conninfo import make_conninfo
+
+from raytx.actors.runtime.databases.connection import DatabaseConnection, name_of
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.storage.postgres.connection import describe, may_pass
+
+_MAY_USE_TABLE = """
+SELECT coalesce(bool_and(has_table_privilege(to_regclass('raytx_receipts'), one)),
+    has_schema_privilege(current_schema(), 'CREATE'))
+FROM unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) one"""
+
+
+def check_database(service: str, options: Mapping[str, Any], connections_max: int) -> None:
+    """Raise E_CONFIG if the server answers, but cannot be used. This changes nothing.
+
+    A server that is down passes, because the other databases may have votes to finish.
+    """
+    where = f"service {service!r} cannot use {name_of(options)}"
+    try:
+        with closing(DatabaseConnection(options, "")) as connection:
+            if not connection.votes_max():
+                raise config_error(without_votes(service, connections_max))
+            if connection.rows(_MAY_USE_TABLE) != [["t"]]:
+                raise config_error(
+                    f"{where}: its role needs the table raytx_receipts. Grant the role CREATE on "
+                    "its schema, or SELECT, INSERT, UPDATE and DELETE on the existing table"
+                )
+    except psycopg.Error as error:
+        if not may_pass(error) or _is_login_refused(error, options):
+            raise config_error(f"{where}: {describe(error)}; check its `url`", "url") from None
+
+
+def without_votes(service: str, connections_max: int) -> str:
+    return (
+        f"service {service!r} needs prepared transactions, but its database server has "
+        f"max_prepared_transactions = 0: set it to at least {connections_max} on the standbys and "
+        "then on the primary, and restart them"
+    )
+
+
+def _is_login_refused(error: psycopg.Error, options: Mapping[str, Any]) -> bool:
+    # libpq gives no SQLSTATE for a failed connection, so these passing causes are known by text.
+    passing = ("too many", "slots are reserved", "read-only", "system is", "Connection refused")
+    if any(text in str(error) for text in passing):
+        return False
+    conninfo = make_conninfo(**{"connect_timeout": 3, **options})
+    return pq.PGconn.ping(conninfo.encode()) == pq.Ping.OK

@@ -1,0 +1,191 @@
+"""Makes sure that no row of a service's own database stays locked, without I/O or a clock.
+
+Each tick looks at the steps that wait, and wounds the younger holders. That breaks the deadlocks
+across databases, which no single server can see. Each sweep asks the shards about old open and
+prepared transactions, and ends the sessions that nobody owns any more.
+"""
+
+from collections.abc import Iterator
+from functools import partial
+from typing import Any, Final
+
+from raytx.actors.runtime.async_calls import REPORT_AFTER_MS
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.entries import Entry
+from raytx.actors.runtime.databases.jobs import Blocker, Failure, Vote, Waits
+from raytx.orchestrator.wire.ids import begin_order
+from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, Inquiry, LockWait, seal_name
+
+TICK_MS: Final = 50
+SWEEP_MS: Final = 1_000
+# The status lists at most this many votes, the oldest first.
+VOTES_SHOWN_MAX: Final = 100
+
+
+class Sweeper:
+    """Adds its jobs, replies and inquiries to the effects of the core."""
+
+    def __init__(self, core: DatabaseCore) -> None:
+        self._core, self._step = core, seal_name(core.service)
+        self._is_finding_waits = self.is_surveying = False
+        # The tickets of the sessions that had no entry at the last sweep.
+        self._strays: set[int] = set()
+        self._first_ticket = core.next_ticket
+
+    @property
+    def needs_ticks(self) -> bool:
+        return bool(self._core.entries or self._core.by_lane or self._core.reruns)
+
+    def tick(self) -> None:
+        core = self._core
+        core.effects.replies.extend(core.reruns)
+        core.reruns.clear()
+        slow = [one for one in core.entries.values() if self._has_waited(one, TICK_MS)]
+        if queued := [one for one in slow if one.lane is None]:
+            self._wait_for_lanes(queued)
+        for entry in slow:
+            if not entry.is_reported and self._has_waited(entry, REPORT_AFTER_MS):
+                core.report(entry)
+        running = {
+            one: one.busy_ms for one in core.by_lane.values() if self._has_waited(one, TICK_MS)
+        }
+        if running and not self._is_finding_waits:
+            self._is_finding_waits = True
+            self._watch(jobs.FindWaits(), partial(self._on_waits, running))
+
+    def sweep(self) -> None:
+        core = self._core
+        for entry in core.entries.values():
+            is_queued = entry.lane is None and entry.busy_ms is not None
+            if core.now_ms - entry.began_ms >= SWEEP_MS and not is_queued:
+                self._ask_about(entry)
+        if not self.is_surveying:
+            self.is_surveying = True
+            self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes)))
+
+    def report(self) -> dict[str, Any]:
+        """Describe the database for the service's status."""
+        core = self._core
+        unsealed = [one for one in core.entries.values() if one.vote not in core.votes]
+        oldest = sorted(core.votes, key=core.votes.__getitem__)[:VOTES_SHOWN_MAX]
+        return {
+            "open": sum(one.lane is not None for one in unsealed),
+            "waiting": sum(one.lane is None or one.lock is not None for one in unsealed),
+            "prepared": len(core.votes),
+            "votes": [one._asdict() | {"age_ms": core.now_ms - core.votes[one]} for one in oldest],
+            "problem": (core.problem() or ("", ""))[1],
+            "has_lost": core.has_lost,
+            "mark": core.mark,
+        }
+
+    def _wait_for_lanes(self, queued: list[Entry]) -> None:
+        holders = list(self._core.by_lane.values())
+        oldest = min(queued, key=_age)
+        for holder in filter(self._core.is_live, holders):
+            if self._core.now_ms - holder.began_ms >= TICK_MS:
+                self._ask_about(holder, is_contested=True, wound=_age(oldest) < _age(holder))
+        lock = LockWait(A_CONNECTION, holders[0].transaction)
+        for entry in queued:
+            # The holders change often, and the shard hears of that only when it asks again.
+            is_new, entry.lock = entry.lock is None, lock
+            if is_new:
+                self._core.report(entry)
+
+    def _on_waits(self, running: dict[Entry, int | None], waits: Waits | Failure) -> None:
+        self._is_finding_waits, core = False, self._core
+        core.interrupt(tuple(one.ticket for one in running if not core.is_live(one)))
+        if isinstance(waits, Failure):
+            return
+        owners: dict[Blocker, Entry] = {one.ticket: one for one in core.by_lane.values()}
+        wounds: dict[Entry, bool] = {}
+        for entry, since_ms in running.items():
+            if not (core.is_live(entry) and entry.busy_ms == since_ms and waits.get(entry.ticket)):
+                continue
+            ahead = list(_blockers(entry.ticket, waits))
+            root = next((one for one in ahead if one not in waits), ahead[0])
+            if entry.lock != (lock := LockWait(A_ROW, _name_of(owners.get(root, root)))):
+                entry.lock = lock
+                core.report(entry)
+            for other in filter(None, map(owners.get, ahead)):
+                # Outside a cycle, a session that waits too will move on when the root does.
+                if other.ticket not in waits or entry.ticket in ahead:
+                    wounds[other] = wounds.get(other) or _age(entry) < _age(other)
+        for holder, wound in wounds.items():
+            self._ask_about(holder, is_contested=True, wound=wound)
+
+    def _on_survey(self, mark: int, known: set[Vote], found: jobs.Surveyed | Failure) -> None:
+        self.is_surveying, core = False, self._core
+        if isinstance(found, Failure):
+            core.outage = found.message
+            return
+        core.outage, core.knows_votes = "", True
+        core.note_top(found.top, mark)
+        core.limit_lanes(found.votes_max)
+        self._note_votes(found.votes, known)
+        self._end_strays(found.tickets)
+        if core.retention.watermark_ms:
+            self._watch(jobs.Purge(core.retention), lambda _: None)
+
+    def _note_votes(self, found: dict[Vote, int], known: set[Vote]) -> None:
+        """Adopt the database's list of votes, and ask about those that have no entry."""
+        core = self._core
+        owned = {one.vote for one in core.by_lane.values()}
+        for vote in known - found.keys() - owned:
+            core.votes.pop(vote, None)
+        for vote, age_ms in found.items():
+            if vote not in known:
+                core.votes.setdefault(vote, core.now_ms - age_ms)
+            if vote in core.votes and vote not in owned:
+                # Any owner may answer. After a restore, the vote's own epoch may be too high.
+                inquiry = Inquiry(vote.transaction, self._step, 1, vote.execution, is_sealed=True)
+                core.effects.inquiries.append(inquiry)
+
+    def _end_strays(self, tickets: list[int]) -> None:
+        """End the sessions of predecessors, of broken connections, and of handlers that hang."""
+        core, before = self._core, self._strays
+        live = {one.ticket for one in core.by_lane.values() if core.is_live(one)}
+        # A higher ticket belongs to a successor.
+        self._strays = {one for one in tickets if one < core.next_ticket} - live
+        stale = (one for one in sorted(self._strays) if one < self._first_ticket or one in before)
+        core.interrupt(tuple(stale), ends=True)
+
+    def _ask_about(self, entry: Entry, *, is_contested: bool = False, wound: bool = False) -> None:
+        # The answer would end earlier executions too, so their votes count as well.
+        is_sealed = any(vote.transaction == entry.transaction for vote in self._core.votes)
+        self._core.effects.inquiries.append(
+            Inquiry(
+                entry.transaction,
+                self._step,
+                entry.epoch,
+                entry.execution,
+                wound,
+                is_contested=is_contested,
+                is_carried=not is_sealed,
+                is_sealed=is_sealed,
+            )
+        )
+
+    def _has_waited(self, entry: Entry, least_ms: int) -> bool:
+        return entry.busy_ms is not None and self._core.now_ms - entry.busy_ms >= least_ms
+
+    def _watch(self, job: jobs.Job, then: Any) -> None:
+        self._core.effects.jobs.append((jobs.WATCH_LANE, job, then))
+
+
+def _age(entry: Entry) -> str:
+    return begin_order(entry.transaction)
+
+
+def _blockers(waiter: Blocker, waits: Waits) -> Iterator[Blocker]:
+    """Yield every session that a waiter depends on. In a deadlock, that includes the waiter."""
+    found = list(dict.fromkeys(waits[waiter]))
+    for one in found:
+        yield one
+        found += [other for other in waits.get(one, ()) if other not in found]
+
+
+def _name_of(holder: Entry | Blocker) -> str:
+    if isinstance(holder, Entry | Vote):
+        return holder.transaction
+    return holder if isinstance(holder, str) else "a session that is being closed"

@@ -1,0 +1,84 @@
+"""The `Database` of a real service, which gives each lane a thread."""
+
+import asyncio
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import copy_context
+from queue import SimpleQueue
+from typing import Any
+
+from raytx.actors.runtime.databases.jobs import Job
+from raytx.actors.runtime.databases.lane import Lane, Shared
+from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
+
+_Queue = SimpleQueue[tuple[Job, Callable[[Any], None]] | None]
+
+
+class ThreadedDatabase:
+    """Starts a lane's thread at its first job. `read` serves queries, in the caller's thread."""
+
+    def __init__(
+        self, shared: Shared, watchdog: Watchdog, failed: Callable[[BaseException], None]
+    ) -> None:
+        self._shared, self._watchdog, self._failed = shared, watchdog, failed
+        self._loop = asyncio.get_running_loop()
+        self._queues: dict[int, _Queue] = {}
+        self._is_closed = False
+        self._reader, self._reading = Lane(shared), threading.Lock()
+
+    @property
+    def name(self) -> str:
+        return self._shared.name
+
+    def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
+        if not self._is_closed:
+            (self._queues.get(lane) or self._start(lane)).put((job, done))
+
+    def read(self, *arguments: Any) -> Any:
+        """See `Lane.read`."""
+        with self._reading:
+            try:
+                return self._reader.read(*arguments)
+            finally:
+                if self._is_closed:
+                    self._reader.close()
+
+    def close(self) -> None:
+        self._is_closed = True
+        for queue in self._queues.values():
+            queue.put(None)
+        if self._reading.acquire(blocking=False):
+            self._reader.close()
+            self._reading.release()
+
+    def _start(self, number: int) -> _Queue:
+        queue = self._queues[number] = _Queue()
+        lane, jobs = Lane(self._shared), ProgressCounter()
+        name = f"database-{self._shared.service.name}-{number}"
+        arguments = self._work, lane, queue, jobs
+        thread = threading.Thread(target=copy_context().run, args=arguments, name=name, daemon=True)
+        thread.start()
+        self._watchdog.watch(
+            "handler",
+            lambda: jobs.progress() if lane.runs_app_code else None,
+            lambda: thread.ident or 0,
+        )
+        return queue
+
+    def _work(self, lane: Lane, queue: _Queue, jobs: ProgressCounter) -> None:
+        while (queued := queue.get()) is not None and not self._is_closed:
+            job, done = queued
+            try:
+                with jobs:
+                    result = lane.do(job)
+            except BaseException as error:  # noqa: BLE001 - the actor must not go on without it
+                done, result = self._failed, error
+            # The loop may be closed when a job returns after the deployment was stopped.
+            with suppress(RuntimeError):
+                self._loop.call_soon_threadsafe(self._deliver, done, result)
+        lane.close()
+
+    def _deliver(self, done: Callable[[Any], None], result: Any) -> None:
+        if not self._is_closed:
+            done(result)
