@@ -11,7 +11,8 @@ handlers. The run must reproduce what really happened:
 A flow with several parts runs each part at the record that ends it. The part must respect what
 other flows hold at that position, and its changes take effect at the flow's commit.
 
-Steps at the services that are not replayed return their recorded results.
+Steps at the services that are not replayed return their recorded results. A service with a
+database of its own is never replayed, because its handlers need not be deterministic.
 """
 
 from __future__ import annotations
@@ -139,9 +140,10 @@ def replay_serially(
             commits each step right after its prepare.
         refusing: The replayed services whose refusals must be explained, by default all of them.
     """
-    if services is None:
-        services = [service.name for service in app.services if service.is_serializable]
-    replay = _Replay(app, services, services if refusing is None else refusing, snapshots)
+    wanted = app.serializable if services is None else services
+    services = [name for name in app.by_service if name in wanted and name not in app.databases]
+    refusing = [name for name in services if refusing is None or name in refusing]
+    replay = _Replay(app, services, refusing, snapshots)
     try:
         replay.run(records, rows_of)
     except _StopError as stop:

@@ -5,7 +5,19 @@ from __future__ import annotations
 import pytest
 from pydantic import BaseModel
 
-from raytx import Abort, App, Flow, Refused, Saga, SerializableService, Service, State, Step, Tx
+from raytx import (
+    Abort,
+    App,
+    DatabaseService,
+    Flow,
+    Refused,
+    Saga,
+    SerializableService,
+    Service,
+    State,
+    Step,
+    Tx,
+)
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.runtime.participant import LedgerRow
@@ -230,3 +242,22 @@ def test_a_log_that_cannot_be_replayed_says_why():
     del log.records[:2]
     assert "purged" in log.replay({"n": 2}).stopped
     assert "no gone version 1" in Log().begin("t", "gone").commit("t").replay().stopped
+
+
+@pytest.mark.parametrize(("total", "found"), [(7, []), (8, [("result", "t")])])
+def test_the_answers_of_sql_steps_come_from_the_log(total, found):
+    class Orders(DatabaseService):
+        name = "orders"
+
+        def transact_insert(self, db, request: Number) -> Number:
+            raise AssertionError("an SQL step is not replayed")
+
+    async def order(tx: Tx, data: Number) -> None:
+        await tx.step("counter.add", await tx.step("orders.insert", data, name="a"), name="b")
+
+    flow = Flow(name="double", input=Number, run=order, services=[COUNTER, Orders()])
+    end = FlowEnd([StepAnswer(k, encode_plain({"n": n})) for k, n in (("a", 7), ("b", total))])
+    decided = Decided("t", Decision.COMMIT, 0, commits=["a", "b", "(seal orders)"], flow=end)
+    log = Log().begin("t", "double").append(decided)
+    replayed = replay_serially(App(flow.services, [flow]), lambda: log.records, lambda _: ())
+    assert (kinds(replayed), bool(replayed.stopped)) == (found, bool(found))
