@@ -77,7 +77,7 @@ def test_an_undo_that_would_take_another_step_with_it_fails_the_flow(rig):
 
         await tx.gather(failing(), other())
 
-    assert "cannot be undone" in rig.run(order).error.message
+    assert "cannot be undone" in rig.run(order).message
     assert rig.balances() == [100, 100]
 
 
@@ -89,7 +89,7 @@ def test_a_flow_may_wait_before_an_sql_step_but_not_after_one(rig):
         await tx.sleep(timedelta(milliseconds=1))
         await transfer(tx, 1)
 
-    assert "tx.start" in rig.run(order, 0).error.message
+    assert "tx.start" in rig.run(order, 0).message
     assert rig.run(order, 1).code == ""
     assert rig.balances() == [99, 101]
 
@@ -145,9 +145,9 @@ def test_after_a_lost_connection_the_result_belongs_to_the_committed_row(rig, se
 def test_a_statement_that_cannot_take_part_changes_nothing(rig, statements, words):
     async def order(tx):
         await transfer(tx, 1)
-        await tx.step("east.run", statements, retry=ONCE)
+        await tx.step("east.run", statements, prepare_retry=ONCE)
 
-    message = rig.run(order).error.message
+    message = rig.run(order).message
     assert words in message
     assert "hunter2" not in message
     assert (rig.balances(), rig.prepared()) == ([100, 100], [0, 0])
@@ -176,7 +176,7 @@ def test_no_step_sees_the_session_of_an_earlier_one(rig):
     async def order(tx):
         for _ in range(2):
             await transfer(tx, 1)
-            await tx.step("east.run", dirty, retry=ONCE)
+            await tx.step("east.run", dirty, prepare_retry=ONCE)
 
     assert [rig.run(order).code for _ in range(2)] == ["", ""]
     assert sql(rig.urls[0], "SELECT pg_try_advisory_lock(7)")
@@ -192,7 +192,7 @@ def test_a_database_whose_default_is_serializable_stays_so(rig):
 
 def test_queries_read_committed_rows_and_cannot_write(rig):
     def ask(statement):
-        return rig.client.query(rig.east.query_run, statement).answer(PATIENCE_S)
+        return rig.client.query(rig.east.query_run, statement).answer()
 
     rig.run(transfer, 5)
     with pytest.raises(DefiniteError, match="read-only"):
@@ -215,5 +215,5 @@ def test_a_deployment_starts_and_recovers_while_a_server_is_down(rig):
         client = rig.client
     finally:
         rig.server.start()
-    assert client.query(rig.east.query_run, "SELECT 1").answer(PATIENCE_S) == "1"
+    assert client.query(rig.east.query_run, "SELECT 1").answer() == "1"
     assert rig.run(transfer, 1).value == [101, 99]
