@@ -34,7 +34,7 @@ from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView, R
 from raytx.loadgen.checker.check import HEALED, MEASURED, RECOVERED, Limits, check
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.evidence import Evidence
-from raytx.loadgen.workloads.apps import APPEND, MIXED
+from raytx.loadgen.workloads.apps import APPEND, DATABASES, MIXED
 from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.definitions.settings import Settings, make_settings
@@ -214,7 +214,8 @@ class Campaign:
     ) -> None:
         options, data = fault.options, deployed.place.path
         self._fault, self._histories, self._app = fault, histories, load_app(options.app_path)
-        self._isolates = any(service.is_serializable for service in self._app.services)
+        self._isolates = bool(self._app.serializable - self._app.databases.keys())
+        has_snapshots = self._isolates or options.has_flows or options.workload == APPEND
         self._load_options = load = LoadOptions(
             data=str(data),
             histories=str(histories),
@@ -225,7 +226,7 @@ class Campaign:
             concurrency=options.concurrency,
             workload=options.workload,
             flows=options.has_flows,
-            snapshots=self._isolates or options.has_flows or options.workload == APPEND,
+            snapshots=has_snapshots and options.workload != DATABASES,
         )
         self.deployed, self.targets = deployed, Targets(data)
         self.load = LoadProcess(load, deployed.environment, deployed.command)
@@ -325,7 +326,7 @@ class Campaign:
             yield from ("serial_replays", "serial_snapshots")
         if self._isolates:
             yield from ("serial_replays", "serial_transactions")
-        if load.workload in (APPEND, MIXED):
+        if load.workload in (APPEND, MIXED, DATABASES):
             yield "list_transactions"
         if load.flows:
             yield from ("woken_by_event", "woken_without_event")

@@ -22,8 +22,8 @@ from raytx.checkers.list_append import FLOW, SIDES
 from raytx.checkers.serial_replay import QueryAnswer
 from raytx.loadgen.chaos.recovery_times import NEEDED_BY_ORDERS, RecoveryTimer
 from raytx.loadgen.clients.history import ClientCall, HistoryWriter, RecordedClient
-from raytx.loadgen.workloads.appends import Appends
-from raytx.loadgen.workloads.apps import APPEND, MIXED
+from raytx.loadgen.workloads.appends import Appends, SqlAppends
+from raytx.loadgen.workloads.apps import APPEND, DATABASES, MIXED
 from raytx.loadgen.workloads.retail import LineRange, make_baskets, parse_lines
 from raytx.loadgen.workloads.workload import (
     PLACE_ORDER,
@@ -87,12 +87,13 @@ class ChaosWorkload:
     def __init__(self, options: LoadOptions) -> None:
         self.run, self.orders, self._flows = options.run, options.orders + PROBES, options.flows
         self.shop = self.lists = None
-        if options.workload != APPEND:
+        if options.workload not in (APPEND, DATABASES):
             lines = parse_lines(options.lines)
             self.shop = make_workload(self.run, options.seed, options.orders, lines)
-        if options.workload in (APPEND, MIXED):
+        if options.workload in (APPEND, MIXED, DATABASES):
+            kind = SqlAppends if options.workload == DATABASES else Appends
             seed, flows = options.seed, options.flows
-            self.lists = Appends(orders=self.orders, run=self.run, seed=seed, flow=flows)
+            self.lists = kind(orders=self.orders, run=self.run, seed=seed, flow=flows)
         self._sources = [source for source in (self.shop, self.lists) if source]
 
     def opening(self) -> SeedDataFeed:

@@ -38,6 +38,10 @@ class FaultKind(StrEnum):
     WAL_WRITER = "wal-writer"
     # The same, but the server crashes because one of an actor's backends is killed.
     BACKEND = "backend"
+    # The server of a `DatabaseService` crashes, and is started again after a while.
+    DATABASE = "database"
+    # That server ends all its connections.
+    CONNECTIONS = "connections"
     # SIGKILL of the load driver, which is started again and repeats its keys.
     DRIVER = "driver"
     # SIGKILL of Ray's raylet.
@@ -79,6 +83,8 @@ ONE_ACTOR = frozenset(
 )
 # Faults that crash the server of `--postgres`.
 SERVER_KINDS = frozenset({FaultKind.WAL_WRITER, FaultKind.BACKEND})
+# Faults of the servers of `--workload databases`.
+DATABASE_KINDS = frozenset({FaultKind.DATABASE, FaultKind.CONNECTIONS})
 # Faults that lose unsynced writes. They need a deployment that the run has prepared for that.
 LOSS_KINDS = SERVER_KINDS | {FaultKind.POWER, FaultKind.BLACKOUT}
 # Faults that kill the whole deployment.
@@ -93,12 +99,14 @@ PLANNED = frozenset(FaultKind) - {
     FaultKind.ZOMBIE,
     FaultKind.PARTITION,
 }
-USUAL = PLANNED - LOSS_KINDS - {FaultKind.FULL_DISK}
+USUAL = PLANNED - LOSS_KINDS - DATABASE_KINDS - {FaultKind.FULL_DISK}
 # Faults of actors that have a database.
 DISK_KINDS = frozenset({FaultKind.STRACE, FaultKind.SLOW_DISK, FaultKind.DISK_ERROR})
 LOSES_DRIVER = frozenset({FaultKind.DRIVER, *HEAD, *TOTAL})
 # Faults that hit a node or a database server but leave the actors running.
-OUTSIDE = SERVER_KINDS | {FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION}
+OUTSIDE = (
+    SERVER_KINDS | DATABASE_KINDS | {FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION}
+)
 # Faults that do not kill a process directly.
 LEAVES_ALIVE = OUTSIDE | {
     FaultKind.STOP,
@@ -122,6 +130,8 @@ _FREQUENT = {
     FaultKind.POWER: (30, 0.6),
     FaultKind.WAL_WRITER: (10, 2.5),
     FaultKind.BACKEND: (10, 2.5),
+    FaultKind.DATABASE: (14, 2.5),
+    FaultKind.CONNECTIONS: (14, 0.3),
 }
 _COST_S = {kind: cost_s for kind, (_, cost_s) in _FREQUENT.items()}
 _COST_S |= {FaultKind.DRIVER: 4.0} | dict.fromkeys((*HEAD, *TOTAL), 12.0)
@@ -135,8 +145,10 @@ _STOP_MS = (200, 4_000)
 _LONG_STOP_MS = (6_000, 9_000)
 _LONG_STOP_SHARE = 0.1
 _SLOW_MS = (1_000, 3_000)
-# How long the disk stays full, or the WAL writer stays frozen.
-_HOLD_MS = {FaultKind.FULL_DISK: (1_000, 4_000)} | dict.fromkeys(SERVER_KINDS, (50, 500))
+# How long the disk stays full, the WAL writer stays frozen, or a server stays down.
+_HOLD_MS = {FaultKind.FULL_DISK: (1_000, 4_000)} | dict.fromkeys(
+    (*SERVER_KINDS, FaultKind.DATABASE), (50, 500)
+)
 _SYNC_CALLS, _WRITE_CALLS = ("fsync", "fdatasync"), ("pwrite64",)
 
 
@@ -266,6 +278,8 @@ def _step(
         return replace(step, actors=tuple(draw.sample(list(actors), min(many, len(actors)))))
     if kind in DISK_KINDS:
         return _disk_step(draw, replace(step, actors=(draw.choice(with_database),)))
+    if kind in DATABASE_KINDS:
+        step = replace(step, actors=(draw.choice(with_database[1:]),))
     if kind in _HOLD_MS:
         return replace(step, hold_ms=draw.randint(*_HOLD_MS[kind]))
     if kind not in ONE_ACTOR:

@@ -20,6 +20,7 @@ import ray.util
 from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault
 from raytx.loadgen.chaos.deploys import Deploys, Releases
 from raytx.loadgen.chaos.fault_plan import (
+    DATABASE_KINDS,
     DEPLOYS,
     DISK_KINDS,
     LOSS_KINDS,
@@ -37,6 +38,7 @@ from raytx.loadgen.chaos.find_processes import send
 from raytx.loadgen.chaos.inject import FaultInjector, has_strace
 from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
 from raytx.loadgen.chaos.options import ChaosOptions
+from raytx.loadgen.chaos.own_databases import OwnDatabases
 from raytx.loadgen.chaos.ray_cluster import (
     SHARD,
     STORE,
@@ -52,6 +54,7 @@ from raytx.loadgen.checker.check import Limits
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import History
 from raytx.loadgen.evidence import Evidence
+from raytx.loadgen.workloads.apps import DATABASES
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.record import POLL_S
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error, invalid_input
@@ -70,6 +73,12 @@ def choose_fault(options: ChaosOptions) -> Fault:
     """Return the kind of run that the options select; raise E_INVALID_INPUT if options conflict."""
     if conflict := _conflict(options):
         raise invalid_input(conflict)
+    is_separate = options.failovers or options.nodes or options.zombies or options.partitions
+    if options.workload == DATABASES and (is_separate or options.app):
+        raise invalid_input(
+            "--workload databases has its own app and servers: drop --app, --nodes, --failovers, "
+            "--zombies and --partitions"
+        )
     if options.failovers:
         return Failovers(options, options.failovers)
     if options.nodes:
@@ -125,6 +134,7 @@ class PlannedFaults(Fault):
         self.seconds = minutes * 60
         self._losses: LostWrites | None = None
         self._deploys: Deploys | None = None
+        self._databases: OwnDatabases | None = None
         self._environment: Mapping[str, str] = os.environ
         commits = few = max(1, round(self.RARE_PER_MINUTE * minutes))
         # When --faults restricts the kinds of fault, the head may be down most of the time, so
@@ -151,6 +161,8 @@ class PlannedFaults(Fault):
         }
 
     def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
+        if self.options.workload == DATABASES:
+            self._databases = OwnDatabases(stack, self.evidence)
         if self.options.postgres:
             server = stack.enter_context(PostgresServer())
             data = _temporary_location([server], self.evidence, stack)
@@ -218,6 +230,9 @@ class PlannedFaults(Fault):
                 yield "no lost call was noticed"
         if self._deploys is not None:
             yield from self._deploys.problems()
+        if self._databases is not None:
+            with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
+                yield from self._databases.problems(one.record for one in log.records())
         if self._losses is not None:
             yield from self._losses.problems()
         if self.options.postgres and self.campaign.deployed.place.losses():
@@ -233,14 +248,16 @@ class PlannedFaults(Fault):
             campaign.record,
             self._losses,
             in_blackout=campaign.follower.without_power,
+            databases=self._databases,
         )
 
 
 def possible_kinds(options: ChaosOptions) -> frozenset[FaultKind]:
     """Return the kinds of fault to plan, or raise if a requested kind is impossible here."""
-    named = parse_kinds(options.faults, PLANNED)
+    own = DATABASE_KINDS if options.workload == DATABASES else frozenset()
+    named = parse_kinds(options.faults, (PLANNED - DATABASE_KINDS) | own)
     full_disk = {FaultKind.FULL_DISK} if options.disk_mb else set()
-    kinds = named or USUAL | full_disk
+    kinds = named or USUAL | full_disk | own
     is_shared = options.postgres or (options.data is not None and place_at(options.data).is_shared)
     if is_shared:
         refuse_file_faults([*(named or ()), *full_disk])

@@ -13,9 +13,16 @@ from pathlib import Path
 
 import ray
 
-from raytx.loadgen.chaos.fault_plan import LOSES_DRIVER, LOSS_KINDS, FaultKind, PlannedFault
+from raytx.loadgen.chaos.fault_plan import (
+    DATABASE_KINDS,
+    LOSES_DRIVER,
+    LOSS_KINDS,
+    FaultKind,
+    PlannedFault,
+)
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
+from raytx.loadgen.chaos.own_databases import OwnDatabases
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import config_error
@@ -47,7 +54,9 @@ class FaultInjector:
         losses: LostWrites | None = None,
         *,
         in_blackout: Callable[[], AbstractContextManager[None]] = nullcontext,
+        databases: OwnDatabases | None = None,
     ) -> None:
+        self._databases = databases
         self._targets, self._load, self._losses = targets, load, losses
         self._bring_up, self._on_fault, self._in_blackout = bring_up, on_fault, in_blackout
         self._healing = threading.Event()
@@ -59,6 +68,10 @@ class FaultInjector:
         if step.kind in LOSES_DRIVER:
             self._lose_driver(step)
             self._load.start()
+        elif step.kind in DATABASE_KINDS:
+            assert self._databases is not None
+            self._databases.inject(step.kind, step.actors[0], step.hold_ms)
+            self._record(step, step.actors[0])
         elif step.kind in LOSS_KINDS:
             self._lose_writes(step)
         else:

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from typer import Option
 
 from raytx.cli.options import parse_data
-from raytx.loadgen.workloads.apps import MIXED, example_app
+from raytx.loadgen.workloads.apps import DATABASES, MIXED, example_app
 from raytx.orchestrator.definitions.settings import Transport
 
 Serializable = Annotated[
@@ -77,8 +77,8 @@ class ChaosOptions:
         int, Option(help="Seed of the fault plan, the orders and simulated failures.")
     ] = 1
     workload: Annotated[
-        Literal["retail", "append", "mixed"],
-        Option(help="The shop's orders, list appends, or both as flows in one app."),
+        Literal["retail", "append", "mixed", "databases"],
+        Option(help="The shop's orders, list appends, both as flows, or appends in two databases."),
     ] = "retail"
     serializable: Serializable = False
     flow: Annotated[
@@ -113,7 +113,7 @@ class ChaosOptions:
 
     @property
     def has_flows(self) -> bool:
-        return self.flow or self.workload == MIXED
+        return self.flow or self.workload in (MIXED, DATABASES)
 
     def replay(self) -> str:
         flags = {field.name: getattr(self, field.name) or None for field in fields(ChaosOptions)}

@@ -29,7 +29,7 @@ def check_serial(
     The refusals and the final state of a compensating service are not compared, because they may
     depend on holds.
     """
-    serializable = [service.name for service in app.services if service.is_serializable]
+    serializable = sorted(app.serializable - app.databases.keys())
     queried = {answer.service for one in history.snapshots for answer in one.answers}
     if not serializable and not queried:
         return

@@ -4,8 +4,13 @@ from typing import Final
 
 from raytx.orchestrator.errors import invalid_input
 
-BANK, APPEND, MIXED = "bank", "append", "mixed"
+BANK, APPEND, MIXED, DATABASES = "bank", "append", "mixed", "databases"
 SHOP_APP: Final = "raytx.actors.shop:app"
+_APPS: Final = {
+    BANK: "raytx.actors.bank:app",
+    APPEND: "raytx.checkers.list_append:app",
+    DATABASES: "raytx.loadgen.chaos.databases_app:app",
+}
 
 
 def example_app(
@@ -17,7 +22,7 @@ def example_app(
         DefiniteError: E_INVALID_INPUT if an option cannot apply to the app or the workload.
     """
     option = "--serializable" if serializable else "--flow" if flow else ""
-    if option and (workload == BANK or ":" in workload):
+    if option and (workload in (BANK, DATABASES) or ":" in workload):
         message = f"{option} applies to the shop and append workloads, not to {workload}: drop it"
         raise invalid_input(message)
     # Every app for the `append` workload includes the flow, so --flow only selects which
@@ -27,10 +32,8 @@ def example_app(
         raise invalid_input(message)
     if chosen:
         return chosen
-    if workload == BANK:
-        return "raytx.actors.bank:app"
-    if workload == APPEND:
-        return "raytx.checkers.list_append:app"
+    if workload in _APPS:
+        return _APPS[workload]
     if workload == MIXED or flow:
         module = "raytx.loadgen.chaos.mixed_app" if workload == MIXED else "raytx.actors.shop.flow"
         return f"{module}:{'serializable_app' if serializable else 'app'}"

@@ -1,0 +1,40 @@
+"""The app of `raytx chaos --workload databases`: list appends in two PostgreSQL databases."""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from raytx.actors.database_service import DatabaseService
+from raytx.actors.service import Refused
+from raytx.checkers import list_append
+from raytx.checkers.list_append import Operations, Reads
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.runtime.app import App
+
+SCHEMA: Final = "CREATE TABLE lists (key text PRIMARY KEY, items bigint[] NOT NULL)"
+# A read appends nothing. It still locks its row, which makes the flows serializable.
+_APPEND: Final = """
+INSERT INTO lists VALUES (%s, %s)
+ON CONFLICT (key) DO UPDATE SET items = lists.items || excluded.items RETURNING items"""
+
+
+class SqlLists(DatabaseService):
+    def __init__(self, name: str) -> None:
+        self.name = name
+        super().__init__()
+
+    def transact_run(self, db: Any, request: Operations) -> Reads | Refused:
+        lists = []
+        for operation in request.operations:
+            added = [] if operation.value is None else [operation.value]
+            (items,) = db.execute(_APPEND, [operation.key, added]).fetchone()
+            if operation.if_even and (len(items) - len(added)) % 2:
+                return Refused("ODD_LENGTH")
+            if not added:
+                lists.append(items)
+        return Reads(lists=lists)
+
+
+_services = [SqlLists(side) for side in list_append.SIDES]
+_flow = list_append.app.saga(list_append.FLOW)
+assert isinstance(_flow, Flow)
+app = App(services=_services, sagas=[replace(_flow, services=_services)])

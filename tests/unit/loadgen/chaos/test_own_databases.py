@@ -1,0 +1,28 @@
+import pytest
+
+from raytx.checkers.list_append import FLOW, app
+from raytx.loadgen.chaos.own_databases import compare_appends
+from raytx.orchestrator.wire.records import Begun, Decided, Decision
+
+
+def records():
+    flow = app.saga(FLOW)
+    for value, decision in enumerate((Decision.COMMIT, Decision.ABORT)):
+        given = {"operations": [{"round": 0, "service": "left", "key": "a", "value": value}]}
+        yield Begun(
+            str(value), "", b"", FLOW, 1, flow.encode_input(flow.validate_input(given)), 0, 0, 0
+        )
+        yield Decided(str(value), decision, 0)
+
+
+def test_the_committed_appends_pass():
+    assert list(compare_appends(records(), ["a 0"])) == []
+
+
+@pytest.mark.parametrize(
+    ("found", "words"),
+    [([], "missing"), (["a 0", "a 0"], "no commit"), (["a 0", "a 1"], "no commit")],
+)
+def test_a_lost_repeated_or_aborted_append_is_found(found, words):
+    (problem,) = compare_appends(records(), found)
+    assert words in problem
