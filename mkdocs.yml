@@ -58,6 +58,7 @@ plugins:
               - "!^(validate_input|encode_input|decode_input|business_key_of|opening_inputs)$"
               - "!^(delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader)$"
               - "!^(encode|read|event_named|encode_value|read_value|encode_again|sample|saga|serializable)$"
+              - "!^(connection_options|isolation_level|check_database|databases)$"
               - "!^(external_operations|payload|draw|draw_saga|add)$"
               - "!^(bound|local)(_|$)"
 
@@ -77,6 +78,7 @@ nav:
           - how-to/start-and-schedule.md
           - how-to/declare-a-saga.md
           - how-to/http-service.md
+          - how-to/own-databases.md
           - how-to/sql-service.md
           - how-to/use-an-orm.md
           - how-to/serve-http.md
