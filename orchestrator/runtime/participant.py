@@ -186,6 +186,17 @@ def refuse_own_tables(services: Iterable[Participant], consequence: str) -> None
             )
 
 
+def refuse_in_memory(services: Iterable[Participant]) -> None:
+    """Raise E_CONFIG for a service whose handlers need PostgreSQL."""
+    for service in services:
+        refuse_own_tables([service], NOT_IN_MEMORY)
+        if service.has_own_database:
+            raise config_error(
+                f"service {service.name!r} is a DatabaseService, so it cannot run in memory: use "
+                "the raytx_client fixture, or `raytx test MODULE:FLOW --postgres URL --schema FILE`"
+            )
+
+
 class ParticipantSpec(msgspec.Struct, frozen=True):
     """The constructor argument of a service's actor.
 

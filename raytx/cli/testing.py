@@ -87,8 +87,8 @@ class Setup:
         Path | None,
         option(
             "FILE",
-            "SQL that creates and fills the tables of a SqlService; runs in a scratch database "
-            "on the --postgres server.",
+            "SQL that creates and fills the app's tables; runs in scratch databases on the "
+            "--postgres server. May be a folder with SERVICE.sql for each DatabaseService.",
         ),
     ] = None
     ignore_key: Annotated[

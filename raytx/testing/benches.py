@@ -30,12 +30,7 @@ from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app_loop import run_on_app_loop
 from raytx.orchestrator.runtime.client_loops import loop_of_clients
-from raytx.orchestrator.runtime.participant import (
-    NOT_IN_MEMORY,
-    LedgerRow,
-    ServiceAudit,
-    refuse_own_tables,
-)
+from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, refuse_in_memory
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
 from raytx.orchestrator.values.boxes import unboxed
@@ -191,7 +186,7 @@ class ServiceBench:
         return self.service.audit(self.state, iter(ended), **options)
 
     def _check(self, service: Service) -> None:
-        refuse_own_tables([service], NOT_IN_MEMORY)
+        refuse_in_memory([service])
 
     def _run(self, transaction: str, name: str, request: Any, state: str) -> Any:
         if (transaction, name) in self.rows:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from importlib import import_module
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -24,6 +24,7 @@ from raytx.orchestrator.app_code.user_code import (
     failed_in_app,
     tracebacks_collected,
 )
+from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
 from raytx.orchestrator.extras import from_extra
@@ -55,6 +56,7 @@ from raytx.testing.simulation.world import ViolationError
 FAILURES_MAX = 5
 # Each batch of schedules on PostgreSQL creates a schema, so these batches are larger.
 POSTGRES_BATCH = 50
+_UNSIMULATED = "a flow with a DatabaseService gets the contract check, but no sweep or simulator"
 # This callback receives a saga's name and a line that describes the progress of its test.
 Progress = Callable[[str, str], None]
 
@@ -93,6 +95,8 @@ class Results:
     # case repeats the original schedule.
     shrunk: list[tuple[str, Run, Case]] = field(default_factory=list)
     elapsed_s: dict[str, float] = field(default_factory=dict)
+    # The flows that got only the contract check.
+    unsimulated: list[str] = field(default_factory=list)
     # The tracebacks of exceptions in the app's code, whether or not they made a check fail.
     tracebacks: Tracebacks = field(default_factory=dict)
 
@@ -189,6 +193,10 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     if "contract" in plan.parts:
         with results.timed("contract"):
             results.contracts = _check_contracts(plan, app, names)
+    results.unsimulated = [name for name in names if _uses_databases(app.saga(name))]
+    names = [name for name in names if name not in results.unsimulated]
+    if results.unsimulated and not (names or "contract" in plan.parts):
+        raise config_error(f"--only: {_UNSIMULATED}: add contract")
     # Skip the sweep if a handler raises. Every case would retry the handler until the deadline,
     # which takes minutes.
     raises = bool(results.tracebacks) and not results.ok
@@ -200,7 +208,7 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
                 with _simulator(replace(plan, on_disk=False), path, name) as one:
                     swept = sweep(one.workload, one.books, pairs_max=plan.pairs, progress=report)
                 results.sweeps[name] = swept
-    if "simulator" in plan.parts and results.ok:
+    if "simulator" in plan.parts and results.ok and names:
         with results.timed("simulator"):
             _run_schedules(plan, path, names, progress, results)
     return results
@@ -214,13 +222,44 @@ def _check_database_options(plan: CheckPlan, app: App) -> None:
     if plan.postgres is None or plan.schema is None:
         options = {"--postgres URL": plan.postgres, "--schema FILE": plan.schema}
         missing = " and ".join(name for name, value in options.items() if value is None)
-        refuse_own_tables(
-            app.services,
+        remedy = (
             f"add {missing}: FILE is the SQL that creates and fills these tables, and the test "
-            "runs that SQL in a scratch database on the --postgres server",
+            "runs that SQL in a scratch database on the --postgres server"
         )
-    if plan.schema is not None and not any(service.has_own_tables for service in app.services):
-        raise config_error("--schema: the app has no SqlService: omit the option")
+        refuse_own_tables(app.services, remedy)
+        for name in app.databases:
+            raise config_error(f"service {name!r} has tables in its own database, so {remedy}")
+    if plan.schema is not None and not (app.databases or _shared_schema(plan, app)):
+        raise config_error(
+            "--schema: the app has no SqlService or DatabaseService: omit the option"
+        )
+
+
+def _shared_schema(plan: CheckPlan, app: App) -> Path | None:
+    """Return the file with the tables of all SqlServices, if the app has any."""
+    if plan.schema is None or not any(service.has_own_tables for service in app.services):
+        return None
+    return plan.schema / "raytx.sql" if app.databases and plan.schema.is_dir() else plan.schema
+
+
+def _uses_databases(saga: Saga) -> TypeGuard[Flow]:
+    return isinstance(saga, Flow) and bool(saga.databases)
+
+
+@lru_cache(maxsize=4)
+def _simulated(app: App) -> App:
+    """Leave out each `DatabaseService`. Its flows do nothing, so others can still start them."""
+    if not app.databases:
+        return app
+
+    async def nothing(_tx: object, _input: object) -> None: ...
+
+    sagas = [
+        replace(one, run=nothing, services=[], example=None) if _uses_databases(one) else one
+        for one in app.sagas
+    ]
+    services = [one for one in app.services if not one.has_own_database]
+    return replace(app, services=services, sagas=sagas)
 
 
 def _check_contracts(plan: CheckPlan, app: App, sagas: list[str]) -> list[ContractReport]:
@@ -235,10 +274,15 @@ def _check_contracts(plan: CheckPlan, app: App, sagas: list[str]) -> list[Contra
     if plan.postgres is None or plan.schema is None:
         return check()
     with from_extra("postgres", "a test on PostgreSQL"):
+        from raytx.testing.contract.database_harness import database_harnesses  # noqa: PLC0415
         from raytx.testing.scratch_database import scratch_database  # noqa: PLC0415 - psycopg is an extra
 
-    with scratch_database(plan.postgres, plan.schema) as database:
-        return check(database=database)
+    shared = _shared_schema(plan, app)
+    with (
+        scratch_database(plan.postgres, shared) if shared else nullcontext() as database,
+        database_harnesses(app.databases.values(), plan.postgres, plan.schema) as databases,
+    ):
+        return check(database=database, databases=databases)
 
 
 def _run_schedules(
@@ -278,14 +322,15 @@ def _run_batch(plan: CheckPlan, path: str, saga: str, cases: list[Case]) -> Batc
 
 @contextmanager
 def _simulator(plan: CheckPlan, path: str, saga: str) -> Iterator[Simulator]:
-    workload = Workload(load_app(path), saga)
-    if plan.postgres is None:
+    app = load_app(path)
+    workload, schema = Workload(_simulated(app), saga), _shared_schema(plan, app)
+    if plan.postgres is None or (app.databases and not schema):
         yield _opened(workload, on_disk=plan.on_disk)
         return
     with from_extra("postgres", "a test on PostgreSQL"):
         from raytx.testing.simulation import postgres_storage  # noqa: PLC0415 - psycopg is an extra
 
-    with postgres_storage.scratch_schema(workload.app, plan.postgres, plan.schema) as empty:
+    with postgres_storage.scratch_schema(workload.app, plan.postgres, schema) as empty:
         yield _opened(workload, empty=empty)
 
 
@@ -330,6 +375,7 @@ def render(plan: CheckPlan, done: Results) -> RenderableType:
         found = sum(saga == name for saga, _, _ in done.shrunk) or int(bool(explored.violation))
         row("simulator", name, schedules, _explored(explored), found)
     notes = [f"note: {r.service}: {note}" for r in done.contracts if r.ok for note in r.notes]
+    notes += [f"note: {name}: {_UNSIMULATED}" for name in done.unsimulated]
     lines = [*notes, *_violations(plan, done), *_with_headings(done.tracebacks)]
     return Group(table, *map(Text, lines))
 
@@ -369,6 +415,7 @@ def to_json(plan: CheckPlan, done: Results) -> dict[str, Any]:
             }
             for name, e in done.explored.items()
         },
+        "not_simulated": done.unsimulated,
         "elapsed_s": {part: round(s, 1) for part, s in done.elapsed_s.items()},
         "violations": _violations(plan, done),
         "tracebacks": list(done.tracebacks.values()),

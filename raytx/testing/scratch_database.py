@@ -1,4 +1,4 @@
-"""A temporary database with the app's tables, in which `raytx test` runs a `SqlService`.
+"""A temporary database with the app's tables, in which `raytx test` runs SQL handlers.
 
 A scratch schema would not be enough, because a handler could still reach a real table through a
 qualified name. Each test case runs in one database transaction that is rolled back afterwards.
@@ -110,21 +110,29 @@ def scratch_database(server: DatabaseUrl, schema: Path) -> Iterator[ScratchDatab
             E_SERVICE_ERROR if a handler ended the transaction.
         IndefiniteError: E_UNREACHABLE.
     """
+    with (
+        filled_database(server, schema) as name,
+        closing(ScratchDatabase(server._replace(schema=name))) as database,
+    ):
+        database.read_catalog(schema)
+        try:
+            yield database
+        except Exception:
+            # Report a misuse first, because any other error is a consequence of it.
+            database.raise_if_misused()
+            raise
+        database.raise_if_misused()
+
+
+@contextmanager
+def filled_database(server: DatabaseUrl, schema: Path) -> Iterator[str]:
+    """Like `scratch_database`, but yield only the database's name."""
     script, name = _read_script(schema), PREFIX + secrets.token_hex(8)
-    url = server._replace(schema=name)
     try:
         with _created(server, name):
-            with closing(PostgresConnection(url, "test", dbname=name)) as connection:
+            with closing(PostgresConnection(server, "test", dbname=name)) as connection:
                 _run_script(connection, script, schema)
-            with closing(ScratchDatabase(url)) as database:
-                database.read_catalog(schema)
-                try:
-                    yield database
-                except Exception:
-                    # Report a misuse first, because any other error is a consequence of it.
-                    database.raise_if_misused()
-                    raise
-                database.raise_if_misused()
+            yield name
     except psycopg.Error as error:
         raise user_error(server, error) from error
 
@@ -321,12 +329,22 @@ def _created(server: DatabaseUrl, name: str) -> Iterator[None]:
         # Drop the databases that killed runs have left behind.
         for (abandoned,) in connection.rows(_ABANDONED):
             with suppress(psycopg.errors.ObjectInUse):
+                _roll_back_votes(server, abandoned)
                 connection.script(f"DROP DATABASE IF EXISTS {abandoned}")
         try:
             connection.script(f"CREATE DATABASE {name} TEMPLATE template0")
             yield
         finally:
+            _roll_back_votes(server, name)
             drop_scratch(server, f"DROP DATABASE IF EXISTS {name} WITH (FORCE)")
+
+
+def _roll_back_votes(server: DatabaseUrl, name: str) -> None:
+    """Roll back what an interrupted run has prepared, since it would prevent the DROP."""
+    own = "SELECT quote_literal(gid) FROM pg_prepared_xacts WHERE database = current_database()"
+    with suppress(psycopg.Error), closing(PostgresConnection(server, "test", dbname=name)) as db:
+        for (gid,) in db.rows(own):
+            db.script(f"ROLLBACK PREPARED {gid}")
 
 
 def _read_script(schema: Path) -> str:

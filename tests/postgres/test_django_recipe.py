@@ -8,16 +8,15 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from uuid import UUID
 
-import django
 import psycopg
 import pytest
-from django.conf import settings
 from django.contrib.postgres import fields
 from django.db import DatabaseError, IntegrityError, connection, models, transaction
 from django.db.transaction import TransactionManagementError
 from psycopg.types.range import Range
 from pydantic import BaseModel
 
+from django_setup import model_of
 from manual import EXAMPLES
 from raytx import SqlService
 from raytx.orchestrator.storage.postgres.url import find_url
@@ -43,22 +42,8 @@ class Books(SqlService):
         return request
 
 
-def model_of(table: str, **columns) -> type[models.Model]:
-    meta = type("Meta", (), {"app_label": "test", "db_table": table})
-    return type(table, (models.Model,), {"__module__": __name__, "Meta": meta, **columns})
-
-
 @pytest.fixture(scope="module")
 def entry() -> type[models.Model]:
-    database = {"ENGINE": "django.db.backends.postgresql", "NAME": "unknown"}
-    settings.configure(
-        DATABASES={"default": database},
-        INSTALLED_APPS=["django.contrib.postgres"],
-        TIME_ZONE=None,
-        USE_TZ=True,
-        LOGGING_CONFIG=None,
-    )
-    django.setup()
     return model_of("entries", name=models.TextField(primary_key=True))
 
 

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack
+from functools import partial
 
 import psycopg
 import pytest
 from typer.testing import CliRunner
 
-from child_processes import ChildProcess
-from postgres.owners import Log, Service, Stores, until
+from postgres.owners import Log, Service, Stores
+from postgres.pgbouncer import pgbouncer
 from postgres.scripted_sql_service import Scripted
 from raytx import DefiniteError, connect
 from raytx.cli.main import cli
@@ -19,7 +18,6 @@ from raytx.doctor.database import examine_database
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing import SqlServiceBench
 
-PORT = 6432
 REFUSAL = "PgBouncer with pool_mode = transaction"
 SESSION = """
 SELECT pg_backend_pid(), array(SELECT name FROM pg_prepared_statements),
@@ -28,31 +26,7 @@ SELECT pg_backend_pid(), array(SELECT name FROM pg_prepared_statements),
 
 @pytest.fixture
 def pooler(postgres, postgres_url):
-    """Starts PgBouncer on a Unix socket next to the server's, and yields its URL."""
-    program = shutil.which("pgbouncer", path=f"{os.environ['PATH']}:/usr/sbin")
-    if program is None and not os.environ.get("CI"):
-        pytest.skip("PgBouncer is not installed")
-
-    @contextmanager
-    def start(**settings):
-        folder = postgres.directory
-        settings |= {"unix_socket_dir": folder, "listen_port": PORT, "auth_type": "any"}
-        if os.getuid() == 0:
-            settings["user"] = "nobody"
-        (folder / "pool.ini").write_text(
-            f"[databases]\npostgres = host={folder} user=postgres\n[pgbouncer]\n"
-            + "".join(f"{name} = {value}\n" for name, value in settings.items())
-        )
-        socket = folder / f".s.PGSQL.{PORT}"
-        with ChildProcess([program, "--quiet", folder / "pool.ini"]) as process:
-            try:
-                until(lambda: psycopg.pq.PGconn.ping(f"host={folder} port={PORT}".encode()) == 0)
-                yield f"{postgres_url}&port={PORT}"
-            finally:
-                process.kill()
-                socket.unlink(missing_ok=True)
-
-    return start
+    return partial(pgbouncer, postgres, postgres_url)
 
 
 def sessions(url: str, count: int) -> list[tuple]:

@@ -33,7 +33,7 @@ from raytx.orchestrator.definitions.saga import (
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, Participant, refuse_own_tables
+from raytx.orchestrator.runtime.participant import Participant, refuse_in_memory
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.wire.messages import NO_FIELDS, UNDO, Kind, Reply, Status
 from raytx.orchestrator.wire.records import LoggedStep, Staged, StepAnswer
@@ -56,6 +56,7 @@ from raytx.testing.contract.rules import (
 from raytx.testing.contract.slow_patterns import PreparedStep, SlowPatterns
 
 if TYPE_CHECKING:
+    from raytx.testing.contract.database_harness import DatabaseHarness
     from raytx.testing.scratch_database import ScratchDatabase
 
 CASES = 100
@@ -77,6 +78,7 @@ def check_app(
     ignore_attributes: Collection[str] = (),
     database: ScratchDatabase | None = None,
     flows: Collection[str] | None = None,
+    databases: Mapping[str, DatabaseHarness] | None = None,
 ) -> list[ContractReport]:
     """Check an app's flows and services, using the requests that its examples produce.
 
@@ -97,6 +99,7 @@ def check_app(
         database: the scratch database of an app with a `SqlService`; `raytx test` passes it.
         flows: the names of the flows to report on; by default, all that have an example and use
             one of the services.
+        databases: the scratch database of each `DatabaseService`; `raytx test` passes them.
 
     Returns:
         A report for each service, then one for each flow.
@@ -105,15 +108,19 @@ def check_app(
         DefiniteError: E_SAGA_DEFINITION if an example or the opening is invalid, or an event needs
             sample bodies.
     """
-    if database is None:
-        refuse_own_tables(app.services, NOT_IN_MEMORY)
+    if database is None and databases is None:
+        refuse_in_memory(app.services)
     setup = Setup(seed, ignore_keys, ignore_attributes, database)
-    run = _CleanRun(app, setup)
+    run = _CleanRun(app, setup, databases or {})
     entries = run.run_opening()
     checks = run.run_examples(examples)
     reports = []
     for name, service in app.by_service.items():
-        if not services or name in services:
+        if services and name not in services:
+            continue
+        if databases and name in databases:
+            reports.append(databases[name].report())
+        else:
             harness, recorded = ContractHarness(service, setup, entries[name]), run.recorded[name]
             samples = list(recorded.samples)
             reports.append(_check(harness, samples, _case_numbers(cases, case), {}, recorded))
@@ -157,7 +164,7 @@ def check_service(
     Raises:
         ValueError: an operation is unknown, or the opening is refused.
     """
-    refuse_own_tables([service], NOT_IN_MEMORY)
+    refuse_in_memory([service])
     prepares = service.operations()
     queries = {f"query_{name}": name for name in service.models_of_queries()}
     asked = {
@@ -314,11 +321,16 @@ class _Held(NamedTuple):
 class _CleanRun:
     """Runs transactions on all services of an app, one at a time and without faults."""
 
-    def __init__(self, app: App, setup: Setup) -> None:
+    def __init__(self, app: App, setup: Setup, databases: Mapping[str, DatabaseHarness]) -> None:
+        self._databases = databases
         self._app, self._seed, self._database = app, setup.seed, setup.database
         flows = [saga for saga in app.sagas if isinstance(saga, Flow) and saga.example]
         in_flows = {name for flow in flows for name in services_of(flow)}
-        self._harnesses = {one.name: ContractHarness(one, setup) for one in app.services}
+        self._harnesses = {
+            one.name: ContractHarness(one, setup)
+            for one in app.services
+            if one.name not in databases
+        }
         self.recorded = {
             name: _Recorded(harness, name in in_flows) for name, harness in self._harnesses.items()
         }
@@ -377,6 +389,8 @@ class _CleanRun:
         return transaction_id(self._number)
 
     def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
+        if database := self._databases.get(step.service):
+            return database.answer(transaction_id(self._number), step)
         sample = Sample(step.operation, prepares=True, request=step.request)
         if unconditional:
             self.recorded[step.service].unconditional.add(step.operation)
@@ -391,6 +405,8 @@ class _CleanRun:
 
     def run_built_in(self, step: FlowStep) -> StepAnswer:
         """No other transaction is open, so an entry can keep its locks instead of being held."""
+        if step.service in self._databases:
+            return self.prepare(step, unconditional=False)
         harness = self._harnesses[step.service]
         names = decode_plain(step.request) if step.operation == UNDO else ()
         # A step that the test has refused never reached the service.
@@ -419,6 +435,8 @@ class _CleanRun:
         self._held = [one for one in self._held if one.step.name not in steps]
 
     def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
+        for database in self._databases.values():
+            database.finish(transaction_id(self._number), commits=isinstance(last, Commit) and keep)
         if isinstance(last, Commit) and keep:
             self._finish(last.commits)
         else:

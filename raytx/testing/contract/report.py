@@ -33,6 +33,8 @@ class Rule(Enum):
     CODEC = "requests and results are the same after encoding and decoding"
     QUERIES = "a query answers without writing, and gives the same answer until something changes"
     LATE_ANSWER = "an asynchronous part that answers after the rollback changes nothing"
+    PREPARES = "PostgreSQL can prepare the transaction that a flow's SQL steps share"
+    RERUNS = "a flow repeats its requests to providers if its SQL steps run again"
     DETERMINISTIC = "a flow asks for the same steps and waits whenever it is replayed"
     RUNS = "a flow awaits every call, uses no asyncio, and raises nothing but Abort"
 

@@ -1,0 +1,156 @@
+"""Drives a `DatabaseService` on a scratch database, with its production core and connections."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from copy import copy
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from psycopg.conninfo import conninfo_to_dict
+
+from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.blocked_connections import allow, blocked_in_thread
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
+from raytx.actors.runtime.databases.lane import Lane, Shared
+from raytx.actors.runtime.databases.requirements import check_database
+from raytx.actors.runtime.databases.session import ON_COMMIT
+from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.actors.runtime.service_kinds import queries_of
+from raytx.orchestrator.definitions.asked import FlowStep
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO, Command, Kind, Reply, Status
+from raytx.orchestrator.wire.records import StepAnswer
+from raytx.testing.contract.harness import Sample
+from raytx.testing.contract.report import ContractReport, Rule, Verdicts
+from raytx.testing.contract.rules import sample_queries
+from raytx.testing.scratch_database import filled_database
+
+
+@contextmanager
+def database_harnesses(
+    services: Iterable[Any], server: DatabaseUrl, schema: Path
+) -> Iterator[dict[str, DatabaseHarness]]:
+    """Give each service a scratch database, from `schema` or from its file in that folder."""
+    with ExitStack() as stack:
+        found = {}
+        for service in services:
+            script = schema / f"{service.name}.sql" if schema.is_dir() else schema
+            name = stack.enter_context(filled_database(server, script))
+            options = conninfo_to_dict(server.conninfo) | server.secrets() | {"dbname": name}
+            check_database(service.name, options, service.connections_max)
+            found[service.name] = stack.enter_context(closing(DatabaseHarness(service, options)))
+        yield found
+
+
+class DatabaseHarness:
+    """Runs one transaction at a time, and never connects to the service's own `url`."""
+
+    def __init__(self, service: Any, options: Mapping[str, Any]) -> None:
+        self._service, self._verdicts = service, Verdicts(0)
+        settings = copy(service)
+        settings.connection_options = lambda: options
+        operations = {
+            name: replace(one, run=partial(_confined, one.run))
+            for name, one in service.bound.items()
+        }
+        shared = Shared(settings, options["dbname"], operations)
+        self._lanes: dict[int, Lane] = defaultdict(partial(Lane, shared))
+        self._core = DatabaseCore(service.name, 1, 1, 0)
+        self._samples: dict[Sample, None] = {}
+        self._accepted: set[str] = set()
+        Sweeper(self._core).sweep()
+        self._run_jobs()
+
+    def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
+        """Run one of the app's steps, an undo or the seal."""
+        entry, request = self._core.entries.get(transaction), step.request
+        if step.operation == UNDO:
+            # A step that the test has refused never reached the service.
+            sent = [name for name in decode_plain(request) if entry and name in entry.kept]
+            if not sent:
+                return StepAnswer(step.name, NO_FIELDS)
+            request = encode_plain(sent)
+        identity = transaction, step.name, Kind.PREPARE, CONSTRAINT_ATTEMPTS, 1, step.operation
+        position = len(entry.answers) if entry else 0
+        reply = self._send(
+            Command(*identity, request, execution=1, position=position, identity=transaction)
+        )
+        if step.operation == SEAL:
+            is_sealed = reply.status is Status.YES
+            self._verdicts.expect(Rule.PREPARES, is_sealed, "the seal", reply.message)
+        elif step.operation != UNDO:
+            self._note(step, reply)
+        code = "" if reply.status is Status.YES else reply.code or ErrorCode.TIMEOUT
+        return StepAnswer(step.name, reply.result, code, reply.message)
+
+    def finish(self, transaction: str, *, commits: bool) -> None:
+        if transaction in self._core.entries:
+            kind = Kind.COMMIT if commits else Kind.ROLLBACK
+            self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
+
+    def read(self, timeouts: Any, query: Any, request: Any) -> Any:
+        return self._lanes[jobs.FINISH_LANE].read(timeouts, partial(_confined, query), request)
+
+    def report(self) -> ContractReport:
+        for name, query in queries_of(self._service, self).items():
+            for request in sample_queries(query.request, list(self._samples)):
+                problem = _problem_of(query, request)
+                self._verdicts.expect(Rule.QUERIES, not problem, f"query_{name}", problem)
+        notes = tuple(
+            f"{name} accepted no request, so little was checked: add an example that reaches it, "
+            "and the rows that it needs to --schema"
+            for name in self._service.bound
+            if name not in self._accepted
+        )
+        return self._verdicts.report(self._service.name, 0, answers={}, notes=notes)
+
+    def close(self) -> None:
+        for lane in self._lanes.values():
+            lane.close()
+
+    def _note(self, step: FlowStep, reply: Reply) -> None:
+        self._samples[Sample(step.operation, prepares=True, request=step.request)] = None
+        if reply.status is Status.YES:
+            self._accepted.add(step.operation)
+        problem = f"it failed with {reply.message}: return a result or Refused instead"
+        request = decode_plain(step.request)
+        self._verdicts.expect(
+            Rule.ANSWERS, reply.has_locks, step.operation, problem, request=request
+        )
+
+    def _send(self, command: Command) -> Reply:
+        self._core.handle(Work(command, "test"))
+        return self._run_jobs()[-1]
+
+    def _run_jobs(self) -> list[Reply]:
+        core = self._core
+        while core.effects.jobs:
+            lane, job, then = core.effects.jobs.pop(0)
+            then(self._lanes[lane].do(job))
+        handled, core.reruns = core.take_effects().replies + core.reruns, []
+        return [one.reply for one in handled if one.reply]
+
+
+def _confined(handler: Any, db: Any, request: Any) -> Any:
+    """Call a handler without the network. Its `on_commit` callbacks would use real systems."""
+    allow(db)
+    ON_COMMIT.set([])
+    with blocked_in_thread():
+        return handler(db, request)
+
+
+def _problem_of(query: Any, request: bytes) -> str:
+    try:
+        query.reply(None, request)
+    except DefiniteError as error:
+        return error.message if error.code == ErrorCode.SERVICE_ERROR else ""
+    return ""

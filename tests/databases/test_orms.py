@@ -1,0 +1,156 @@
+"""Django and SQLAlchemy code runs unchanged in a step."""
+
+from contextlib import suppress
+from functools import cache
+
+import pytest
+from django.db import IntegrityError, close_old_connections, connections, models, transaction
+from django.db.models.signals import post_save
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy import make_url, text
+from sqlalchemy.orm import Session
+
+from databases.banks import PATIENCE_S, sql, transfer
+from django_setup import model_of
+from raytx import DatabaseService, DefiniteError, DjangoService, Refused, RetryPolicy, StepError
+
+ONCE = RetryPolicy(attempts_max=1)
+
+
+@cache
+def account_model():
+    return model_of(
+        "accounts", id=models.IntegerField(primary_key=True), balance=models.IntegerField()
+    )
+
+
+def accounts(alias="east"):
+    return account_model().objects.using(alias)
+
+
+class DjangoBank(DjangoService):
+    def __init__(self, name: str) -> None:
+        self.name = self.alias = name
+        self.also = lambda amount: None
+        super().__init__()
+
+    def transact_add(self, db, request: tuple[int, int]) -> int | Refused:
+        with transaction.atomic(self.alias):
+            account = accounts(self.alias).select_for_update().get(id=request[0])
+            account.balance += request[1]
+            account.save()
+        self.also(request[1])
+        return account.balance if account.balance >= 0 else Refused("NO_FUNDS")
+
+    def query_balance(self, db, account: int) -> int:
+        return accounts(self.alias).get(id=account).balance
+
+
+@pytest.fixture
+def shop(rig):
+    account_model()
+    for alias, url in zip(("east", "west"), rig.urls, strict=True):
+        connections.settings[alias]["OPTIONS"] = conninfo_to_dict(url)
+    rig.east, rig.west = DjangoBank("east"), DjangoBank("west")
+    return rig
+
+
+def test_two_aliases_commit_together_under_contention(shop):
+    handles = [shop.submit(transfer, 15).applied() for _ in range(8)]
+    assert sorted(one.answer(PATIENCE_S).code for one in handles) == [""] * 6 + ["NO_FUNDS"] * 2
+    assert shop.balances() == [10, 190]
+    assert shop.client.query(shop.east.query_balance, 0).answer() == 10
+
+
+def test_on_commit_runs_after_the_commit_and_only_for_the_steps_that_stay(shop):
+    seen = []
+
+    def register(amount):
+        transaction.on_commit(lambda: 1 / 0, "east")
+        transaction.on_commit(lambda: seen.append((amount, accounts().get(id=0).balance)), "east")
+        with suppress(ValueError), transaction.atomic("east"):
+            transaction.on_commit(seen.clear, "east")
+            raise ValueError
+
+    async def order(tx, last):
+        await tx.step("east.add", (0, 1))
+        with suppress(StepError):
+            async with tx.attempt():
+                await tx.step("east.add", (0, 20))
+                await tx.step("east.add", (0, -500))
+        await tx.step("east.add", (0, last))
+
+    shop.east.also = register
+    assert [shop.run(order, last).code for last in (-500, 2)] == ["NO_FUNDS", ""]
+    assert seen == [(1, 103), (2, 103)]
+
+
+def test_signals_and_inner_blocks_belong_to_the_step(shop):
+    def count_save(using, **_):
+        close_old_connections()
+        with suppress(IntegrityError), transaction.atomic(using):
+            accounts(using).create(id=0, balance=0)
+        accounts(using).filter(id=1).update(balance=models.F("balance") + 1)
+
+    post_save.connect(count_save, account_model())
+    shop.callback(post_save.disconnect, count_save, account_model())
+    assert [shop.run(transfer, amount).code for amount in (500, 5)] == ["NO_FUNDS", ""]
+    assert shop.balances(1) == [101, 101]
+
+
+def swallow_error():
+    with suppress(IntegrityError):
+        accounts().create(id=0, balance=0)
+
+
+@pytest.mark.parametrize(
+    ("misuse", "words"),
+    [
+        (lambda: accounts("west").update(balance=0), "only the database alias 'east'"),
+        (lambda: transaction.atomic("east", durable=True).__enter__(), "durable"),
+        (lambda: transaction.commit("east"), "forbidden"),
+        (lambda: transaction.set_rollback(True, "east"), "return Refused"),
+        (swallow_error, "caught a database error"),
+        (lambda: accounts().create(id=31337, balance=None), "not-null"),
+    ],
+)
+def test_a_misuse_of_django_fails_its_step_and_changes_nothing(shop, caplog, misuse, words):
+    async def order(tx):
+        await tx.step("east.add", (0, 1), prepare_retry=ONCE)
+
+    shop.east.also = lambda _: misuse()
+    message = shop.run(order).message
+    assert words in message
+    assert "Failing row" not in message + caplog.text
+    assert shop.balances() == [100, 100]
+
+
+def test_an_unknown_alias_is_refused_at_the_start(shop):
+    shop.east.alias = "eats"
+    with pytest.raises(DefiniteError, match="choose one of default, east, west"):
+        shop.run(transfer, 1)
+
+
+class AlchemyBank(DatabaseService):
+    name = "east"
+
+    def transact_add(self, db: Session, request: tuple[int, int]) -> int | Refused:
+        db.execute(text("DELETE FROM accounts"))
+        with Session(db.get_bind().engine) as second:
+            second.execute(text("SELECT 1"))
+            db.rollback()
+        update = text("UPDATE accounts SET balance = balance + :n WHERE id = 0 RETURNING balance")
+        left = db.scalar(update, {"n": request[1]})
+        db.commit()
+        return left if left >= 0 else Refused("NO_FUNDS")
+
+
+def test_the_commits_and_rollbacks_of_sqlalchemy_stay_within_their_step(rig):
+    async def order(tx):
+        for amount in (-500, 1, -500, 2, 4):
+            with suppress(StepError):
+                await tx.step("east.add", (0, amount), prepare_retry=ONCE)
+
+    rig.east = AlchemyBank(make_url(rig.urls[0]).set(drivername="postgresql+psycopg"))
+    rig.run(order)
+    assert sql(rig.urls[0], "SELECT sum(balance) FROM accounts") == 1_007
