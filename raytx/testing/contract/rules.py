@@ -149,7 +149,8 @@ def finishes(harness: ContractHarness, sample: Sample, other: Sample) -> None:
 def takes_snapshots(service: Participant) -> bool:
     """Return whether a snapshot can read the service."""
     operations = cast("BoundService", service).bound.values()
-    return not service.has_own_tables and not any(one.calls_outside for one in operations)
+    has_sql = service.has_own_tables or service.has_own_database
+    return not has_sql and not any(one.calls_outside for one in operations)
 
 
 def commutes(
