@@ -27,6 +27,8 @@ class ServiceMeter:
         self.messages, self.took_ms = Histogram(), Histogram()
         self.inquiries = self.wounds = 0
         self.began_s, self.is_provider_down = 0.0, False
+        # The status of the service's own database, if it has one.
+        self.database: Mapping[str, Any] | None = None
         self._service, self._refused = service, refused
 
     def finished(self, messages: int, now_s: float) -> None:

@@ -21,6 +21,7 @@ from typing import Any, Final
 
 import msgspec
 
+from raytx.orchestrator.admin.audit_receipts import DatabaseSnapshot, ReceiptAudit
 from raytx.orchestrator.admin.audit_rules import (
     LOCKED,
     Check,
@@ -38,11 +39,14 @@ from raytx.orchestrator.admin.audit_sends import LinkedTransactions, broken_link
 from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.app_outline import services_with_data
+from raytx.orchestrator.deploy.own_databases import deployed_databases, open_database
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader
-from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.runtime.participant import LedgerReader, ServiceAudit
+from raytx.orchestrator.storage.place import Loss, Place
+from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionSummary
 from raytx.orchestrator.values.redaction import redact
@@ -157,11 +161,17 @@ class AuditReport(msgspec.Struct):
         return {**self.totals, **plain, "losses": [one._asdict() for one in self.losses]}
 
 
-def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditReport:
+def audit(
+    data_dir: Path, app: App, progress: Progress | None = None, *, with_databases: bool = True
+) -> AuditReport:
     """Check every transaction of a deployment, running or not.
+
+    The databases of `DatabaseService`s are left out without `with_databases`, and for a backup that
+    has never been started, because they have moved on since.
 
     Raises:
         DefiniteError: E_DATA_DIR if there is no data; E_STORE_REFUSED if a database is unreadable.
+        IndefiniteError: E_UNREACHABLE if the database of a `DatabaseService` does not answer.
     """
     place = existing(data_dir)
     # These services were added to the app after its last start, so they have no database yet.
@@ -178,8 +188,16 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
             for name, service in services_with_data(place, app).items()
             if name not in absent
         }
+        is_live = with_databases and app.databases and not is_unstarted_backup(place)
+        databases = {
+            name: _read_database(place, service, stack)
+            for name, service in app.databases.items()
+            if is_live and name not in absent
+        }
         later = stack.enter_context(open_log(place))
-        report = audit_snapshots(app, earlier, ledgers, later, progress)
+        report = audit_snapshots(app, earlier, ledgers, later, progress, databases=databases)
+    unread = {*app.databases, *deployed_databases(place)} - databases.keys() - absent
+    report.left_out += [f"the database of DatabaseService {name!r}" for name in sorted(unread)]
     report.left_out += [f"service {name!r}: it has no database yet" for name in sorted(absent)]
     report.losses = place.losses()
     report.left_out += [
@@ -190,20 +208,34 @@ def audit(data_dir: Path, app: App, progress: Progress | None = None) -> AuditRe
     return report
 
 
+def _read_database(place: Place, service: Any, stack: ExitStack) -> DatabaseSnapshot:
+    database = stack.enter_context(closing(open_database(place, service)))
+    lost_ms = max((one.at_ms for one in place.losses()), default=0)
+    purged_ms = lost_ms - make_settings(**place.settings()).retention_ms
+    return DatabaseSnapshot(
+        database.votes(), database.receipts(), database.own_audit, database.accepted_ms(), purged_ms
+    )
+
+
 def audit_snapshots(
     app: App,
     earlier: LogReader,
     ledgers: Mapping[str, LedgerReader],
     later: LogReader,
     progress: Progress | None = None,
+    *,
+    databases: Mapping[str, DatabaseSnapshot] | None = None,
 ) -> AuditReport:
-    """Check snapshots that were opened in this order: `earlier`, `ledgers`, `later`."""
+    """Check snapshots that were opened in this order: `earlier`, all others, `later`."""
+    databases = databases or {}
     progress = progress or (lambda *_: None)
     run = _Audit(app, earlier, ledgers, later)
-    run.check_transactions(progress)
-    for name, reader in ledgers.items():
+    receipts = [ReceiptAudit(name, one, earlier, later) for name, one in databases.items()]
+    run.check_transactions(progress, receipts)
+    readers: dict[str, LedgerReader | DatabaseSnapshot] = {**ledgers, **databases}
+    for name, reader in readers.items():
         progress(f"conservation: {name}", run.judged, run.judged)
-        run.check_conservation(name, reader)
+        run.check_conservation(name, reader.audit)
     progress("transaction log", run.judged, run.judged)
     run.check_log()
     run.check_keys()
@@ -276,7 +308,7 @@ class _Audit:
         self._moved = 0
         self._purged_rows = 0
 
-    def check_transactions(self, progress: Progress) -> None:
+    def check_transactions(self, progress: Progress, receipts: list[ReceiptAudit]) -> None:
         total = sum(self._later.counts().values())
         last = ""
         for summary, stored, linked in self._transactions():
@@ -293,16 +325,22 @@ class _Audit:
             if stored is not None:
                 for text in broken_links(stored, linked.find, self._purged_below):
                     self.report.add(Violation(Check.STARTS, last, text))
+                for violation in (found for one in receipts for found in one.judge(stored)):
+                    self.report.add(violation)
             self.judged += 1
             if self.judged % PROGRESS_EVERY == 0:
                 progress("transactions", self.judged, total)
         self._judge_unknown(below=None)
+        for one in receipts:
+            for violation in one.finish():
+                self.report.add(violation)
+            self.report.left_out += one.left_out()
         progress("transactions", self.judged, total)
 
-    def check_conservation(self, service: str, reader: LedgerReader) -> None:
+    def check_conservation(self, service: str, own_audit: Callable[[], ServiceAudit]) -> None:
         """Run a service's own checks; a check that raises counts as a violation."""
         try:
-            found = reader.audit()
+            found = own_audit()
         except RaytxError:
             raise
         # The service's code may raise any exception if its state is damaged.

@@ -499,6 +499,9 @@ def _flow_steps(
     commits = set((decided and decided.commits) or ())
     if decided and decided.decision is Decision.COMMIT:
         roles = dict.fromkeys(steps.keys() - commits, Role.ABANDONED)
+        if sealed := decided.sealed:
+            # A receipt stands for these steps; see `audit_receipts`.
+            steps = {name: one for name, one in steps.items() if one.service not in sealed}
         # Starts and signals have no ledger rows; see `audit_sends`.
         performs = [step for step in end.performs if step.service != OWN_SERVICE]
         steps |= _logged(performs, Role.AFTER_COMMIT)

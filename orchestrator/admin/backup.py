@@ -20,6 +20,7 @@ import msgspec
 
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.deploy.code_copy import FOLDER, fetch_code, pack_code
+from raytx.orchestrator.deploy.own_databases import deployed_databases
 from raytx.orchestrator.deploy.successor import note_copy
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -58,6 +59,7 @@ Progress = Callable[[str, int, int], None]
 # A backup stops when the deployment's disk has less free space than this.
 ROOM_BYTES: Final = 64 << 20
 MARKER: Final = BACKUP_NOTE
+OWN_DATABASE: Final = "the database of DatabaseService"
 _UNFINISHED: Final = ".unfinished-"
 
 
@@ -105,7 +107,7 @@ def back_up(place: Place, target: Path, progress: Progress, left_out: Sequence[s
             open=sum(counts.values()) - counts["committed"] - counts["aborted"],
             bytes=copied,
             seconds=round(time.monotonic() - began_s, 2),
-            left_out=list(left_out),
+            left_out=[*left_out, *own_databases_of(place)],
             last_record=last_record,
         )
         copy.write_note(MARKER, backup)
@@ -299,7 +301,11 @@ def _copy_checked(
             _compare(source, draft)
             progress("auditing the copy")
             after = _audited(draft, app, "the copy")
-    return Copied(source.data, target.data, before, after, left_out)
+    return Copied(source.data, target.data, before, after, left_out + own_databases_of(source))
+
+
+def own_databases_of(place: Place) -> list[str]:
+    return [f"{OWN_DATABASE} {name!r}" for name in deployed_databases(place)]
 
 
 def own_tables_of(app: App) -> list[str]:
@@ -360,7 +366,7 @@ def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
 
 
 def _audited(place: Place, app: App, which: str) -> AuditReport:
-    report = audit(place.path, app)
+    report = audit(place.path, app, with_databases=False)
     if report.first_violation is not None:
         raise DefiniteError(
             ErrorCode.STORE_REFUSED,

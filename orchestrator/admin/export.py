@@ -141,6 +141,8 @@ def _why_not(service: Any, stores: Mapping[str, StoreSnapshot]) -> str:
         return "it is no longer in the app"
     if service_kind(service.name) not in stores:
         return "it has not been deployed yet"
+    if service.has_own_database:
+        return "it is a DatabaseService, whose data is in its own database"
     if service.has_own_tables:
         return "it is a SqlService, whose data is in the app's own tables"
     return why_no_snapshots(service.bound)

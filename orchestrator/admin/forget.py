@@ -77,7 +77,8 @@ def all_matches(log: LogReader, query: TransactionQuery) -> Iterator[Transaction
 def notes_on_links(log: LogReader, selected: list[str]) -> dict[str, str]:
     """Name the unselected transactions that share an input or an event with each selected one.
 
-    Such a transaction is not erased too, because it may concern another person.
+    Such a transaction is not erased too, because it may concern another person. The notes also
+    name the services' own databases, which an erasure does not reach.
     """
     notes, known = {}, set(selected)
     for start in range(0, len(selected), _LOADED_AT_ONCE):
@@ -87,6 +88,11 @@ def notes_on_links(log: LogReader, selected: list[str]) -> dict[str, str]:
                 for relation, linked in _links_of(one).items()
                 if (others := [txn for txn in sorted(linked - known) if _has_content(log, txn)])
             ]
+            if sealed := one.decided and one.decided.sealed:
+                parts.append(
+                    f"its rows in the databases of {', '.join(sealed)} are not erased, and its "
+                    "receipts there keep the steps' results until they expire"
+                )
             if parts:
                 notes[one.begun.transaction] = "; ".join(parts)
     return notes

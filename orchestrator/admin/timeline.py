@@ -18,7 +18,7 @@ from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.deploy.app_outline import services_with_data
+from raytx.orchestrator.deploy.app_outline import AppOutline, services_with_data
 from raytx.orchestrator.errors import CATALOGUE, DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
@@ -30,7 +30,7 @@ from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import ERASED
-from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait, Parent, Tick
+from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait, Parent, Tick, seal_name
 from raytx.orchestrator.wire.records import (
     NO_PART,
     WAKE_CANCELLED,
@@ -538,6 +538,9 @@ def _steps(
         for step in saga.steps
     ]
     logged = _flow_steps(stored.begun, stored.flow, stored.decided) if stored.flow else []
+    databases = {*app.databases, *(stored.decided.sealed if stored.decided else ())}
+    databases.update(app.database_names if isinstance(app, AppOutline) else ())
+    logged = [_sql_step(one, stored) if one.service in databases else one for one in logged]
     # Two executions of a flow may have run the same step name at different services.
     views = {(one.step, one.service): one for one in (*logged, *defined)}
     has_committed = stored.state in (TransactionState.COMMITTING, TransactionState.COMMITTED)
@@ -566,10 +569,23 @@ def _steps(
     return _in_flow_order(found, stored.flow, begun.began_ms) if stored.flow else found
 
 
+def _sql_step(step: StepView, stored: StoredTransaction) -> StepView:
+    """Derive the state of a step in a service's own database, which has no ledger row."""
+    if step.code or stored.decided is None:
+        return replace(step, state="REFUSED" if step.code and step.code not in CATALOGUE else "")
+    commits = step.service in stored.decided.sealed and not step.abandoned
+    if any(one.step == seal_name(step.service) for one in stored.parked):
+        return step
+    if not stored.ended_ms:
+        return replace(step, state="COMMITTING" if commits else "ABORTING")
+    state = "COMMITTED" if commits else "ROLLED_BACK"
+    return replace(step, state=state, prepared_ms=stored.decided.at_ms, finished_ms=stored.ended_ms)
+
+
 def _is_tombstone(step: StepView | LedgerRow) -> bool:
     # A request may itself be None, but a prepared row was written before it was finished.
     is_written_once = step.prepared_ms in (0, step.finished_ms)
-    return step.state == "ROLLED_BACK" and step.request is None and is_written_once
+    return step.state == "ROLLED_BACK" and step.request is step.result is None and is_written_once
 
 
 def _with_locks(step: StepView, lock: LockedStep) -> StepView:

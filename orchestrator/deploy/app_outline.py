@@ -14,10 +14,13 @@ from raytx.orchestrator.storage.place import DeploymentRecord, Place
 
 class AppOutline(App):
     _saga_names: set[str]
+    database_names: set[str]
 
     def __init__(self, record: DeploymentRecord) -> None:
         super().__init__([_ServiceOutline(name) for name in record.services], [])
         object.__setattr__(self, "_saga_names", set(record.input_shapes))
+        databases = record.definitions.databases if record.definitions else {}
+        object.__setattr__(self, "database_names", set(databases))
 
     @property
     def saga_names(self) -> set[str]:

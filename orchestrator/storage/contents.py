@@ -13,7 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raytx.orchestrator.storage.log_rows import BRANCHES, EXPIRED_COMMIT
-from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, OTHER_KEYS_MS, RESTORES
+from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, OTHER_KEYS_MS, RECEIPT_MARK, RESTORES
 from raytx.orchestrator.storage.tables import (
     FLOW_RECORD_COLUMNS,
     LABEL_COLUMNS,
@@ -80,6 +80,7 @@ _META: Final = (
     "pins",
     "retention",
     RESTORES,
+    RECEIPT_MARK,
     OTHER_KEYS_MS,
     BRANCHES,
     EXPIRED_COMMIT,
@@ -102,8 +103,7 @@ def chunks_of(kind: str, snapshot: StoreSnapshot) -> Iterator[tuple[Table, list[
 def meta_of(snapshot: StoreSnapshot) -> dict[str, Any]:
     meta = snapshot.meta
     found = {name: meta[name] for name in _META if name in meta}
-    if "last_record" in meta:
-        found[DEPLOYMENT_ID] = meta.get(DEPLOYMENT_ID, meta["uuid"])
+    found[DEPLOYMENT_ID] = meta.get(DEPLOYMENT_ID, meta["uuid"])
     return found
 
 

@@ -111,6 +111,8 @@ class Definitions(msgspec.Struct, frozen=True):
     # The labels of the state migrations of each service that has any.
     state_migrations: dict[str, list[str]] = {}
     json_styles: JsonStyles = NO_STYLES
+    # The address of the database of each `DatabaseService`, without any secret.
+    databases: dict[str, str] = {}
 
 
 class DeploymentRecord(msgspec.Struct, frozen=True):

@@ -13,8 +13,10 @@ BACKUP_NOTE: Final = "backup.json"
 COPY_NOTE: Final = "copied.json"
 # The meta value of the log that lists its `Restore`s.
 RESTORES: Final = "restores"
-# A copy of a log has a new uuid, so this meta value keeps the uuid of the original.
+# A copy of a store has a new uuid, so this meta value keeps the uuid of the original.
 DEPLOYMENT_ID: Final = "deployment_id"
+# The meta value of a `DatabaseService` with the number of its latest receipt, as decimal digits.
+RECEIPT_MARK: Final = "receipt_mark"
 # The meta value with the time of the latest loss before data format 14, or 0. Ticks and children
 # that ran before that loss may have had other idempotency keys than they get now.
 OTHER_KEYS_MS: Final = "other_keys_ms"

@@ -128,6 +128,12 @@ def backup_time_ms(place: Place) -> int:
     return int(note["taken_ms"])
 
 
+def is_unstarted_backup(place: Place) -> bool:
+    """Whether the data is a backup whose log has not recorded its restore yet."""
+    taken_ms = backup_time_ms(place)
+    return taken_ms > 0 and all(one.kept_ms != taken_ms for one in place.losses())
+
+
 def mark_as_restored(place: Place) -> None:
     """Make the next start a start from a backup, for data that was copied by another tool."""
     with closing(place.read_log_of_any_release()) as log:

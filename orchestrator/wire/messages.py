@@ -27,6 +27,8 @@ _TICKET_BITS = 40
 # flow's open transaction in a service's own database.
 RESUME, UNDO, SEAL = "(resume)", "(undo)", "(seal)"
 BUILT_IN = (RESUME, UNDO, SEAL)
+# The operation that asks such a database whether an order has committed; see `receipt_checks`.
+RECEIPT = "(receipt)"
 # The keys of a `LockWait` in such a database.
 A_ROW, A_CONNECTION = "(a row)", "(a connection)"
 # The step and the operation of the lock row that stores a hold.

@@ -10,7 +10,7 @@ import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.wire.messages import RESUME, ActKind, FlowWait, Parent, Tick, Wire
+from raytx.orchestrator.wire.messages import RESUME, SEAL, ActKind, FlowWait, Parent, Tick, Wire
 
 RECORD_SCHEMA = 1
 # Each wake gives a flow a new deadline, this long after `Woken.at_ms`.
@@ -107,9 +107,8 @@ class Begun(Wire, frozen=True, tag="begun"):
     @property
     def receipt_identity(self) -> str:
         """The order's name in receipts, which stays the same if a restore makes it begin again."""
-        if self.origin and self.origin.identity:
-            return self.origin.identity
-        return blake2b(self.fingerprint[:16] + self.key.encode(), digest_size=16).hexdigest()
+        origin = self.origin and self.origin.identity
+        return origin or receipt_prefix(self.key) + self.fingerprint[:16].hex()
 
     @property
     def may_sleep(self) -> bool:
@@ -124,6 +123,11 @@ class Begun(Wire, frozen=True, tag="begun"):
         """Return stage 0 of a delayed transaction, which the log stores with this record."""
         wait = FlowWait("", "", self.began_ms, self.start_ms)
         return Staged(self.transaction, 0, self.began_ms, [], [], wait, has_branch_contexts=True)
+
+
+def receipt_prefix(key: str) -> str:
+    """Return how the receipts of a caller's key begin, whatever the input was."""
+    return blake2b(key.encode(), digest_size=16).hexdigest()
 
 
 class StepAnswer(Wire, frozen=True):
@@ -298,13 +302,20 @@ class Decided(Wire, frozen=True, tag="decided"):
     # This field is not stored in the record either. The log stores the decision only if none of
     # these services has been replaced, and keeps the rows until they are acknowledged.
     votes: tuple[CarriedVotes, ...] = ()
-    # For an abort, whether an operator has resolved the work, so that providers get no rollback.
+    # Whether an operator has resolved the work, so that no step commits and providers get no
+    # rollback. The decision is COMMIT only if a service's own database had committed the work.
     is_resolved: bool = False
 
     @property
     def has_results(self) -> bool:
         """Whether the log has the results of this commit. Otherwise only the ledgers have them."""
         return self.flow is not None
+
+    @property
+    def sealed(self) -> list[str]:
+        """The services in whose own databases this decision commits a prepared transaction."""
+        steps = self.flow.locking if self.flow and self.decision is Decision.COMMIT else ()
+        return [step.service for step in steps if step.operation == SEAL]
 
 
 class Ended(Wire, frozen=True, tag="ended"):
@@ -849,6 +860,8 @@ class TakeReply(Wire, frozen=True):
     has_sleepers: bool = False
     # See `DEPLOYMENT_ID`.
     deployment: str = ""
+    # When the latest loss of commits was noticed, in Unix ms, or 0.
+    loss_ms: int = 0
 
 
 def encode(value: Wire) -> bytes:

@@ -23,6 +23,7 @@ from raytx.cli.options import (
 from raytx.cli.output import Typed, print_note, print_result
 from raytx.orchestrator.admin.audit import AuditReport
 from raytx.orchestrator.admin.backup import (
+    OWN_DATABASE,
     Backup,
     back_up,
     copy_deployment,
@@ -48,7 +49,7 @@ def backup(
     """Write a consistent copy of a running or stopped deployment to a directory.
 
     Transactions are not paused. `raytx up --data TO` starts a deployment on the copy.
-    The tables of a SqlService are not copied.
+    The tables of a SqlService or DatabaseService are not copied.
 
     Example: raytx backup /backups/orders-monday --data orders
     """
@@ -82,11 +83,14 @@ def _text(made: Backup, to: Path) -> Text:
         f"backup of {made.source} at {iso(made.taken_ms)}: {to}\n"
         f"{plural(made.transactions, 'transaction')}{still_open}; "
         f"{size(made.bytes)} in {made.seconds} s"
-        + "".join(
-            f"\nleft out: {one}; to restore them with their ledger, back up the whole database"
-            for one in made.left_out
-        )
+        + "".join(f"\nleft out: {one}; {_remedy_for(one)}" for one in made.left_out)
     )
+
+
+def _remedy_for(left_out: str) -> str:
+    if left_out.startswith(OWN_DATABASE):
+        return "back it up separately (docs/how-to/operate-databases.md)"
+    return "to restore them with their ledger, back up the whole database"
 
 
 @contextmanager
@@ -129,7 +133,7 @@ def copy(
     """Copy a stopped deployment from a directory into PostgreSQL, or back.
 
     The source and the copy are audited, and compared row by row. Open transactions continue when a
-    deployment starts on the copy. The tables of a SqlService are not copied.
+    deployment starts on the copy. The tables of a SqlService or DatabaseService are not copied.
 
     Example: raytx copy --move orders postgresql://shop@db/orders
     """

@@ -10,6 +10,7 @@ from raytx.actors.runtime.store_reader import stored_holds
 from raytx.cli.options import DATA_DEFAULT, Data, Json
 from raytx.cli.output import make_table, print_note, print_result
 from raytx.orchestrator.admin.deployed import existing
+from raytx.orchestrator.deploy.own_databases import deployed_databases
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.values.redaction import redact
 
@@ -35,6 +36,8 @@ def holds(
         raise invalid_input(
             f"SERVICE: {service!r} is unknown: use one of {', '.join(record.services)}"
         )
+    if service in deployed_databases(place):
+        print_note(f"{service} is a DatabaseService, which has no holds: see `raytx status`")
     with closing(place.read_service(service)) as store:
         found = stored_holds(store).listed(prefix)
     if len(found) > limit:

@@ -1,6 +1,7 @@
 import pytest
 
 from databases.banks import BanksRig
+from databases.incidents import Incidents
 from raytx.testing.postgres_server import PostgresServer
 
 
@@ -15,3 +16,8 @@ def server(postgres_installed):
 def rig(server, tmp_path):
     with BanksRig(server, tmp_path / "data") as banks:
         yield banks
+
+
+@pytest.fixture
+def ops(rig, monkeypatch, tmp_path):
+    return Incidents(rig, monkeypatch, tmp_path)

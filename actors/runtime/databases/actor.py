@@ -19,11 +19,10 @@ from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
+from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled
 from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, Reply, Status, first_ticket
 
-# The meta value of the store that has `DatabaseCore.mark`, as decimal digits.
-RECEIPT_MARK: Final = "receipt_mark"
 # A silent shard must not make the calls with inquiries pile up.
 INQUIRY_CALLS_MAX: Final = 64
 
@@ -48,8 +47,9 @@ class DatabaseActor(ServiceActor):
         ticket = first_ticket(tables.epoch)
         self._core = DatabaseCore(service.name, service.connections_max, ticket, mark)
         self._sweeper, self._has_result = Sweeper(self._core), asyncio.Event()
+        store = tables.meta(DEPLOYMENT_ID, tables.uuid)
         self._database = self._process.open_database(
-            service, tables.uuid, self._runner.operations, self._watchdog, self._failed
+            service, store, self._runner.operations, self._watchdog, self._failed
         )
         self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._database.close())
         await self._has_result.wait()
@@ -62,6 +62,10 @@ class DatabaseActor(ServiceActor):
             return {}
         self._core.now_ms = int(self._monotonic_s() * 1_000)
         return {"database": {"name": self._database.name, **self._sweeper.report()}}
+
+    def _metrics(self) -> dict[str, Any]:
+        self._meter.database = self._locks_in_memory().get("database")
+        return super()._metrics()
 
     def _may_purge_by(self, batch: CommandBatch) -> bool:
         return self._state == "serving" and bool(batch.commands)

@@ -125,6 +125,15 @@ class DatabaseConnection:
         found = Receipt(identity, transaction, int(execution), int(number), bytes.fromhex(steps))
         return found, int(top)
 
+    def find(self, prefix: str) -> Receipt | None:
+        """Return the latest receipt whose identity has this prefix, without its steps."""
+        rows = self.rows(
+            f"SELECT identity, txn, execution, number FROM {self._own} "
+            f"AND identity >= {literal(prefix)} AND identity < {literal(prefix + '~')}"
+        )
+        found = (Receipt(row[0], row[1], int(row[2]), int(row[3]), b"") for row in rows)
+        return max(found, key=lambda one: one.number, default=None)
+
     def insertion(self, new: Receipt, old: Receipt | None = None) -> str:
         """Return the statements that store a receipt in place of an old one."""
         insert = (

@@ -23,7 +23,16 @@ from raytx.actors.runtime.databases.jobs import Answer, Cause, Failure, Receipt,
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import began_ms_of, begin_order
-from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO, Command, Inquiry, Kind, Status
+from raytx.orchestrator.wire.messages import (
+    NO_FIELDS,
+    RECEIPT,
+    SEAL,
+    UNDO,
+    Command,
+    Inquiry,
+    Kind,
+    Status,
+)
 
 # A violated constraint refuses its step at this attempt. Earlier ones may only have lost a race.
 CONSTRAINT_ATTEMPTS: Final = 3
@@ -71,7 +80,9 @@ class DatabaseCore:
         return effects
 
     def handle(self, work: Work) -> None:
-        if work.command.kind is Kind.PREPARE:
+        if work.command.operation == RECEIPT:
+            self._check_receipt(work)
+        elif work.command.kind is Kind.PREPARE:
             self._accept(work)
         elif work.command.kind is Kind.PERFORM:
             message = f"service {self.service!r} is a DatabaseService, which has no perform_ steps"
@@ -108,6 +119,25 @@ class DatabaseCore:
         for position, work in entry.works.items():
             if position >= len(entry.answers):
                 self._tell(entry, work)
+
+    def _check_receipt(self, work: Work) -> None:
+        """Look for an order's receipt, or commit the vote that another receipt has proven."""
+        command = work.command
+        job: jobs.Job = jobs.FindReceipt(command.identity)
+        if command.request:
+            proven = msgspec.msgpack.decode(command.request, type=Vote)
+            job = jobs.End(proven.transaction, commit=proven.execution)
+        if self.outage and (problem := self.problem()):
+            self._reply(work, Status.NOT_SERVING, *problem)
+        else:
+            self.effects.jobs.append((jobs.FINISH_LANE, job, partial(self._on_checked, work)))
+
+    def _on_checked(self, work: Work, found: Receipt | jobs.Ended | Failure | None) -> None:
+        if isinstance(found, Failure):
+            self._reply(work, Status.NOT_SERVING, found.code, found.message)
+            return
+        vote = Vote(found.transaction, found.execution) if isinstance(found, Receipt) else None
+        self._reply(work, Status.YES, result=msgspec.msgpack.encode(vote))
 
     def _accept(self, work: Work) -> None:
         command = work.command

@@ -118,6 +118,12 @@ class Ended(NamedTuple):
     number: int
 
 
+class FindReceipt(NamedTuple):
+    """Return the committed `Receipt` with the highest number and this identity prefix, or None."""
+
+    prefix: str
+
+
 class Survey(NamedTuple):
     """Create the table of receipts if it is missing, and return a `Surveyed`."""
 
@@ -156,7 +162,7 @@ class Purge(NamedTuple):
     retention: Retention
 
 
-Job = Begin | Run | Undo | Seal | End | Survey | FindWaits | Interrupt | Purge
+Job = Begin | Run | Undo | Seal | End | FindReceipt | Survey | FindWaits | Interrupt | Purge
 
 
 class Database(Protocol):

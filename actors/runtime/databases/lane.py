@@ -146,6 +146,8 @@ class Lane:
                 self._shared.deferred = deferred_constraints(connection)
                 votes, tickets = connection.votes(), connection.tickets()
                 return jobs.Surveyed(votes, tickets, connection.top(), votes_max)
+            case jobs.FindReceipt(prefix):
+                return connection.find(prefix)
             case jobs.FindWaits():
                 return connection.waits()
             case jobs.Interrupt(interrupted, ends):

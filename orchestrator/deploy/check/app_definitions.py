@@ -19,6 +19,7 @@ from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.deploy.code_copy import fetch_code
+from raytx.orchestrator.deploy.own_databases import address_of
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.app_styles import styles_of
 from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
@@ -39,7 +40,13 @@ def definitions_of(app: App, app_path: str, code: str) -> Definitions:
     }
     with_any = {service: names for service, names in migrations.items() if names}
     return Definitions(
-        app_path, code, _source_digest(app, app_path), sagas, with_any, json_styles=styles_of(app)
+        app_path,
+        code,
+        _source_digest(app, app_path),
+        sagas,
+        with_any,
+        json_styles=styles_of(app),
+        databases={name: address_of(one) for name, one in app.databases.items()},
     )
 
 

@@ -1,0 +1,128 @@
+"""Access to a service's own database from outside its actor, for commands such as `raytx audit`."""
+
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from typing import Any, Final
+
+import psycopg
+
+from raytx.actors.runtime.databases.connection import DatabaseConnection, literal, name_of
+from raytx.actors.runtime.databases.jobs import Receipt, Vote
+from raytx.actors.runtime.databases.session import Session
+from raytx.orchestrator.errors import unreachable_error
+from raytx.orchestrator.runtime.participant import ServiceAudit
+from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
+from raytx.orchestrator.storage.postgres.connection import describe
+from raytx.orchestrator.wire.ids import make_id
+
+_TIMEOUTS: Final = Timeouts(10_000, 0)
+_FETCHED_AT_ONCE: Final = 2_000
+_END_POLLS, _END_POLL_S = 500, 0.02
+# The stored mark lags behind that of a running service, but by far fewer receipts than this.
+_MARK_LAG_MAX: Final = 1 << 32
+_LOSS: Final = "(accepted loss) "
+
+
+class DatabaseAccess:
+    """One connection. `store` and `mark` come from the service's store in the deployment.
+
+    Opening raises E_CONFIG for a bad URL. It and every method may raise E_UNREACHABLE.
+    """
+
+    def __init__(self, service: Any, store: str, mark: int) -> None:
+        self._service, self._store, self._mark = service, store, mark
+        options = service.connection_options()
+        self.name = name_of(options)
+        with self._errors():
+            self._connection = DatabaseConnection(options, store)
+            self._has_table = self._connection.has_table()
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def votes(self) -> dict[Vote, int]:
+        with self._errors():
+            return self._connection.votes()
+
+    def top(self) -> int:
+        with self._errors():
+            return self._connection.top() if self._has_table else 0
+
+    def has_lost(self) -> bool:
+        return self.top() < self._mark
+
+    def is_known(self) -> bool:
+        """Whether the service has used this database before, perhaps under another address."""
+        return bool(self.top() or self.votes())
+
+    def has_committed(self, vote: Vote) -> bool:
+        with self._errors():
+            return self._has_table and self._connection.number_of(vote) > 0
+
+    def receipt_of(self, identity: str) -> Receipt | None:
+        with self._errors():
+            return self._connection.find(identity) if self._has_table else None
+
+    def receipts(self) -> Iterator[Receipt]:
+        """Take a snapshot at once, and return its receipts in id order, without their steps."""
+        if not self._has_table:
+            return iter(())
+        with self._errors():
+            self._connection.rows(
+                "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "  # noqa: S608 - a quoted literal
+                "SET LOCAL idle_in_transaction_session_timeout = 0; DECLARE receipts CURSOR FOR "
+                "SELECT identity, txn, execution, number FROM raytx_receipts "
+                f"WHERE store = {literal(self._store)} AND execution > 0 ORDER BY txn"
+            )
+        return self._fetched()
+
+    def accepted_ms(self) -> int:
+        marker = self.receipt_of(_LOSS)
+        return int(marker.identity.removeprefix(_LOSS)) if marker else 0
+
+    def own_audit(self) -> ServiceAudit:
+        with self._errors():
+            connection = DatabaseConnection(self._service.connection_options(), self._store)
+        with closing(connection):
+            return Session(connection).read(
+                _TIMEOUTS, lambda db: self._service.audit(db, (), purged=True)
+            )
+
+    def finish(self, vote: Vote, *, commits: bool) -> bool:
+        with self._errors():
+            return self._connection.finish(vote, commits=commits)
+
+    def end_sessions(self) -> None:
+        """End the service's open transactions, and wait until none of them can become a vote."""
+        with self._errors():
+            for _ in range(_END_POLLS):
+                if not (tickets := self._connection.tickets()):
+                    return
+                self._connection.interrupt(tickets, ends=True)
+                time.sleep(_END_POLL_S)
+        raise unreachable_error(f"the sessions of {self._service.name!r} in {self.name} do not end")
+
+    def accept_loss(self, now_ms: int) -> None:
+        """Store a marker, which is a receipt of no execution with a number above the mark."""
+        number = max(self.top(), self._mark) + _MARK_LAG_MAX
+        marker = Receipt(f"{_LOSS}{now_ms}", make_id(now_ms, 0, 0, 0), 0, number, b"")
+        with self._errors():
+            self._connection.create_table()
+            self._has_table = True
+            self._connection.rows(self._connection.insertion(marker))
+
+    def _fetched(self) -> Iterator[Receipt]:
+        with self._errors():
+            while rows := self._connection.rows(f"FETCH {_FETCHED_AT_ONCE} FROM receipts"):
+                for identity, transaction, execution, number in rows:
+                    yield Receipt(identity, transaction, int(execution), int(number), b"")
+
+    @contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except psycopg.Error as error:
+            raise unreachable_error(
+                f"service {self._service.name!r} cannot use {self.name}: {describe(error)}"
+            ) from None

@@ -1,0 +1,73 @@
+"""Opens the databases of a deployment's `DatabaseService`s, whether or not it is running."""
+
+# ruff: noqa: PLC0415 - psycopg is an extra
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.extras import from_extra
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
+
+if TYPE_CHECKING:
+    from raytx.actors.runtime.databases.access import DatabaseAccess
+
+
+class OwnDatabases(ExitStack):
+    """Connections to all databases of an app, so that one failure does not affect the others.
+
+    Attributes:
+        reached: the databases that have answered every request so far, by service.
+        problems: why each of the others cannot be used.
+    """
+
+    def __init__(self, place: Place, app: App) -> None:
+        super().__init__()
+        self.reached: dict[str, DatabaseAccess] = {}
+        self.problems: dict[str, str] = {}
+        for name in filter(place.has_service, app.databases):
+            with self.trying(name):
+                database = open_database(place, app.databases[name])
+                self.reached[name] = self.enter_context(closing(database))
+
+    @contextmanager
+    def trying(self, service: str) -> Iterator[None]:
+        """Give up on a database if the block fails."""
+        try:
+            yield
+        except RaytxError as error:
+            self.reached.pop(service, None)
+            self.problems[service] = error.message
+
+
+def open_database(place: Place, service: Any) -> DatabaseAccess:
+    with from_extra("postgres", f"service {service.name!r}"):
+        from raytx.actors.runtime.databases.access import DatabaseAccess
+
+    with closing(place.read_service(service.name)) as store:
+        meta = store.meta
+    return DatabaseAccess(
+        service, meta.get(DEPLOYMENT_ID, meta["uuid"]), int(meta.get(RECEIPT_MARK, 0))
+    )
+
+
+def address_of(service: Any) -> str:
+    """Name a service's database without any secret; "" if this process lacks the URL."""
+    try:
+        options = service.connection_options()
+    except DefiniteError:
+        return ""
+    from raytx.actors.runtime.databases.connection import name_of
+
+    return name_of(options)
+
+
+def deployed_databases(place: Place) -> dict[str, str]:
+    """Return the address of each `DatabaseService` of the last run, without importing the app."""
+    record = place.record()
+    return record.definitions.databases if record and record.definitions else {}

@@ -1,0 +1,99 @@
+"""Crashes, restores and commands for the tests of operations."""
+
+import json
+from contextlib import contextmanager
+
+from typer.testing import CliRunner
+
+from databases.banks import sql, transfer
+from postgres.owners import until
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.cli.main import cli
+from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.admin.backup import back_up
+from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.admin.operator import Operator
+from raytx.orchestrator.core.flows.driver import FlowDriver
+from raytx.orchestrator.deploy.in_process.host import Host
+from raytx.orchestrator.storage.engines import place_at
+
+NOWHERE = "postgresql://shop@/shop?host=/nonexistent"
+
+
+async def purchase(tx):
+    await tx.step("cards.charge", "card")
+    await tx.step("points.earn", 5)
+    return await transfer(tx, 10)
+
+
+class Incidents:
+    """Adds an operator's tools to a `BanksRig`, and makes its app importable for commands."""
+
+    def __init__(self, rig, monkeypatch, folder) -> None:
+        self.rig, self._patch, self._folder = rig, monkeypatch, folder
+        monkeypatch.setattr("raytx.orchestrator.admin.deployed.load_app", lambda _: rig.app)
+
+    @property
+    def place(self):
+        return place_at(self.rig.data)
+
+    @property
+    def operator(self):
+        return Operator(self.rig.client)
+
+    def command(self, *arguments, exit_code=0, as_json=True):
+        more = ["--data", str(self.rig.data), *["--json"] * as_json]
+        result = CliRunner().invoke(cli, [*arguments, *more], catch_exceptions=False)
+        assert result.exit_code == exit_code, result.output
+        return json.loads(result.stdout) if as_json else " ".join(result.output.split())
+
+    def audit(self):
+        return audit(self.rig.data, self.rig.app)
+
+    def violations(self):
+        return sorted(one.check.value for one in self.audit().examples)
+
+    def stored(self, key="order"):
+        with open_log(self.place) as log:
+            return log.by_key(key)
+
+    def await_parking(self):
+        assert self.rig.client
+        until(lambda: (found := self.stored()) and found.parked)
+        return self.stored().parked[0]
+
+    def back_up(self):
+        return back_up(self.place, self._folder / "backup", lambda *_: None)
+
+    def restore(self):
+        self.kill()
+        self.rig.data = self._folder / "backup"
+
+    def kill(self):
+        with self._patch.context() as patch:
+            patch.setattr(Host, "finish", lambda _: None)
+            self.rig.stop()
+
+    @contextmanager
+    def stalled(self, *services):
+        """Seal a purchase. These services miss its commit; without any, it stays undecided."""
+        finish = DatabaseCore._finish
+        with self._patch.context() as patch:
+            patch.setattr(
+                DatabaseCore,
+                "_finish",
+                lambda core, work: core.service in services or finish(core, work),
+            )
+            if not services:
+                patch.setattr(FlowDriver, "_commit", lambda *_: None)
+            handle = self.rig.submit(purchase, key="order")
+            if services:
+                until(lambda: (found := self.stored()) and found.decided)
+            left = [int(name in services or not services) for name in ("east", "west")]
+            until(lambda: self.rig.prepared() == left)
+            self.rig.client.abandon(handle)
+            yield self.stored().begun.transaction
+
+    def roll_back_by_hand(self, url):
+        gid = sql(url, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
+        sql(url, f"ROLLBACK PREPARED '{gid}'")
