@@ -751,7 +751,8 @@ def _service(app: App, name: str) -> Service:
 
 def _identity(stage: Staged) -> object:
     wait = stage.wait and wait_identity(stage.wait)
-    part = stage.part and ([identity_of(one.step) for one in stage.part.steps], stage.part.undone)
+    # A step that was left out and then needed after all is logged after its siblings.
+    part = stage.part and ({identity_of(one.step) for one in stage.part.steps}, stage.part.undone)
     return wait, part, [(step.name, step.service, step.fingerprint) for step in stage.steps]
 
 

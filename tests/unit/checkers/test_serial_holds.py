@@ -42,6 +42,11 @@ async def catches_the_refusal(tx: Tx, count: Count) -> None:
         await tx.step("stock.empty_and_take", count)
 
 
+async def holds_two(tx: Tx, count: Count) -> None:
+    await tx.gather(tx.step("stock.take", count), tx.step("stock.add", count))
+    await tx.sleep(timedelta(minutes=1))
+
+
 def flow(operation, *, sleeps):
     async def run(tx: Tx, count: Count) -> None:
         await tx.step(f"stock.{operation}", count)
@@ -56,6 +61,7 @@ def flow(operation, *, sleeps):
 STOCK = Stock()
 FLOWS = [flow(one, sleeps=sleeps) for one in ("put", "take", "add") for sleeps in (False, True)]
 FLOWS.append(Flow(name="catch", input=Count, run=catches_the_refusal, services=[STOCK]))
+FLOWS.append(Flow(name="two", input=Count, run=holds_two, services=[STOCK]))
 APP = App(services=[STOCK], sagas=FLOWS, opening=[("put", {"n": 5})])
 
 
@@ -86,6 +92,13 @@ def problems(records, rows):
         APP, lambda: numbered, lambda names: [one for one in rows if one.transaction in names]
     )
     return [one.text for one in found.differences]
+
+
+def test_a_part_may_list_the_steps_of_a_gather_in_any_order(history):
+    records, rows = history(("two", 1))
+    (part,) = (one.record.part for one in records if getattr(one.record, "part", None))
+    part.steps.reverse()
+    assert problems(records, rows) == []
 
 
 def during_the_sleep(records):
