@@ -33,7 +33,7 @@ from raytx import (
 from raytx.orchestrator.definitions.saga import Context
 from raytx.orchestrator.errors import ErrorCode
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.fault_options import with_aim
+from raytx.testing.simulation.fault_options import OPEN_MAX, OVERTIME_MS, with_aim
 from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.programs import (
     AMOUNTS,
@@ -54,6 +54,7 @@ from simulation.programs import (
 )
 
 LOCKING, COMPENSATING = ("left", "left", "right"), ("depot", "depot", "depot", "carrier")
+CONFLICTS = ("put", "pop", "add", "get", "refuse", "refuse")
 SAGAS = 12
 DAY_MS = 24 * 3_600_000
 # Most schedules have no restore. After the longer downtimes, providers have forgotten their keys.
@@ -65,6 +66,25 @@ REPORTING = BLOCK * 2_000_000
 # In these flows, each feature is either absent or nearly everywhere, and timeouts can be as short
 # as a message's delay. Moderate flows hardly ever use one feature several times in a row.
 EXTREME = range(BLOCK * 1_500_000, REPORTING)
+# These flows are short, and all flows of a block consist of the same one or two kinds of stage.
+FOCUSED = range(BLOCK * 1_200_000, EXTREME.start)
+SUBJECTS = (
+    *[("locks",)] * 5,
+    *[("waits", "sends")] * 2,
+    ("locks", "waits"),
+    ("locks", "holds"),
+    ("holds", "waits"),
+)
+# Half of the focused schedules have none of these, because a restart cures most deadlocks.
+TROUBLES: Sequence[dict[str, Any]] = (
+    *[{}] * 7,
+    *[{"losses": 0.15, "retention_ms": 1_000, "late_ms": 4_000, "phase_ms": 3_000}] * 2,
+    {"strikes": 0.1, "retention_ms": 1_000, "late_ms": 4_000},
+    {"cancel": 0.5, "late": 0.1},
+    {"slow_disk_ms": 400},
+    {"lose": 0.1, "double": 0.1, "open_max": 1},
+    {"deployments": 1, "reshard": True, "strikes": 0.04, "in_doubt_after_ms": 400},
+)
 RUSHES = (4, 6, 8) * 16 + (12, 16) * 3 + (24, 64)
 
 
@@ -109,16 +129,16 @@ def plan_of(saga: str, number: int) -> Plan:
     draw, style = random.Random(f"{saga} {number}"), random.Random(number // BLOCK)
     if saga != "flow":
         return _plan(draw, style, [service for service, _ in _shape(saga)], ("no",))
+    if number in FOCUSED:
+        return _focused_plan(_subjects(number), draw, style)
     services: list[str] = []
 
     def some(most: int, share: float) -> range:
         return range(draw.randint(1, most) if draw.random() < share else 0)
 
     def gather(choices: Sequence[str]) -> Stage:
-        branches = []
-        for length in draw.choice(((1,), (1,), (1,), (1, 1), (1, 1), (2, 1), (1, 2, 1))):
-            branches.append(range(len(services), len(services) + length))
-            services.extend(draw.choices(choices, k=length))
+        lengths = draw.choice(((1,), (1,), (1,), (1, 1), (1, 1), (2, 1), (1, 2, 1)))
+        branches = [_add_branch(services, draw.choices(choices, k=one)) for one in lengths]
         catches = draw.random() < (0.7 if choices is COMPENSATING else falls_back)
         return Stage("gather", branches, catches, choice=draw.choice((0, 0, 1, 2)))
 
@@ -151,6 +171,72 @@ def plan_of(saga: str, number: int) -> Plan:
     # A flow that adds to the counter must not go on without one of its steps.
     attempts = some(2, style.choice((0, 0.2, 0.8)) * (plan.role != "add"))
     return _with_attempts(plan, [other("abort") for _ in attempts], draw)
+
+
+def _add_branch(services: list[str], added: list[str]) -> range:
+    services += added
+    return range(len(services) - len(added), len(services))
+
+
+def _subjects(number: int) -> Sequence[str]:
+    return SUBJECTS[number // BLOCK % len(SUBJECTS)]
+
+
+def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Random) -> Plan:
+    """Plan a flow that catches every failure, and whose steps contend with those of all others."""
+    shapes = (1,), *style.sample(((1, 1), (1, 1), (2, 1), (2, 2), (1, 2, 1)), 2)
+    kinds = {
+        "waits": style.sample(("wait", "receive", "receive", "sleep"), 2),
+        "sends": style.sample(("start", "signal", "signal", "after_commit"), 2),
+    }
+    services: list[str] = []
+
+    def stage(subject: str) -> Stage:
+        if subject in kinds:
+            ms = draw.choice((0, 20, 20, 600, DAY_MS))
+            return Stage(draw.choice(kinds[subject]), (), True, ms, draw.randrange(1_000))
+        choices = LOCKING[1:] if subject == "locks" else COMPENSATING
+        added = (draw.choices(choices, k=one) for one in draw.choice(shapes))
+        return Stage("gather", [_add_branch(services, one) for one in added], catches=True)
+
+    stages = [stage(one) for one in (*subjects, *subjects[: draw.random() < 0.7])]
+    draw.shuffle(stages)
+    stages += [Stage("abort", choice=draw.randrange(3))] * (draw.random() < 0.3)
+    role = draw.choice(style.choice((("",), ("add", "look"))))
+    programs = _contending(draw, services, role, style.choice((CONFLICTS, CONFLICTS, AMOUNTS)))
+    tasks = [Task(*one, bool(role) or draw.random() < 0.3, is_optional=False) for one in programs]
+    plan = Plan(tasks, stages, role)
+    plan = _with_timeouts(plan, draw, style) if style.random() < 0.2 * len(subjects) else plan
+    return _keeping_the_counter(plan, has_parts=len(subjects) > 1)
+
+
+def _contending(
+    draw: random.Random, services: list[str], role: str, kinds: Sequence[str]
+) -> Iterator[tuple[str, Program]]:
+    """Give each step a program that uses either the counter or its service's only other key."""
+    for service, adds in zip(services, _additions(draw, services, role), strict=True):
+        if role == "look" and service in LOCKING:
+            ops = [Op("look", draw.choice(PIECES))]
+        elif kinds is AMOUNTS and service in LOCKING:
+            ops = [Op(draw.choice(kinds), "q0", None, draw.randrange(7))]
+        else:
+            ops = [Op(draw.choice(CONFLICTS), "a0")]
+        salt, loops = draw.randrange(1_000), draw.random() < 0.5
+        mood = draw.choice(("yes", "yes", "no"))
+        yield (
+            service,
+            Program(ops=adds if role == "add" else ops, salt=salt, loops=loops, mood=mood),
+        )
+
+
+def _additions(draw: random.Random, services: list[str], role: str) -> list[list[Op]]:
+    """Spread the additions to all pieces of the counter over the steps."""
+    pieces: list[list[Op]] = [[] for _ in services]
+    for service in ("left", "right") if role == "add" and {*LOCKING} <= {*services} else ():
+        places = [index for index, one in enumerate(services) if one == service]
+        for piece in PIECES:
+            pieces[draw.choice(places)].append(Op("add", piece))
+    return pieces
 
 
 def _with_timeouts(plan: Plan, draw: random.Random, style: random.Random) -> Plan:
@@ -190,13 +276,8 @@ def _plan(
     keys, counts = style.choice((1, 2, 4, 8)), style.choice((0, 0.3, 1))
     role = draw.choice(("add", "look")) if draw.random() < counts else ""
     amounts = style.choice(((), (), (), AMOUNTS, FLOORED, QUANTITIES, QUANTITIES))
-    pieces: list[list[Op]] = [[] for _ in services]
-    for service in ("left", "right") if role == "add" and {*LOCKING} <= {*services} else ():
-        places = [index for index, one in enumerate(services) if one == service]
-        for piece in PIECES:
-            pieces[draw.choice(places)].append(Op("add", piece))
     tasks = []
-    for service, adds in zip(services, pieces, strict=True):
+    for service, adds in zip(services, _additions(draw, services, role), strict=True):
         ops = adds + draw_ops(draw, keys) * (not role or draw.random() < 0.3)
         if amounts and service in LOCKING and draw.random() < 0.8:
             ops = adds + draw_amounts(draw, amounts)
@@ -224,6 +305,8 @@ class _FlowRun:
         self.tx, self.number, self.plan = tx, number, plan_of("flow", number)
         self.results: list[Result] = []
         self.holds: list[str] = []
+        # The order in which the steps returned, which must be the same in every replay.
+        self.order: list[int] = []
         self._indexes = count()
 
     async def run(self, stages: Sequence[Stage]) -> None:
@@ -269,6 +352,7 @@ class _FlowRun:
             timeout = timedelta(milliseconds=task.timeout_ms) if task.timeout_ms else None
             step = self.tx.step(f"{task.service}.run", request, name=name, timeout=timeout)
             results.append(await step)
+            self.order.append(index)
             holds += [name] * (task.service == "depot")
         return results
 
@@ -324,7 +408,7 @@ async def _run(tx: Tx, data: Input) -> list[int]:
     await run.run(run.plan.stages)
     if data.number >= REPORTING or any(task.service == "depot" for task in run.plan.tasks):
         tx.after_commit("depot.receipt", Receipt(transaction=tx.transaction, holds=run.holds))
-    return [one.digest for one in run.results]
+    return [one.digest for one in run.results] + run.order
 
 
 @cache
@@ -417,6 +501,8 @@ class GeneratedWorkload(Workload):
         super().__init__(app, "flow")
 
     def draw(self, rng: SeededRandom) -> Options:
+        if is_focused(rng.seed):
+            return _focused(rng)
         options, crowds = super().draw(rng), (1, 2, 2, 3, 3, 3, 4, 4, 6)
         if rng.between("rush", 0, 5) == 0:
             # Long chains need few shards, no early aborts and few other faults.
@@ -449,7 +535,7 @@ class GeneratedWorkload(Workload):
             handover=rng.between("by handover", 0, 3) > 0,
             bad_migration=rng.pick("bad migration", ("", "", "entries", "service")),
             restore_after_ms=0 if options.clock_jump_ms else rng.pick("downtime", DOWNTIMES_MS),
-            erasures=rng.pick("erasures", (0, 1, 3)),
+            erasures=rng.pick("erasures", (1, 3)),
             feed_reads=rng.pick("feed reads", (0,) * 5 + (3,)),
             exports=rng.pick("exports", (0,) * 9 + (1,)),
         )
@@ -469,6 +555,34 @@ class GeneratedWorkload(Workload):
         # A wrong release is meant to fail its replays.
         own = (text for text in errors if "aborted with CHANGED (" not in text)
         return (text for text in own if any(sign in text for sign in signs))
+
+
+def is_focused(seed: int) -> bool:
+    """Most schedules are, but they take only about half of the time."""
+    return seed % 5 > 0
+
+
+def _focused(rng: SeededRandom) -> Options:
+    """Draw a small race with uneven delays, small limits, and at most one kind of trouble."""
+    first = rng.pick("focused block", FOCUSED[::BLOCK])
+    has_locks = "locks" in _subjects(first)
+    options = Options(
+        first_example=first,
+        transactions=rng.pick("crowd", (3, 3, 4, 5)) if has_locks else 1,
+        open_max=OPEN_MAX if has_locks else 4,
+        shards=rng.pick("shards", (1,) * 7 + (2,)),
+        spread_ms=rng.pick("spread", (0, 100)),
+        phase_ms=500,
+        overtime_ms=OVERTIME_MS,
+        delay_ms=rng.pick("delay", (30, 100, 100)),
+        late_ms=rng.pick("late by", (400, 1_200)),
+        delays=rng.pick("delays", (0.2, 0.7)),
+        signal=rng.pick("signals", (0.0, 0.6)),
+        random_limits=rng.pick("random limits", (0.5, 0.9, 0.9)),
+        erasures=1,
+        ticks=False,
+    )
+    return replace(options, **rng.pick("trouble", TROUBLES))
 
 
 def _extreme(options: Options, rng: SeededRandom) -> Options:

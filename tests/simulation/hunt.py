@@ -16,10 +16,10 @@ from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import tell
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
-from simulation.generated import app, plan_of, simulator
+from simulation.generated import app, is_focused, plan_of, simulator
 
-# Only SQLite can erase data, but it is several times slower than the stores in memory.
-ON_DISK_EVERY = 32
+# Only SQLite can erase data, but it is about half as fast as the stores in memory.
+ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 8
 
 
 def report(run: Run, *, on_disk: bool = False) -> str:
@@ -37,6 +37,8 @@ def replay_command(run: Run) -> str:
 
 
 def _is_on_disk(seed: int) -> bool:
+    if is_focused(seed):
+        return seed % FOCUSED_ON_DISK_EVERY == 0
     return seed % ON_DISK_EVERY == ON_DISK_EVERY - 1
 
 

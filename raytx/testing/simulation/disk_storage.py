@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.sqlite.disk_failure import complete_copy_path, replace_failed
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
@@ -40,6 +41,9 @@ def empty_disks(app: App) -> InitialState:
 class DiskStores(SqlStores):
     """The databases of one cluster."""
 
+    # An owner of the log and its contents, until the log's disk changes.
+    _last_read: tuple[LogTables, LogContents] | None = None
+
     def __init__(self, disks: Mapping[str, SimulatedDisk], world: World) -> None:
         super().__init__(world)
         seed = world.rng.between("disks", 0, 1 << 30)
@@ -54,6 +58,14 @@ class DiskStores(SqlStores):
     def open_service(self, name: str) -> ServiceTables:
         return SqliteServiceTables(_path(name), name, self._world.run, files=self.disks[name].files)
 
+    def read_log(self, owner: LogTables | None = None) -> LogContents:
+        """Read only once for an owner's jobs that write nothing, which are the majority."""
+        if owner is None:
+            return super().read_log()
+        if self._last_read is None or self._last_read[0] is not owner:
+            self._last_read = owner, super().read_log()
+        return self._last_read[1]
+
     def close(self) -> None:
         for name, disk in self.disks.items():
             disk.on_point = None
@@ -63,6 +75,7 @@ class DiskStores(SqlStores):
         return partial(DiskStores, {name: _copy(disk) for name, disk in self.disks.items()})
 
     def died(self, role: str) -> None:
+        self._last_read = None
         if self._loses_power() or self._world.power_fails:
             self.disks[role].power_loss()
         else:
@@ -87,6 +100,8 @@ class DiskStores(SqlStores):
 
     def _at(self, name: str, _path_of: str, operation: Operation) -> None:
         """Possibly crash the process or fail the disk, just before the disk is changed."""
+        if name == "log":
+            self._last_read = None
         try:
             self._world.point(f"before a {operation}", name)
         except Crashed:

@@ -6,10 +6,12 @@ The names come from the protocol's own types, so a new method, record or status 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from typing import Any
 
 import msgspec
 
+from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.messages import (
     BUILT_IN,
     Command,
@@ -28,6 +30,7 @@ _DECODERS: dict[str, msgspec.msgpack.Decoder[Any]] = {
     "replies": REPLIES,
     "append": APPEND,
     "inquire": INQUIRIES,
+    "erase": msgspec.msgpack.Decoder(EraseRequest),
     "answer to inquire": COMMANDS,
     "answer to redo": msgspec.msgpack.Decoder(RedoReply),
     "answer to take": msgspec.msgpack.Decoder(TakeReply),
@@ -41,15 +44,25 @@ def name_of(message: NetworkMessage) -> str:
 
 def content_of(message: NetworkMessage) -> Any:
     """Return the decoded body, or None for an error or a message that nobody looks into."""
-    decoder = _DECODERS.get(name_of(message))
-    return decoder.decode(message.body) if decoder and isinstance(message.body, bytes) else None
+    return _decoded(name_of(message), message.body) if isinstance(message.body, bytes) else None
 
 
 def kinds_of(message: NetworkMessage) -> list[str]:
     """Return each kind of command, reply or record in a batch, or else the message's name."""
     if message.method in _IDLE:
         return []
-    content, name = content_of(message), name_of(message)
+    name = name_of(message)
+    return _kinds(name, message.body) if isinstance(message.body, bytes) else [name]
+
+
+def _decoded(name: str, body: bytes) -> Any:
+    return _DECODERS[name].decode(body) if name in _DECODERS else None
+
+
+# Each message is named when it is sent, when it is transmitted, and when it arrives.
+@lru_cache(maxsize=64)
+def _kinds(name: str, body: bytes) -> list[str]:
+    content = _decoded(name, body)
     kinds = dict.fromkeys(_kinds_in(content))
     return [*kinds] or [f"{name} with {one}" for one in work_in(content)] or [name]
 

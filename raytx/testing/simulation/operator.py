@@ -12,6 +12,7 @@ from raytx.orchestrator.wire.records import (
     Act,
     AppendResult,
     AppendStatus,
+    Ended,
     LoggedStep,
     Parked,
     Record,
@@ -40,7 +41,8 @@ class SimulatedOperator:
         self._paused: set[tuple[str, str]] = set()
         cluster.on_stored.append(self.stored)
         cluster.plan_faults("act", cluster.options.acts, self._act)
-        if cluster.stores.log_journal is None:
+        self._erases = cluster.stores.log_journal is None and cluster.options.erasures > 0
+        if self._erases:
             cluster.plan_faults("erasure", cluster.options.erasures, self._erase)
         plan_readers(cluster)
 
@@ -53,6 +55,8 @@ class SimulatedOperator:
                 self._check(record)
             elif isinstance(record, Parked) and not record.is_wait:
                 self._parked(record)
+            elif isinstance(record, Ended) and self._erases:
+                self._erase_at_once(record.transaction)
 
     def _parked(self, record: Parked) -> None:
         cluster, step = self._cluster, (record.transaction, record.step)
@@ -122,7 +126,16 @@ class SimulatedOperator:
         chosen = [
             txn for txn in cluster.stores.read_log().transactions if rng.between("gone", 0, 1)
         ]
-        request = ForgetRequest(chosen, WHO, WHY, cluster.wall_ms, rng.between("compact", 0, 1) > 0)
+        self._forget(chosen, compacts=rng.between("compact", 0, 1) > 0)
+
+    def _erase_at_once(self, transaction: str) -> None:
+        """Race an erasure against the last messages of its transaction."""
+        if self._cluster.faulty and self._cluster.rng.hits("prompt erasure", 0.8):
+            self._forget([transaction], compacts=False)
+
+    def _forget(self, transactions: list[str], *, compacts: bool) -> None:
+        cluster = self._cluster
+        request = ForgetRequest(transactions, WHO, WHY, cluster.wall_ms, compacts)
         cluster.plan(0, lambda: cluster.client.forget(request))
 
     def _ask(self, kind: ActKind, transaction: str, step: str) -> None:

@@ -11,12 +11,15 @@ from collections.abc import Hashable, Iterable, Iterator
 
 from raytx.actors.runtime.locking.locks import Entry, LockTable
 from raytx.actors.runtime.store import decode_lock
+from raytx.orchestrator.core.flows.parts import StepIdentity
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     RESUME,
     UNDO,
+    Caution,
     Command,
     CommandBatch,
     Inquiry,
@@ -28,6 +31,7 @@ from raytx.orchestrator.wire.messages import (
     epoch_of_execution,
 )
 from raytx.orchestrator.wire.records import (
+    UNANSWERED,
     AppendResult,
     AppendStatus,
     Decided,
@@ -56,6 +60,8 @@ class Probes:
     def __init__(self, cluster: Network) -> None:
         self._cluster = cluster
         self._counted: set[Hashable] = set()
+        # The steps that each shard was last seen to leave out of each transaction.
+        self._left_out: dict[tuple[str, str], set[StepIdentity]] = {}
         cluster.on_stored.append(self._stored)
 
     def arriving(self, receiver: SimulatedProcess, message: NetworkMessage) -> None:
@@ -79,6 +85,12 @@ class Probes:
             for reply in content.replies:
                 self._count_work(sender.role, reply)
                 yield from _reply(reply)
+                if entry := _entry(sender, reply.transaction):
+                    yield from self._reply_for(entry, reply)
+        elif isinstance(content, EraseRequest):
+            yield Situation.ERASURE, content.transactions
+            entries = (_entry(receiver, txn) for txn in content.transactions)
+            yield Situation.ERASURE_BLOCKED, any(one and one.rows for one in entries)
         elif isinstance(content, list):
             for inquiry in content:
                 yield from self._inquiry(sender, inquiry)
@@ -111,10 +123,33 @@ class Probes:
             yield Situation.RESUME_OLD, began_ms_of(txn) < self._watermark_ms
         if entry := _entry(service, txn):
             yield from _command_for(entry, command)
+        if kind is Kind.PREPARE and command.execution:
+            yield from self._execution(shard, txn)
+
+    def _execution(self, shard: SimulatedProcess, transaction: str) -> _Tests:
+        txn = shard.actor._core._open.by_id.get(transaction)
+        if txn and txn.flow and txn.flow.run:
+            now, key = txn.flow.run.left_out, (shard.name, transaction)
+            before, self._left_out[key] = self._left_out.get(key, set()), set(now)
+            codes = {now[step].code for step in now.keys() - before}
+            yield Situation.LEFT_OUT, codes
+            yield Situation.SIBLING_LEFT_OUT, UNANSWERED in codes
+            yield Situation.NEEDED_AFTER_ALL, before - now.keys()
+
+    def _reply_for(self, entry: Entry, reply: Reply) -> _Tests:
+        is_strict = entry.caution is Caution.STRICT
+        yield Situation.STRICT_DOUBTED, is_strict and reply.status is Status.DOUBTED
+        if reply.lock:
+            others = (_entry(one, reply.transaction) for one in self._cluster.roles.values())
+            is_void = any(one and one is not entry and one.voided_rows for one in others)
+            yield Situation.VOTES_VOID, entry.voided_rows
+            yield Situation.STRICT_WAITS, is_strict
+            yield Situation.WAITS_TWICE, is_void
 
     def _inquiry(self, service: SimulatedProcess, inquiry: Inquiry) -> _Tests:
         txn, log = inquiry.transaction, self._cluster.served_log()
         yield Situation.INQUIRY_UNKNOWN, log and txn not in log.transactions
+        yield Situation.VOTE_ORPHANED, txn in self._cluster.ended and _entry(service, txn)
         if inquiry.wound:
             entry = _entry(service, txn)
             yield Situation.WOUND, True
@@ -141,6 +176,8 @@ class Probes:
         if status is AppendStatus.REFUSED:
             yield Situation.VOTES_REFUSED, isinstance(record, Decided) and record.votes
             yield Situation.EVENT_LATE, isinstance(record, Signalled)
+        elif status is AppendStatus.BETWEEN_WAITS and isinstance(record, Signalled):
+            yield Situation.SIGNAL_HELD if record.origin else Situation.EVENT_HELD, True
         elif status is AppendStatus.STORED:
             yield Situation.ABANDONED, isinstance(record, Staged) and record.abandoned
             yield Situation.DEFERRED, isinstance(record, Parked) and record.deferral

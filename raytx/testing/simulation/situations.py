@@ -33,6 +33,14 @@ class Situation(StrEnum):
     DOUBTED = "a step that fails on pending writes"
     ENTRY_SUPERSEDED = "a new shard that takes over stored locks"
     EXECUTION_LATE = "a prepare of a replaced execution"
+    VOTES_VOID = "a step that waits and gives up the locks of earlier steps"
+    STRICT_WAITS = "a strict step that waits"
+    STRICT_DOUBTED = "a strict step that fails on outdated results"
+    WAITS_TWICE = "a step that waits while its votes at another service are void"
+    LEFT_OUT = "an execution that leaves out a step"
+    SIBLING_LEFT_OUT = "an execution that leaves out the sibling of a failed step"
+    NEEDED_AFTER_ALL = "a step that was left out and is needed after all"
+    VOTE_ORPHANED = "a vote of an ended transaction"
 
     HELD = "a step that is refused because of a hold"
     TOO_LITTLE = "a take of more than is left"
@@ -48,6 +56,8 @@ class Situation(StrEnum):
 
     ABANDONED = "a stage that abandons a step"
     EVENT_LATE = "an event that comes too late"
+    EVENT_HELD = "an event that is held between two waits"
+    SIGNAL_HELD = "such an event from another flow"
     WAKE_OLD = "a wake below the watermark"
     FLOW_RECOVERED = "a takeover of a flow that has woken"
     SENT_AGAIN = "a start or signal that has already taken effect"
@@ -63,6 +73,8 @@ class Situation(StrEnum):
     INQUIRY_UNKNOWN = "an inquiry about a vote that the log does not know"
     SNAPSHOT_IN_COMMIT = "a snapshot while a commit is being applied"
 
+    ERASURE = "an erasure at a service"
+    ERASURE_BLOCKED = "an erasure that must wait for a service"
     POSITION_EXPIRED = "a follower of the feed whose position has expired"
     EXPORT_IN_COMMIT = "an export while a commit is being applied"
 
