@@ -90,6 +90,14 @@ def if_cancelled(work: Exposure) -> AdvisedCommand | None:
     )
 
 
+def if_committed(advice: AdvisedCommand) -> AdvisedCommand:
+    """Adapt advice to work that a service's own database has committed, and that cannot abort."""
+    if advice.command.startswith("raytx resolve"):
+        return replace(advice, sends="nothing, and the transaction ends as committed")
+    fallback = "resolve it if it is parked again, which ends it as committed"
+    return replace(advice, then=", and ".join(filter(None, (advice.then, fallback))))
+
+
 def _retry(work: Exposure, sends: str, first: str = "") -> AdvisedCommand:
     return AdvisedCommand(f"raytx retry {work.transaction}", sends, first)
 

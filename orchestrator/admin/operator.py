@@ -57,6 +57,7 @@ _TIMEOUT_S_MAX = 365 * 86_400.0
 _RETRY_S = 0.1
 # The state reported for a transaction that is not in the log.
 _UNKNOWN_STATE = "unknown"
+_RESOLVED_AS_COMMITTED = "it counts as committed, because a service's own database has committed it"
 # A query, or a list of ids, id prefixes and keys.
 Selection = TransactionQuery | list[str]
 
@@ -173,7 +174,8 @@ class Operator:
         """Mark a parked step as done, after it was committed or rolled back by hand.
 
         Without a step, abort a transaction that is parked with E_FAILOVER, and send no rollback to
-        the providers that have served it.
+        the providers that have served it. If the database of a `DatabaseService` has committed
+        the transaction, it ends as committed instead, without results.
 
         A resolved step counts as committed or rolled back, according to the decision. See
         `retry` for the result.
@@ -451,8 +453,10 @@ class Operator:
         if outcome.status is OutcomeKind.OPEN:
             return selected.result(ActionStatus.DONE, "", outcome.message)
         is_resolved = kind is ActKind.RESOLVE and not step and selected.state == "preparing"
-        if (kind is ActKind.CANCEL or is_resolved) and outcome.status is OutcomeKind.ABORTED:
-            return selected.result(ActionStatus.DONE, outcome.code, outcome.message)
+        may_abort = kind is ActKind.CANCEL or is_resolved
+        if (may_abort and not outcome.committed) or (is_resolved and outcome.results_missing):
+            message = _RESOLVED_AS_COMMITTED if outcome.committed else outcome.message
+            return selected.result(ActionStatus.DONE, outcome.code, message)
         return selected.result(
             ActionStatus.REFUSED, ErrorCode.TOO_LATE, f"already decided: {outcome.status}"
         )

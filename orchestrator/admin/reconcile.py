@@ -10,6 +10,7 @@ from raytx.orchestrator.admin import loss_advice
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.forget import all_matches
 from raytx.orchestrator.admin.loss_advice import AdvisedCommand, Exposure, OpenCall
+from raytx.orchestrator.deploy.own_databases import OwnDatabases
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Loss, Place
@@ -26,7 +27,8 @@ class DoubtfulWork(msgspec.Struct, frozen=True):
 
     `due_ms` is the earliest time at which a provider may have served it. The idempotency keys that
     the provider got begin with `provider_key`. If that is None, the keys are unknown, and the
-    provider can only find the work by its time and content.
+    provider can only find the work by its time and content. `committed_in` lists the services
+    whose own databases have committed the work, which can therefore not be cancelled.
     """
 
     transaction: str
@@ -41,6 +43,7 @@ class DoubtfulWork(msgspec.Struct, frozen=True):
     if_served: AdvisedCommand
     if_cancelled: AdvisedCommand | None
     otherwise: AdvisedCommand
+    committed_in: list[str] = []
 
 
 class Reconciliation(msgspec.Struct, frozen=True):
@@ -53,6 +56,8 @@ class Reconciliation(msgspec.Struct, frozen=True):
     services: list[str]
     parked: list[DoubtfulWork]
     sleeping: list[DoubtfulWork]
+    # Why the receipts of a service's own database could not be read.
+    problems: list[str] = []
 
 
 def reconciliation(place: Place, app: App | None, now_ms: int) -> Reconciliation:
@@ -63,9 +68,28 @@ def reconciliation(place: Place, app: App | None, now_ms: int) -> Reconciliation
         parked, sleeping = (
             sorted(found, key=_order) for found in (finder.parked(), finder.sleeping())
         )
+        problems = []
+        if app is not None and (parked or sleeping):
+            with OwnDatabases(place, app) as databases:
+                parked = [_with_receipts(one, log, databases) for one in parked]
+                sleeping = [_with_receipts(one, log, databases) for one in sleeping]
+            problems = list(databases.problems.values())
     services = {name for names in providers.by_saga.values() for name in names}
     services.update(name for work in parked for name in work.services)
-    return Reconciliation(losses, sorted(services), parked, sleeping)
+    return Reconciliation(losses, sorted(services), parked, sleeping, problems)
+
+
+def _with_receipts(work: DoubtfulWork, log: LogReader, databases: OwnDatabases) -> DoubtfulWork:
+    stored = log.stored(work.transaction) if databases.reached and not work.step else None
+    if not (stored and (committed := databases.committed_in(stored.begun, log.watermark_ms))):
+        return work
+    return msgspec.structs.replace(
+        work,
+        committed_in=committed,
+        if_served=loss_advice.if_committed(work.if_served),
+        if_cancelled=None,
+        otherwise=loss_advice.if_committed(work.otherwise),
+    )
 
 
 class _Providers:
@@ -80,6 +104,7 @@ class _Providers:
             for name, operation in one.bound.items()
         }
         self.local = {name for name, one in operations.items() if not one.asks}
+        self.databases = set(app.databases if app else ())
         self.asking = {name for name, one in operations.items() if one.ask is not None}
         self.by_saga: dict[tuple[str, int], list[str]] = {}
         self.after_abort: dict[tuple[str, int], list[str]] = {}
@@ -88,6 +113,7 @@ class _Providers:
         for saga in sagas:
             key, used = (saga.name, saga.version), saga.operations()
             names = {one[0] for one, performs in used.items() if performs or one not in self.local}
+            names.update(self.databases.intersection(one[0] for one in used))
             self.by_saga[key] = sorted(names - {OWN_SERVICE})
             self.after_abort[key] = [step.name for step in saga.abort_performs]
             if not self.asking.isdisjoint(used):
@@ -142,7 +168,8 @@ class _Finder:
         else:
             served_ms = due_ms
         # A flow without external steps only starts others, which are checked in their turn.
-        is_local = saga in providers.by_saga and not services
+        # A service's own database recognises a repeated order by its receipt.
+        is_local = saga in providers.by_saga and providers.databases.issuperset(services)
         is_harmless = is_local or served_ms >= self._loss.at_ms > 0
         exposure = Exposure(
             begun.transaction,

@@ -14,6 +14,7 @@ time. Timers use `now_ms`. Ids and records use the wall clock, which is `clock_s
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -43,6 +44,8 @@ from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
 from raytx.orchestrator.core.lanes import Lanes
 from raytx.orchestrator.core.open_transactions import PARKED_PER_SLOT, OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
+from raytx.orchestrator.core.prepares import is_sealed
+from raytx.orchestrator.core.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.recovery import INTERVAL_MS, Recovery
 from raytx.orchestrator.core.sagas import SagaDriver
 from raytx.orchestrator.core.service_limits import BreakerReport, Overload, ServiceLimits
@@ -160,11 +163,13 @@ class Coordinator:
         self._call = CoreCall(limit)
         self._delivery = Delivery(self._call, self._timers, service_limits, Lanes(open_max))
         shared = self._call, self._delivery, self._open
+        self.receipts = ReceiptChecks(self._call, self._delivery, sagas, lambda: self.watermark_ms)
         self._protocol = protocol = TwoPhaseCommit(
             *shared,
             serializable=serializable,
             apply_wait_ms=apply_wait_ms,
             quarantine_after=quarantine_after,
+            receipts=self.receipts,
         )
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
         self._flows = FlowDriver(protocol, self._chosen, external)
@@ -213,9 +218,11 @@ class Coordinator:
         """Handle votes and acknowledgements, ignoring those for transactions no longer open."""
         effects = self._start_call(now_ms)
         open_by_id, protocol, lanes = self._open.by_id, self._protocol, self._delivery.lanes.by_name
+        asked = self.receipts.asked
         for reply in replies:
-            txn = open_by_id.get(reply.transaction)
-            if txn is not None:
+            if asked and reply.step in asked:
+                self.receipts.on_reply(reply)
+            elif (txn := open_by_id.get(reply.transaction)) is not None:
                 protocol.on_reply(txn, reply)
                 if lanes or (reply.kind is _PERFORM and reply.status is not _ACK):
                     self._review(txn, reply)
@@ -235,6 +242,7 @@ class Coordinator:
         self._recovery.resume_next()
         self._protocol.trials.tick()
         self._sleepers.tick()
+        self.receipts.tick()
         self._ask_for_sleepers()
         return effects
 
@@ -259,7 +267,10 @@ class Coordinator:
         else:
             identity = self._new_id(partition)
             self._cancelling[identity] = subscriber
-            self._call.append(CancelledKey(identity, key, self._call.wall_ms))
+            if self.receipts.may_have_lost_keys:
+                self.receipts.check_key(identity, key, partial(self._on_key_checked, key))
+            else:
+                self._call.append(CancelledKey(identity, key, self._call.wall_ms))
         return effects
 
     def lookup(
@@ -314,7 +325,7 @@ class Coordinator:
         elif request is None or not stored.begun.may_sleep or stored.decided is not None:
             self._answer(stored, [lookup.subscriber])
         elif inquiries.is_asleep(stored) and request.transaction not in self._open.by_id:
-            self._operator_actions.act_on_sleeper(caller, request)
+            self._operator_actions.act_on_sleeper(caller, request, stored.begun)
         else:
             self._call.ask_to_retry(caller, ABOUT_TO_WAKE)
         return effects
@@ -426,6 +437,10 @@ class Coordinator:
         self._hand_over_requests(gone)
         return effects
 
+    def delay_seals(self, until_ms: int) -> None:
+        """Let no flow begin to prepare its databases before this time."""
+        self._protocol.prepares.seals_from_ms = until_ms
+
     def check(self) -> None:
         """Raise `InvariantViolation` unless all counters agree with the transactions."""
         transactions = self._open.by_id.values()
@@ -446,6 +461,11 @@ class Coordinator:
     def open_count(self) -> int:
         """The number of open transactions, except those kept only to retry a resolved step."""
         return sum(not txn.ended for txn in self._open.by_id.values())
+
+    @property
+    def sealed_count(self) -> int:
+        """The number of transactions that are working on prepared transactions in databases."""
+        return sum(map(is_sealed, self._open.by_id.values()))
 
     @property
     def waiting_parents(self) -> int:
@@ -834,6 +854,20 @@ class Coordinator:
         self._protocol.decisions.on_decided(txn, result.decided)
         if self._delivery.lanes.by_name:
             self._review(txn)
+
+    def _on_key_checked(self, key: str, check: ReceiptCheck) -> None:
+        """Bind a cancelled key to an abort, unless it may be a committed order that was lost."""
+        if check.transaction not in self._cancelling:
+            return
+        if not (check.committed or check.problem):
+            self._call.append(CancelledKey(check.transaction, key, self._call.wall_ms))
+            return
+        subscriber = self._cancelling.pop(check.transaction)
+        if_unknown = retry_message(subscriber.caller.number)
+        if check.committed:
+            why = f"{check.proof}, but the log has lost it: submit it again to get its outcome"
+            if_unknown = rejection(subscriber.caller, ErrorCode.TOO_LATE, why)
+        self._call.look_up(Lookup(subscriber, key, "", if_unknown))
 
     def _on_key_cancelled(self, record: CancelledKey, result: AppendResult) -> None:
         subscriber = self._cancelling.pop(record.transaction, None)

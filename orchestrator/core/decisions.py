@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -11,11 +12,13 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
+from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import Parking, is_parked_by
+from raytx.orchestrator.core.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
-from raytx.orchestrator.wire.records import Decided, Decision
+from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _ABORT = Decision.ABORT
@@ -31,6 +34,8 @@ class Decisions:
     _executions: Executions
     _parking: Parking
     _finishing: Finishing
+    _open: OpenTransactions
+    _receipts: ReceiptChecks
 
     def decide(self, txn: Transaction, decided: Decided) -> None:
         """Propose a decision. From now on no prepare is sent, and no execution restarts."""
@@ -38,6 +43,15 @@ class Decisions:
         if txn.decision_may_be_lost and decided.decision is _ABORT:
             detail = f"; the retry did not commit ({decided.code}: {decided.message})"
             self._parking.park_lost_decision(txn, detail)
+            return
+        if decided.decision is _ABORT and self._receipts.is_needed(
+            txn.begun, is_in_doubt=decided.is_resolved
+        ):
+            # The check lasts as long as a database is down, so nothing may stay locked meanwhile.
+            self._executions.release_abandoned(txn)
+            self._receipts.check(
+                txn.begun, partial(self._on_checked, txn, decided), is_patient=True
+            )
             return
         execution, chains = txn.execution, self._executions.chains
         if execution is None or not execution.is_concluding:
@@ -125,6 +139,23 @@ class Decisions:
             self._parking.park(txn, code, message, progress)
         else:
             self.decide_abort(txn, code, message, progress)
+
+    def _on_checked(self, txn: Transaction, abort: Decided, check: ReceiptCheck) -> None:
+        """Store an abort, unless a database has committed the order."""
+        if not self._open.has(txn) or txn.deciding is not abort:
+            return
+        if not check.committed:
+            self._call.append(abort)
+        elif abort.is_resolved:
+            commit = Decided(
+                txn.id, Decision.COMMIT, abort.at_ms, commits=[], flow=FlowEnd(), is_resolved=True
+            )
+            txn.propose(commit)
+            self._call.append(commit)
+        else:
+            txn.forbid_abort()
+            detail = f"; {check.proof}, so it cannot abort ({abort.code}: {abort.message})"
+            self._parking.park_lost_decision(txn, detail)
 
     def _abort(self, txn: Transaction, code: str, message: str) -> Decided:
         end = txn.driver.end_of_abort(txn)

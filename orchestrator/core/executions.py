@@ -44,6 +44,7 @@ from raytx.orchestrator.wire.messages import (
     Kind,
     LockWait,
     first_execution,
+    seal_name,
 )
 from raytx.orchestrator.wire.records import Decided, Part
 
@@ -242,6 +243,17 @@ class Executions:
         if txn.execution is not None:
             self._release(txn, txn.execution)
             txn.begin_execution(txn.execution.number + 1)
+
+    def release_abandoned(self, txn: Transaction) -> None:
+        """Release the locks and votes of a transaction whose executions so far will not commit."""
+        ended = execution_of(txn)
+        # The log may be storing a frozen execution as a part, whose changes must then be held.
+        if not ended.is_frozen:
+            self._release(txn, ended)
+        for service in sorted(txn.databases):
+            self._call.effects.commands[service].append(
+                release_command(txn.id, seal_name(service), txn.epoch, ended.number, txn.held)
+            )
 
     def _may_give_way(self, txn: Transaction) -> bool:
         is_open = self._open.has(txn) and txn.run_state is not RunState.PARKED

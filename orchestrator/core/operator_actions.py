@@ -6,16 +6,19 @@ also do. *Resolve* declares that a parked step has reached the state that the du
 requires. A resolve is validated both here and by the log, which checks the stored decision and
 parked steps inside the append's transaction. Otherwise a payment could be resolved as rolled back,
 and then be committed. A resolve without a step aborts a transaction that is parked with E_FAILOVER,
-and sends no rollback to the providers that have served it.
+and sends no rollback to the providers that have served it. If a service's own database has
+committed it, it counts as committed instead, and cannot be cancelled.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, Lookup, ReplyTo, Subscriber
+from raytx.orchestrator.core.receipt_checks import ReceiptCheck
 from raytx.orchestrator.core.states import Phase, RunState
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import fate_of
@@ -34,11 +37,12 @@ from raytx.orchestrator.wire.records import (
     Act,
     AppendResult,
     AppendStatus,
+    Begun,
     Resolved,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
     from raytx.orchestrator.core.open_transactions import OpenTransactions
     from raytx.orchestrator.core.recovery import Recovery
@@ -80,45 +84,22 @@ class OperatorActions:
 
     def act(self, caller: ReplyTo, request: ActRequest) -> None:
         """Validate an action and append its record. The action runs once the record is durable."""
-        txn = self._open.by_id.get(request.transaction)
-        if (problem := _problem_of(request)) is not None:
-            self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
-        elif not self._open.owns(request.transaction) or (
-            txn is not None and txn.run_state is RunState.NEW
-        ):
-            self._call.ask_to_retry(caller)
-        elif txn is None:
-            # Only the log knows whether the transaction has ended, is asleep or does not exist.
-            subscriber = Subscriber(caller, None)
-            self._call.look_up(Lookup(subscriber, "", request.transaction, request=request))
-        elif request.kind is ActKind.CANCEL and txn.decided is not None:
-            self._recovery.join(txn, [Subscriber(caller, None)])
-        elif request.kind is ActKind.RESOLVE and request.step == WHOLE_TRANSACTION:
-            act = Act(txn.id, request.kind, request.who, request.reason, request.at_ms)
-            if self._may_resolve_whole(txn, [caller]):
-                self._append(caller, act)
-        elif request.kind is ActKind.RESOLVE:
-            self._request_resolution(caller, txn, request)
-        elif request.kind in (ActKind.RETRY, ActKind.CANCEL):
-            self._append(
-                caller, Act(txn.id, request.kind, request.who, request.reason, request.at_ms)
-            )
+        txn, proceed = (
+            self._open.by_id.get(request.transaction),
+            partial(self._act, caller, request),
+        )
+        if txn and self._needs_receipts(txn, request):
+            self._check_receipts(txn.begun, caller, request, proceed)
         else:
-            self._call.reject(
-                caller,
-                ErrorCode.INVALID_INPUT,
-                f"kind: {request.kind.name} is not an action on one transaction",
-            )
+            proceed()
 
-    def act_on_sleeper(self, caller: ReplyTo, request: ActRequest) -> None:
+    def act_on_sleeper(self, caller: ReplyTo, request: ActRequest, begun: Begun) -> None:
         """Handle an action on an undecided flow that exists only in the log."""
-        if request.kind in (ActKind.RETRY, ActKind.CANCEL):
-            act = Act(request.transaction, request.kind, request.who, request.reason, request.at_ms)
-            if act.kind is ActKind.RETRY:
-                self._for_sleepers.add(act)
-            self._append(caller, act)
+        proceed = partial(self._act_on_sleeper, caller, request)
+        if self._protocol.receipts.is_needed(begun):
+            self._check_receipts(begun, caller, request, proceed)
         else:
-            self._refuse(caller, _UNDECIDED if request.step else _NEEDS_STEP)
+            proceed()
 
     def on_appended(self, record: Act | Resolved, result: AppendResult) -> None:
         """Perform an action once the log has stored its record, and answer the action's callers."""
@@ -160,6 +141,69 @@ class OperatorActions:
             self._for_sleepers.discard(record)
             for caller in self._callers.pop(record):
                 self._call.ask_to_retry(caller)
+
+    def _needs_receipts(self, txn: Transaction, request: ActRequest) -> bool:
+        """Whether the action may roll back what a decision that the log has lost has committed."""
+        is_in_doubt = txn.decision_may_be_lost
+        is_risky = txn.decided is None and (is_in_doubt or request.kind is ActKind.CANCEL)
+        return is_risky and self._protocol.receipts.is_needed(txn.begun, is_in_doubt=is_in_doubt)
+
+    def _check_receipts(
+        self, begun: Begun, caller: ReplyTo, request: ActRequest, proceed: Callable[[], None]
+    ) -> None:
+        def checked(check: ReceiptCheck) -> None:
+            if check.committed and request.kind is ActKind.CANCEL:
+                remedy = "retry it, or resolve it if the retry cannot commit"
+                self._call.reject(caller, ErrorCode.TOO_LATE, f"{check.proof}: {remedy}")
+            elif check.problem:
+                why = "every database must first say whether it has committed this order, but"
+                self._call.reject(caller, ErrorCode.UNAVAILABLE, f"{why} {check.problem}")
+            elif self._open.owns(begun.transaction):
+                proceed()
+            else:
+                self._call.ask_to_retry(caller)
+
+        self._protocol.receipts.check(begun, checked)
+
+    def _act(self, caller: ReplyTo, request: ActRequest) -> None:
+        txn = self._open.by_id.get(request.transaction)
+        if (problem := _problem_of(request)) is not None:
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
+        elif not self._open.owns(request.transaction) or (
+            txn is not None and txn.run_state is RunState.NEW
+        ):
+            self._call.ask_to_retry(caller)
+        elif txn is None:
+            # Only the log knows whether the transaction has ended, is asleep or does not exist.
+            subscriber = Subscriber(caller, None)
+            self._call.look_up(Lookup(subscriber, "", request.transaction, request=request))
+        elif request.kind is ActKind.CANCEL and txn.decided is not None:
+            self._recovery.join(txn, [Subscriber(caller, None)])
+        elif request.kind is ActKind.RESOLVE and request.step == WHOLE_TRANSACTION:
+            act = Act(txn.id, request.kind, request.who, request.reason, request.at_ms)
+            if self._may_resolve_whole(txn, [caller]):
+                self._append(caller, act)
+        elif request.kind is ActKind.RESOLVE:
+            self._request_resolution(caller, txn, request)
+        elif request.kind in (ActKind.RETRY, ActKind.CANCEL):
+            self._append(
+                caller, Act(txn.id, request.kind, request.who, request.reason, request.at_ms)
+            )
+        else:
+            self._call.reject(
+                caller,
+                ErrorCode.INVALID_INPUT,
+                f"kind: {request.kind.name} is not an action on one transaction",
+            )
+
+    def _act_on_sleeper(self, caller: ReplyTo, request: ActRequest) -> None:
+        if request.kind in (ActKind.RETRY, ActKind.CANCEL):
+            act = Act(request.transaction, request.kind, request.who, request.reason, request.at_ms)
+            if act.kind is ActKind.RETRY:
+                self._for_sleepers.add(act)
+            self._append(caller, act)
+        else:
+            self._refuse(caller, _UNDECIDED if request.step else _NEEDS_STEP)
 
     def _may_resolve_whole(self, txn: Transaction, callers: Collection[ReplyTo]) -> bool:
         """Whether the whole transaction can be resolved now. If not, the callers are answered."""

@@ -17,16 +17,18 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.parking import OUTAGES, Parking
 from raytx.orchestrator.core.requests import MisledError, build_request, logged_request
-from raytx.orchestrator.core.states import RunState, StepEvent
+from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import BuilderError
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Caution
+from raytx.orchestrator.wire.messages import SEAL, Caution
 
 # These refusals mean that the app's code cannot handle the request, not that a business rule
 # rejected it.
 _MISFITS = (ErrorCode.INVALID_INPUT, ErrorCode.SERVICE_DEFINITION, ErrorCode.QUARANTINED)
+# How often a delayed seal checks whether it may be sent.
+SEAL_CHECK_MS = 100
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _SEND_PREPARE, _NEW = StepEvent.SEND_PREPARE, RunState.NEW
 
@@ -41,6 +43,8 @@ class Prepares:
     _executions: Executions
     _parking: Parking
     _decisions: Decisions
+    # Before a stop or a reload, flows wait for this time instead of preparing their databases.
+    seals_from_ms: int = 0
 
     def send(self, txn: Transaction, progress: StepProgress) -> None:
         """Send a step's first prepare, unless the service's circuit breaker is open."""
@@ -55,6 +59,9 @@ class Prepares:
             for one in (progress, txn.execution.failed.get(step.name, progress)):
                 one.stop_timers()
             self._call.effects.needs_append = True
+            return
+        if step.operation == SEAL and self._call.now_ms < self.seals_from_ms and not is_sealed(txn):
+            self._delivery.retry_at(txn, progress, SEAL_CHECK_MS)
             return
         if self._delivery.service_limits.open_breakers and self._delivery.blocked_by_breaker(
             txn, progress
@@ -97,3 +104,10 @@ class Prepares:
     def _fail_builder(self, txn: Transaction, progress: StepProgress, error: BuilderError) -> None:
         message = self._attempts.log_builder_error(txn, progress, error)
         self._decisions.on_fault(txn, ErrorCode.BUILDER_FAILED, message, progress)
+
+
+def is_sealed(txn: Transaction) -> bool:
+    """Whether a seal has been sent, and has been neither finished nor parked."""
+    steps = txn.steps.values() if txn.databases and txn.run_state is not RunState.PARKED else ()
+    seals = (one for one in steps if one.step.operation == SEAL and not one.parked)
+    return any(one.phase not in (Phase.WAITING, Phase.DONE) for one in seals)

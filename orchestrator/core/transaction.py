@@ -266,7 +266,7 @@ class Transaction(msgspec.Struct, eq=False):
         self.cancelled = True
 
     def forbid_abort(self) -> None:
-        self.decision_may_be_lost = True
+        self.decision_may_be_lost, self.cancelled = True, False
 
     def allow_abort(self) -> None:
         self.decision_may_be_lost = False
@@ -637,7 +637,7 @@ def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
     the decided execution, because rolling back one of them would also drop the lock rows of the
     others.
     """
-    if decided.decision is _ABORT:
+    if decided.decision is _ABORT or decided.is_resolved:
         return Kind.ROLLBACK
     if is_locking or decided.commits is None or step in decided.commits:
         return Kind.COMMIT

@@ -19,6 +19,7 @@ from raytx.orchestrator.core.locking_votes import LockingVotes
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import Parking
 from raytx.orchestrator.core.prepares import Prepares
+from raytx.orchestrator.core.receipt_checks import CHECK_STEP, ReceiptChecks
 from raytx.orchestrator.core.states import Phase, RunEvent, RunState
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
@@ -46,6 +47,7 @@ class TwoPhaseCommit:
         serializable: Collection[str],
         apply_wait_ms: int,
         quarantine_after: int,
+        receipts: ReceiptChecks,
     ) -> None:
         self.call, self.delivery = call, delivery
         self.service_limits = delivery.service_limits
@@ -63,7 +65,8 @@ class TwoPhaseCommit:
             apply_wait_ms=apply_wait_ms,
         )
         parts = call, delivery, attempts, executions, parking
-        self.decisions = decisions = Decisions(*parts, self.finishing)
+        self.receipts = receipts
+        self.decisions = decisions = Decisions(*parts, self.finishing, open_transactions, receipts)
         self.prepares = prepares = Prepares(*parts, decisions)
         self.votes = votes = Votes(*parts, decisions, prepares)
         self.locking_votes = LockingVotes(call, delivery, executions, decisions, prepares, votes)
@@ -167,8 +170,8 @@ class TwoPhaseCommit:
         self.delivery.arm(txn, due_ms)
 
     def _on_unknown_step(self, txn: Transaction, reply: Reply) -> None:
-        # The steps of an earlier execution may have been forgotten.
-        if not reply.execution:
+        # The steps of an earlier execution may have been forgotten, as may a finished check.
+        if not (reply.execution or reply.step.startswith(CHECK_STEP)):
             self.delivery.log(
                 txn,
                 "unknown_step",

@@ -4,6 +4,7 @@
 2. The old shards delay new submits, and the log delays appends. The transactions that have begun or
    advanced since step 1 are checked, and new migrations are tried on what has changed or is held by
    flows. Submits and appends are held under leases, which end if the supervisor is killed.
+   Before the log stops, the shards stop sealing and finish their prepared transactions.
 3. One durable write of the record names the new run. Before it the old release runs, and after it
    the new one does, because the log and the new actors read the record by themselves.
 4. The old actors are killed. The new ones take their partitions and stores under higher epochs.
@@ -114,7 +115,7 @@ class Handover(ABC, Generic[CheckT]):
         while True:
             self._go_on()
             pauses.renew(None)
-            self._old_shards.freeze(None)
+            self._old_shards.freeze(None, delays_seals=True)
             position = self._freeze_log(LEASE_MS)
             if not (found := checker.latest_obstacles()):
                 self._is_frozen = True
@@ -226,16 +227,19 @@ class _Shards:
     def __init__(self, send: Callable[[bytes], None], clock: DeployClock) -> None:
         self._send, self._clock = send, clock
         self._sagas: list[str] | None = []
-        self._renew_s = 0.0
+        self._renew_s, self._delays_seals = 0.0, False
 
-    def freeze(self, sagas: list[str] | None) -> None:
+    def freeze(self, sagas: list[str] | None, *, delays_seals: bool = False) -> None:
         """Hold the submits of these sagas and no others; None stands for all sagas."""
         self._sagas, self._renew_s = sagas, self._clock.monotonic_s() + RENEW_S
-        self._send(msgspec.msgpack.encode(Freeze(0 if sagas == [] else LEASE_MS, sagas)))
+        self._delays_seals = delays_seals
+        self._send(
+            msgspec.msgpack.encode(Freeze(0 if sagas == [] else LEASE_MS, sagas, delays_seals))
+        )
 
     def renew(self, sagas: list[str] | None) -> None:
         if sagas != self._sagas or (sagas != [] and self._clock.monotonic_s() >= self._renew_s):
-            self.freeze(sagas)
+            self.freeze(sagas, delays_seals=self._delays_seals)
 
 
 class _MigrationPauses:

@@ -4,18 +4,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.records import Begun
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.databases.access import DatabaseAccess
+
+T = TypeVar("T")
 
 
 class OwnDatabases(ExitStack):
@@ -34,6 +38,24 @@ class OwnDatabases(ExitStack):
             with self.trying(name):
                 database = open_database(place, app.databases[name])
                 self.reached[name] = self.enter_context(closing(database))
+
+    def ask(self, request: Callable[[DatabaseAccess], T]) -> dict[str, T]:
+        """Return the answers of the databases that can be reached, by service."""
+        answers = {}
+        for name, database in list(self.reached.items()):
+            with self.trying(name):
+                answers[name] = request(database)
+        return answers
+
+    def committed_in(self, begun: Begun, watermark_ms: int) -> list[str]:
+        """Name the services that have committed an order, perhaps under an id that was lost."""
+        found = self.ask(lambda database: database.receipt_of(begun.receipt_identity))
+        return [
+            name
+            for name, one in found.items()
+            if one
+            if one.transaction == begun.transaction or began_ms_of(one.transaction) >= watermark_ms
+        ]
 
     @contextmanager
     def trying(self, service: str) -> Iterator[None]:

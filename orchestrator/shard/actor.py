@@ -88,6 +88,8 @@ WOUND_REPEAT_MS = 100
 # How a shard waits for its open transactions before a reload replaces it. Those that end in time
 # need no check, and none of their calls is interrupted.
 REST_POLLS, REST_POLL_S = 10, 0.01
+# Prepared transactions get longer, because they block other programs.
+SEALED_POLLS = 60
 # The maximum number of lock waits that the status lists.
 LOCK_WAITS_MAX = 1_024
 # The maximum number of failing steps that the status lists.
@@ -255,14 +257,24 @@ class Shard(Actor):
         return msgspec.msgpack.encode(self._core.open_count - self._core.waiting_parents)
 
     async def freeze(self, payload: bytes) -> bytes:
-        """Apply a `Freeze`. A hold of all sagas gives the open transactions a moment to end."""
+        """Apply a `Freeze`. A hold of all sagas gives the open transactions a moment to end.
+
+        The answer is empty unless a flow still has a prepared transaction that it is working on.
+        """
         freeze = msgspec.msgpack.decode(payload, type=Freeze)
         self._submits.freeze(freeze)
         for _ in range(REST_POLLS if freeze.sagas is None and self._state == "serving" else 0):
             if not self._core.open_count:
                 break
             await asyncio.sleep(REST_POLL_S)
-        return b""
+        if self._state != "serving":
+            return b""
+        self._core.delay_seals(self._now_ms() + freeze.lease_ms if freeze.delays_seals else 0)
+        for _ in range(SEALED_POLLS):
+            if not (freeze.delays_seals and self._core.sealed_count):
+                return b""
+            await asyncio.sleep(REST_POLL_S)
+        return b"sealed"
 
     async def status(self) -> bytes:
         """Return role, state, open transactions, metrics, breakers and refusals as msgpack.
@@ -334,6 +346,7 @@ class Shard(Actor):
         self._core.watermark_ms = taken.watermark_ms
         self._exempt, self._stamp, self._history = taken.exempt, taken.stamp, taken.history
         self._restarts = taken.restarts
+        self._core.receipts.loss_ms = taken.loss_ms
         self._core.early_from_ms = self._now_ms() + BEGUN_FIRST_MS if taken.restarts else 0
         self._core.pause(taken.pauses, self._now_ms())
         self._appender = Appender(

@@ -14,6 +14,8 @@ class Freeze(msgspec.Struct, frozen=True, array_like=True):
 
     lease_ms: int
     sagas: list[str] | None = None
+    # Whether flows also wait before they prepare their databases.
+    delays_seals: bool = False
 
 
 class WaitingSubmits:

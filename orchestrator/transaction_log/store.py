@@ -482,6 +482,7 @@ class LogStore:
             count < len(open_ids),
             any(self._sleepers.counts.values()),
             deployment,
+            loss.at_ms,
         )
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:

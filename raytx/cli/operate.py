@@ -149,7 +149,8 @@ def resolve(
 
     Only a step of a decided transaction can be resolved. Without STEP, the command aborts a
     transaction that is parked with E_FAILOVER and sends no rollback to providers, so that a
-    captured payment stands. The command exits 1 if the resolution is refused.
+    captured payment stands. If the database of a DatabaseService has committed the transaction, it
+    ends as committed instead. The command exits 1 if the resolution is refused.
 
     Example: raytx resolve 01a20528b877ed0000000100000003e2 pay --reason "refunded, ticket 4711"
     """

@@ -47,6 +47,8 @@ def reconcile(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
     running = place.running()
     if running is None or running.all_settings.get("paused"):
         print_note("more work may be parked once the deployment runs: repeat this command then")
+    for problem in found.problems:
+        print_note(f"receipts are unknown: {problem}")
     result = {
         "losses": [one._asdict() for one in found.losses],
         "services": found.services,
@@ -99,6 +101,8 @@ def _item(work: DoubtfulWork) -> Text:
         f"\n  {redact(work.key)} ({work.saga}{step}), due {iso(work.due_ms)}",
         f"    idempotency keys: {keys}",
     ]
+    if work.committed_in:
+        lines.append(f"    committed in {', '.join(work.committed_in)}, so it cannot be cancelled")
     cases = {
         "if served": work.if_served,
         "if cancelled": work.if_cancelled,

@@ -59,8 +59,9 @@ class Incidents:
 
     def await_parking(self):
         assert self.rig.client
-        until(lambda: (found := self.stored()) and found.parked)
-        return self.stored().parked[0]
+        parked = []
+        until(lambda: parked.extend(getattr(self.stored(), "parked", ())) or parked)
+        return parked[0]
 
     def back_up(self):
         return back_up(self.place, self._folder / "backup", lambda *_: None)
@@ -97,3 +98,12 @@ class Incidents:
     def roll_back_by_hand(self, url):
         gid = sql(url, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
         sql(url, f"ROLLBACK PREPARED '{gid}'")
+
+    def lose_decision(self, *services):
+        """Restore a backup from the middle of a purchase whose commit these services missed."""
+        commit = FlowDriver._commit
+        with self._patch.context() as patch:
+            patch.setattr(FlowDriver, "_commit", lambda *given: self.back_up() and commit(*given))
+            with self.stalled(*services) as transaction:
+                self.restore()
+        return transaction

@@ -121,11 +121,12 @@ class FlowProgress:
         self.stop()
         end = decided.flow or FlowEnd()
         added = [logged_step(step, UNLOGGED) for step in end.locking if step.name not in known]
+        if decided.decision is Decision.ABORT or decided.is_resolved:
+            holds = map(resume_step, self.records.holding_services)
+            added += [logged_step(step, UNLOGGED) for step in holds]
         if decided.decision is Decision.COMMIT:
             added += [_performed(step, after_commit=True) for step in end.performs]
         else:
-            holds = map(resume_step, self.records.holding_services)
-            added += [logged_step(step, UNLOGGED) for step in holds]
             added += [_performed(step, after_commit=False) for step in after_abort]
         return added
 
@@ -145,6 +146,7 @@ class FlowProgress:
             results,
             applied=applied,
             value=end.value,
+            incomplete=decided.is_resolved,
         )
 
 

@@ -14,6 +14,7 @@ Cancelled sleepers are exempt, so that their holds are always released.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -23,6 +24,7 @@ from raytx.orchestrator.core.flows.progress import results_so_far
 from raytx.orchestrator.core.flows.resident_flows import Resident, ResidentFlows
 from raytx.orchestrator.core.flows.wake_quota import WakeQuota
 from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.receipt_checks import ReceiptCheck
 from raytx.orchestrator.core.recovery import INTERVAL_MS, Recovery
 from raytx.orchestrator.core.step_progress import NEVER_MS
 from raytx.orchestrator.core.transaction import Transaction
@@ -122,7 +124,10 @@ class Sleepers:
             self._residents.keep(txn.begun, run, txn.flow.ordered_records())
         self._protocol.finishing.forget(txn)
         subscribers = [Subscriber(caller, None) for caller in txn.callers]
-        if txn.deciding is not None and not txn.decision_may_be_lost:
+        if self._protocol.receipts.delays_abort(txn.id):
+            self._ask_to_retry(subscribers)
+            subscribers = []
+        elif txn.deciding is not None and not txn.decision_may_be_lost:
             self._aborting[txn.id] = txn.begun.saga
             self._wake(txn.id, record.number, subscribers)
             return
@@ -160,10 +165,13 @@ class Sleepers:
         identity, flow = stored.begun.transaction, stored.flow or FlowRecords()
         fitting = self._recovery.fitting(stored, subscribers)
         is_cancelled = stored.decided is not None or any(one.cancel for one in fitting)
+        receipts = self._protocol.receipts
         if identity in self._waking:
             self._waking[identity] += fitting
         elif flow.wait is None or not self._open.owns(identity):
             self._ask_to_retry(fitting)
+        elif is_cancelled and not stored.decided and receipts.is_needed(stored.begun):
+            receipts.check(stored.begun, partial(self._cancel_if_uncommitted, stored, fitting))
         elif is_cancelled:
             self._cancel(stored, len(flow.stages) - 1, fitting)
         elif flow.wake_ms is not None and flow.wake_ms <= self._call.wall_ms:
@@ -267,6 +275,21 @@ class Sleepers:
             if (resident := self._resuming.pop(identity, None)) is not None:
                 resident.run.close()
         self._residents.drop_partitions(partitions)
+
+    def _cancel_if_uncommitted(
+        self, stored: StoredTransaction, callers: list[Subscriber], check: ReceiptCheck
+    ) -> None:
+        identity, flow = check.transaction, stored.flow or FlowRecords()
+        has_woken = identity in self._waking or identity in self._open.by_id
+        if check.committed:
+            self._ask_to_retry(one for one in callers if not one.cancel)
+            for caller in (one.caller for one in callers if one.cancel):
+                self._call.reject(caller, ErrorCode.TOO_LATE, check.proof)
+        elif check.problem or has_woken or not self._open.owns(identity):
+            for one in callers:
+                self._call.ask_to_retry(one.caller, check.problem or ABOUT_TO_WAKE)
+        else:
+            self._cancel(stored, len(flow.stages) - 1, callers)
 
     def _cancel(self, stored: StoredTransaction, stage: int, callers: list[Subscriber]) -> None:
         """Propose ABORT for a sleeper, and wake the sleeper so that its holds are rolled back."""

@@ -1,0 +1,123 @@
+"""After a restore of the log, nobody is told ABORTED for an order that a database has committed."""
+
+from datetime import timedelta
+
+import pytest
+
+from databases.banks import PATIENCE_S, sql, transfer
+from databases.incidents import NOWHERE, purchase
+from postgres.owners import until
+from raytx import DefiniteError, Settings
+
+RECEIPTS = "SELECT count(*) FROM raytx_receipts"
+
+
+def outcome(rig):
+    return rig.submit(rig.functions["purchase"], key="order").applied().answer(PATIENCE_S)
+
+
+def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handler(rig, ops):
+    ops.lose_decision("west")
+    assert ops.await_parking().code == "E_FAILOVER"
+    assert ops.violations() == ["durability"]
+    (work,) = ops.command("reconcile")["parked"]
+    assert (work["committed_in"], work["if_cancelled"]) == (["east"], None)
+    assert ops.operator.cancel(["order"], who="me")[0].code == "E_TOO_LATE"
+    assert ops.operator.retry(["order"], who="me")[0].done == "done"
+    assert outcome(rig).value == [110, 90]
+    assert (rig.balances(), rig.east.calls, rig.west.calls) == ([90, 110], 1, 1)
+    assert ops.violations() == []
+
+
+def test_an_order_that_no_database_has_committed_is_cancelled_once_all_have_said_so(rig, ops):
+    ops.lose_decision("east", "west")
+    rig.west.url = lambda: NOWHERE
+    ops.await_parking()
+    assert ops.operator.cancel(["order"], who="me")[0].code == "E_UNAVAILABLE"
+    assert rig.prepared() == [1, 1]
+    rig.west.url = rig.urls[1]
+    until(lambda: ops.operator.cancel(["order"], who="me")[0].done == "done")
+    until(lambda: rig.prepared() == [0, 0])
+    assert (outcome(rig).code, rig.balances()) == ("E_CANCELLED", [100, 100])
+
+
+def test_an_order_that_cannot_repeat_its_requests_is_resolved_as_committed(rig, ops):
+    async def purchase(tx):
+        await tx.step("cards.charge", "card")
+        await tx.step("points.earn", 5)
+        return await transfer(tx, 11)
+
+    ops.lose_decision("west")
+    ops.await_parking()
+    rig.functions["purchase"] = purchase
+    ops.operator.retry(["order"], who="me")
+    until(lambda: "different request" in ops.await_parking().message)
+    assert ops.operator.resolve("order", who="me", reason="served").done == "done"
+    for _ in range(2):
+        found = outcome(rig)
+        assert (found.committed, found.results_missing, rig.balances()) == (True, True, [90, 110])
+        rig.stop()
+    assert "rollback card" not in rig.cards.calls
+    assert (ops.violations(), ops.stored().state.name) == ([], "COMMITTED")
+
+
+def test_a_lost_key_neither_aborts_before_it_reaches_a_database_nor_commits_twice(rig, ops):
+    async def declined(tx):
+        await tx.step("cards.charge", "bad")
+
+    assert rig.client
+    ops.back_up()
+    with ops.stalled("west"):
+        ops.restore()
+    with pytest.raises(DefiniteError, match="E_TOO_LATE"):
+        rig.client.cancel(key="order").outcome(PATIENCE_S)
+    assert rig.client.cancel(key="unused").outcome(PATIENCE_S).code == "E_CANCELLED"
+    assert rig.run(declined).code == "DECLINED"
+    assert rig.run(transfer, 500).code == "NO_FUNDS"
+    declined.__name__ = "purchase"
+    handle = rig.submit(declined, key="order")
+    assert "has already committed" in ops.await_parking().message
+    ops.operator.resolve("order", who="me", reason="served")
+    assert handle.outcome(PATIENCE_S).committed
+    assert (rig.balances(), rig.prepared(), ops.violations()) == ([90, 110], [0, 0], [])
+
+
+def test_a_lost_key_that_is_submitted_again_gets_its_first_results(rig, ops):
+    assert rig.client
+    ops.back_up()
+    rig.run(purchase, key="order")
+    ops.restore()
+    assert (outcome(rig).value, rig.balances(), ops.violations()) == ([110, 90], [90, 110], [])
+
+
+def test_a_restored_sleeper_is_cancelled_only_if_it_has_not_committed(rig, ops):
+    async def later(tx):
+        await tx.step("points.earn", 5)
+        await tx.sleep(timedelta(days=1))
+
+    rig.run(transfer, 1)
+    rig.submit(later, key="order").waiting().answer(PATIENCE_S)
+    ops.back_up()
+    ops.restore()
+    begun = ops.stored().begun
+    sql(
+        rig.urls[0],
+        f"INSERT INTO raytx_receipts SELECT store, '{begun.receipt_identity}', "
+        f"'{begun.transaction}', 7, 1, steps FROM raytx_receipts",
+    )
+    assert ops.operator.cancel(["order"], who="me")[0].code == "E_TOO_LATE"
+    with pytest.raises(DefiniteError, match="E_TOO_LATE"):
+        rig.client.cancel(key="order").outcome(PATIENCE_S)
+    sql(rig.urls[0], "DELETE FROM raytx_receipts WHERE execution = 7")
+    assert rig.client.cancel(key="order").outcome(PATIENCE_S).code == "E_CANCELLED"
+
+
+def test_receipts_expire_and_an_expired_key_is_a_new_order(rig, ops, monkeypatch):
+    monkeypatch.setattr("raytx.orchestrator.transaction_log.actor.PURGE_EVERY_S", 0.1)
+    rig.settings = Settings(retention_ms=1_000)
+    rig.run(transfer, 1, 1)
+    rig.run(purchase, key="order")
+    until(lambda: ops.stored() is None)
+    assert outcome(rig).value == [120, 80]
+    until(lambda: sql(rig.urls[0], RECEIPTS) == 1)
+    assert ops.violations() == []
