@@ -26,7 +26,7 @@ from raytx.orchestrator.core.transaction import Transaction, unknown_results
 from raytx.orchestrator.core.trials import Trials
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Acknowledged, Ended, Sent, TransactionState
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
@@ -237,10 +237,13 @@ class Finishing:
         if reply.status is _APPLIED:
             self._on_applied(txn, progress, reply)
         elif reply.status is Status.VIOLATION and txn.decided is not None:
-            # Retrying the step would not help.
+            # A ledger would give the same answer to a retry.
             progress.stop_timer()
             self._service_limits.on_transient(progress, self._call.now_ms)
             self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
+            if progress.step.operation == SEAL:
+                # A database may get its data back, and its service must confirm a resolution.
+                self._retry_finish(txn, progress, reply)
         elif reply.status is Status.WORKING:
             self._attempts.on_working(txn, progress, reply)
         elif reply.attempt == progress.attempt:

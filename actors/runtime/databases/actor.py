@@ -72,7 +72,7 @@ class DatabaseActor(ServiceActor):
 
     def _enqueue(self, works: list[Work]) -> None:
         self._active.set()
-        self._call(_handle_all, self._core, works)
+        self._call(self._sweeper.handle, works)
 
     async def _attend_waiting(self) -> None:
         while True:
@@ -112,6 +112,7 @@ class DatabaseActor(ServiceActor):
         for lane, job, then in jobs:
             self._database.run(lane, job, partial(self._on_result, then))
         if replies:
+            self._sweeper.note_sent(replies)
             self._report(replies)
         if inquiries and self._inquiry_calls < INQUIRY_CALLS_MAX:
             self._inquiry_calls += 1
@@ -138,8 +139,3 @@ class DatabaseActor(ServiceActor):
             self._server.put(
                 peer, replies if self._faults is None else self._faults.filter_replies(replies)
             )
-
-
-def _handle_all(core: DatabaseCore, works: list[Work]) -> None:
-    for work in works:
-        core.handle(work)

@@ -9,13 +9,22 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
+from raytx.actors.runtime import ledger
 from raytx.actors.runtime.async_calls import REPORT_AFTER_MS
+from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.entries import Entry
 from raytx.actors.runtime.databases.jobs import Blocker, Failure, Vote, Waits
 from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, Inquiry, LockWait, seal_name
+from raytx.orchestrator.wire.messages import (
+    A_CONNECTION,
+    A_ROW,
+    Inquiry,
+    LockWait,
+    Status,
+    seal_name,
+)
 
 TICK_MS: Final = 50
 SWEEP_MS: Final = 1_000
@@ -32,10 +41,22 @@ class Sweeper:
         # The tickets of the sessions that had no entry at the last sweep.
         self._strays: set[int] = set()
         self._first_ticket = core.next_ticket
+        # The messages without any reply, by their `id`, and when they arrived.
+        self._silent: dict[int, tuple[Work, int]] = {}
 
     @property
     def needs_ticks(self) -> bool:
-        return bool(self._core.entries or self._core.by_lane or self._core.reruns)
+        return bool(self._core.entries or self._core.by_lane or self._core.reruns or self._silent)
+
+    def handle(self, works: list[Work]) -> None:
+        for work in works:
+            if work.peer:
+                self._silent[id(work)] = work, self._core.now_ms
+            self._core.handle(work)
+
+    def note_sent(self, replies: list[Handled]) -> None:
+        for one in replies:
+            self._silent.pop(id(one.work), None)
 
     def tick(self) -> None:
         core = self._core
@@ -47,6 +68,7 @@ class Sweeper:
         for entry in slow:
             if not entry.is_reported and self._has_waited(entry, REPORT_AFTER_MS):
                 core.report(entry)
+        self._report_silent()
         running = {
             one: one.busy_ms for one in core.by_lane.values() if self._has_waited(one, TICK_MS)
         }
@@ -78,6 +100,14 @@ class Sweeper:
             "has_lost": core.has_lost,
             "mark": core.mark,
         }
+
+    def _report_silent(self) -> None:
+        """Keep a slow commit, or a long row of quick steps, from looking like a dead service."""
+        replies = self._core.effects.replies
+        self.note_sent(replies)
+        for work, since_ms in self._silent.values():
+            if self._core.now_ms - since_ms >= REPORT_AFTER_MS:
+                replies.append(Handled(work, ledger.answer(work.command, Status.WORKING)))
 
     def _wait_for_lanes(self, queued: list[Entry]) -> None:
         holders = list(self._core.by_lane.values())

@@ -1,0 +1,72 @@
+"""The core and the sweeper of a `DatabaseService`, whose jobs a test answers by hand."""
+
+from raytx.actors.runtime.batch import Work
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.messages import SEAL, Command, Kind
+
+OLD, YOUNG = oldest_id(1_000), oldest_id(2_000)
+TICKET = 100
+
+
+class DatabaseCoreRig:
+    def __init__(self, lanes: int = 2, mark: int = 0, **found) -> None:
+        self.core = DatabaseCore("bank", lanes, TICKET, mark)
+        self.sweeper = Sweeper(self.core)
+        self.pending, self.replies, self.inquiries = [], [], []
+        self.sweep(**found)
+
+    @property
+    def jobs(self) -> list:
+        return [job for _, job, _ in self.pending]
+
+    def send(self, txn, kind=Kind.PREPARE, operation="add", position=0, execution=1, **more):
+        command = Command(
+            txn,
+            f"s{position}",
+            kind,
+            1,
+            1,
+            operation,
+            execution=execution,
+            position=position,
+            **more,
+        )
+        self._call(self.sweeper.handle, [Work(command, "shard")])
+
+    def answer(self, kind: type, result=None) -> None:
+        found = next(one for one in self.pending if isinstance(one[1], kind))
+        self.pending.remove(found)
+        self._call(found[2], result)
+
+    def begin(self, txn, **more) -> None:
+        self.send(txn, **more)
+        self.answer(jobs.Begin, jobs.Began(None, 0))
+
+    def step(self, txn, **more) -> None:
+        self.begin(txn, **more)
+        self.answer(jobs.Run, jobs.Answer(b"first"))
+
+    def vote(self, txn) -> None:
+        self.step(txn)
+        self.send(txn, operation=SEAL, position=1)
+        self.answer(jobs.Seal)
+
+    def tick(self, after_ms: int) -> None:
+        self.core.now_ms += after_ms
+        self._call(self.sweeper.tick)
+
+    def sweep(self, votes=(), tickets=(), top=0) -> None:
+        self.core.now_ms += 1_000
+        self._call(self.sweeper.sweep)
+        self.answer(jobs.Survey, jobs.Surveyed(dict.fromkeys(votes, 0), [*tickets], top, 10))
+
+    def _call(self, function, *arguments) -> None:
+        function(*arguments)
+        effects = self.core.take_effects()
+        self.sweeper.note_sent(effects.replies)
+        self.pending += effects.jobs
+        self.replies += [one.reply for one in effects.replies]
+        self.inquiries += effects.inquiries

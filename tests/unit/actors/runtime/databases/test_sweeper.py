@@ -1,0 +1,55 @@
+"""No message stays without a reply, and no row stays locked without an inquiry."""
+
+import pytest
+
+from raytx.actors.runtime.databases import jobs
+from raytx.orchestrator.wire.messages import RECEIPT, Kind, Status
+from unit.actors.runtime.databases.core_rig import OLD, TICKET, YOUNG, DatabaseCoreRig
+
+
+@pytest.mark.parametrize("message", [(Kind.COMMIT,), (Kind.ROLLBACK,), (Kind.PREPARE, RECEIPT)])
+def test_a_slow_job_without_an_open_transaction_is_reported_once(message):
+    rig = DatabaseCoreRig(votes=[jobs.Vote(OLD, 1)])
+    rig.send(OLD, *message)
+    assert rig.sweeper.needs_ticks
+    rig.tick(300)
+    rig.tick(300)
+    assert [one.status for one in rig.replies] == [Status.WORKING]
+    assert not rig.sweeper.needs_ticks
+
+
+def test_a_step_behind_many_quick_ones_is_reported():
+    rig = DatabaseCoreRig()
+    rig.begin(OLD)
+    for position in range(1, 10):
+        rig.send(OLD, position=position)
+    for _ in range(8):
+        rig.tick(40)
+        rig.answer(jobs.Run, jobs.Answer(b""))
+    assert [one.status for one in rig.replies if one.step == "s9"] == [Status.WORKING]
+
+
+@pytest.mark.parametrize("lanes", [1, 2])
+@pytest.mark.parametrize(("holder", "waiter"), [(OLD, YOUNG), (YOUNG, OLD)])
+def test_only_an_older_waiter_wounds_the_holder_of_its_row_or_connection(lanes, holder, waiter):
+    rig = DatabaseCoreRig(lanes)
+    rig.step(holder)
+    (rig.send if lanes == 1 else rig.begin)(waiter)
+    rig.tick(100)
+    if lanes == 2:
+        rig.answer(jobs.FindWaits, {TICKET + 1: [TICKET]})
+    assert [(one.transaction, one.wound) for one in rig.inquiries] == [(holder, waiter == OLD)]
+
+
+def test_open_and_prepared_transactions_are_asked_about_but_never_rolled_back():
+    rig = DatabaseCoreRig()
+    rig.step(YOUNG)
+    for _ in range(100):
+        rig.sweep([jobs.Vote(OLD, 1)], [TICKET])
+    asked = [(one.transaction, one.is_sealed) for one in rig.inquiries]
+    assert (asked, rig.jobs) == ([(YOUNG, False), (OLD, True)] * 100, [])
+
+
+def test_the_sessions_of_a_predecessor_are_ended_but_not_those_of_a_successor():
+    rig = DatabaseCoreRig(tickets=[TICKET - 1, 2 * TICKET])
+    assert rig.jobs == [jobs.Interrupt((TICKET - 1,), ends=True)]
