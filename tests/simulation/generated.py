@@ -54,7 +54,7 @@ from simulation.programs import (
 )
 
 LOCKING, COMPENSATING = ("left", "left", "right"), ("depot", "depot", "depot", "carrier")
-CONFLICTS = ("put", "pop", "add", "get", "refuse", "refuse")
+CONFLICTS = ("put", "put", "add", "add", "pop", "need", "need", "need", "refuse")
 SAGAS = 12
 DAY_MS = 24 * 3_600_000
 # Most schedules have no restore. After the longer downtimes, providers have forgotten their keys.
@@ -71,17 +71,17 @@ FOCUSED = range(BLOCK * 1_200_000, EXTREME.start)
 SUBJECTS = (
     *[("locks",)] * 5,
     *[("waits", "sends")] * 2,
-    ("locks", "waits"),
-    ("locks", "holds"),
+    *[("locks", "waits")] * 3,
+    *[("locks", "holds")] * 2,
     ("holds", "waits"),
 )
-# Half of the focused schedules have none of these, because a restart cures most deadlocks.
+# Many focused schedules have none of these, because a restart cures most deadlocks.
 TROUBLES: Sequence[dict[str, Any]] = (
     *[{}] * 7,
-    *[{"losses": 0.15, "retention_ms": 1_000, "late_ms": 4_000, "phase_ms": 3_000}] * 2,
-    {"strikes": 0.1, "retention_ms": 1_000, "late_ms": 4_000},
-    {"cancel": 0.5, "late": 0.1},
-    {"slow_disk_ms": 400},
+    *[{"losses": 0.01, "retention_ms": 50, "transactions": 2, "delays": 0.7}] * 5,
+    {"strikes": 0.1, "retention_ms": 50, "late_ms": 4_000},
+    {"cancel": 0.5, "late": 0.1, "late_ms": 4_000},
+    {"slow_disk_ms": 400, "inline": 1.0},
     {"lose": 0.1, "double": 0.1, "open_max": 1},
     {"deployments": 1, "reshard": True, "strikes": 0.04, "in_doubt_after_ms": 400},
 )
@@ -202,11 +202,11 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
     stages = [stage(one) for one in (*subjects, *subjects[: draw.random() < 0.7])]
     draw.shuffle(stages)
     stages += [Stage("abort", choice=draw.randrange(3))] * (draw.random() < 0.3)
-    role = draw.choice(style.choice((("",), ("add", "look"))))
+    role = draw.choice(style.choice((("",), ("",), ("add", "look"))))
     programs = _contending(draw, services, role, style.choice((CONFLICTS, CONFLICTS, AMOUNTS)))
     tasks = [Task(*one, bool(role) or draw.random() < 0.3, is_optional=False) for one in programs]
     plan = Plan(tasks, stages, role)
-    plan = _with_timeouts(plan, draw, style) if style.random() < 0.2 * len(subjects) else plan
+    plan = _with_timeouts(plan, draw, style) if style.random() < 0.25 * len(subjects) else plan
     return _keeping_the_counter(plan, has_parts=len(subjects) > 1)
 
 
@@ -558,8 +558,8 @@ class GeneratedWorkload(Workload):
 
 
 def is_focused(seed: int) -> bool:
-    """Most schedules are, but they take only about half of the time."""
-    return seed % 5 > 0
+    """Most schedules are focused, because a broad one takes as long as four of them."""
+    return seed % 7 > 0
 
 
 def _focused(rng: SeededRandom) -> Options:

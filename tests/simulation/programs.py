@@ -152,6 +152,9 @@ class _Interpreter:
             digest = self.digest(seen, program.salt)
             if op.kind == "look":
                 counters.append(int(self.read(state, op.key)))
+            elif op.kind == "need":
+                if op.key not in state:
+                    return Refused("ABSENT", op.key)
             elif op.kind != "refuse":
                 seen.append(self._apply(state, op, f"{self.tag}{digest}"))
             elif self.digest(digest, state.get(op.key)) % 2:

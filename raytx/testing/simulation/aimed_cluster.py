@@ -13,8 +13,9 @@ from functools import partial
 
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.fault_options import Options, forks_of
+from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.message_kinds import content_of, kinds_of, name_of, work_in
-from raytx.testing.simulation.probes import Probes
+from raytx.testing.simulation.probes import Probes, locks_of
 from raytx.testing.simulation.process import NetworkMessage, SimulatedProcess
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.situations import Situation
@@ -25,8 +26,9 @@ from raytx.testing.simulation.world import Crashed
 _AFTER_MS = (0, 0, 0, 2, 5, 30, 300)
 # How long a fault lasts: for a few messages, a few retries, or beyond a short retention period.
 _LENGTHS_MS = (30, 400, 2_000, 4_000)
-# A variation strikes at one of this many events after its fork.
-_FORK_EVENTS = (1, 1, 1, 2, 3, 5, 8, 20)
+# A variation strikes at one of this many events after its fork. With 0 it only changes the timing,
+# because a crash would discard whatever rare state the processes have in memory.
+_FORK_EVENTS = (1, 1, 1, 2, 3, 5, 8, 20, 0, 0, 0, 0)
 _BUSY_EVENTS = 24
 
 
@@ -102,7 +104,23 @@ class AimedCluster(SimulatedCluster):
                 message.source,
                 has_work=kind != name_of(message),
             )
+            if kind.endswith("to COMMIT"):
+                self._endanger(kind, message.source)
+        if message.call.method == "erase" and message.body == b"":
+            self._check_erased(message)
         super().send(message)
+
+    def _endanger(self, reply: str, service: SimulatedProcess) -> None:
+        """Aim losses of power at the first commits, when a service has the most to lose."""
+        is_on = self.options.losses and self.options.delays
+        if is_on and self.rng.hits("loss after commit", 0.5 / self._seen[f"sending {reply}"]):
+            self.after(0, None, partial(self.while_faulty, partial(self._lose_power, service)))
+
+    def _check_erased(self, answer: NetworkMessage) -> None:
+        locks = locks_of(answer.source)
+        for step in self.erasures.remains_in_memory(answer.call, locks) if locks else ():
+            text = f"{answer.source.role} keeps the vote of {step} in memory after its erasure"
+            self.violation(Guarantee.INTACT, text)
 
     def _receive(self, process: SimulatedProcess, message: NetworkMessage) -> None:
         for kind in kinds_of(message) if self.faulty else ():

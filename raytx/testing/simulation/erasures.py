@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Hashable, Iterable, Iterator, Mapping
 
+from raytx.actors.runtime.locking.locks import LockRow, LockTable
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.erasure import ERASED_TEXT, erased
@@ -20,6 +21,19 @@ class Erasures:
     def __init__(self) -> None:
         self.rows: dict[str, list[LedgerRow]] = {}
         self.promised: set[str] = set()
+        # For each request, the votes of its transactions that the service had.
+        self._votes: dict[Hashable, list[LockRow]] = {}
+
+    def asked(self, call: Hashable, locks: LockTable, transactions: Iterable[str]) -> bool:
+        """Note that a service is asked to erase transactions; return whether it has their votes."""
+        votes = [one for txn in transactions for one in locks.rows_of(txn).values()]
+        return bool(self._votes.setdefault(call, votes))
+
+    def remains_in_memory(self, call: Hashable, locks: LockTable) -> Iterator[str]:
+        """Yield the steps whose content a service still has when it confirms their erasure."""
+        for vote in self._votes.get(call, ()):
+            if locks.rows_of(vote.row.transaction).get(vote.row.step) is vote:
+                yield f"{vote.row.transaction} {vote.row.step}"
 
     def remains(
         self, records: Iterable[StoredRecord], readers: Mapping[str, LedgerReader]

@@ -17,12 +17,12 @@ from raytx.orchestrator.core import (
     not_yet,
     recovery,
 )
-from raytx.orchestrator.core.flows import driver, resident_flows, signals, wake_quota
+from raytx.orchestrator.core.flows import driver, resident_flows, signals, sleepers, wake_quota
 from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.shard import actor as shard_actor
 from raytx.orchestrator.shard import log_append, log_load
 from raytx.orchestrator.transaction_log import actor as log_actor
-from raytx.orchestrator.transaction_log import commits, watermark
+from raytx.orchestrator.transaction_log import commits, erasures, watermark
 from raytx.orchestrator.transaction_log import store as log_store
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -69,12 +69,15 @@ _OTHER_LIMITS = (
     (recovery, "ACTIVE_MAX", 1),
     (driver, "SIBLINGS_WAIT_MS", 20),
     (driver, "ROLLBACK_WAIT_MS", 20),
+    (driver, "FIRST_TIMER_MS", 20),
+    (sleepers, "TIMER_MS_MAX", 200),
     (signals, "PENDING_MS_MAX", 200),
     (log_actor, "PURGE_EVERY_S", 1),
     (log_actor, "PURGE_LIMIT", 1),
     (log_store, "TAKE_BYTES_MAX", 1),
     (log_store, "CANCELLED_DUE_MAX", 1),
     (watermark, "WATERMARK_EVERY_MS", 20),
+    (erasures, "TRANSACTIONS_MAX", 1),
     (commits, "RECORDS_MAX", 3),
     (commits, "PAGE_BYTES_MAX", 1),
     (in_doubt, "ASK_AGAIN_MS_MAX", 2_000),

@@ -1,6 +1,6 @@
 """Recognises situations from the messages that arrive, and from the state of their receivers.
 
-The probes change nothing and make no random choice, and production code knows nothing of them.
+The probes change no process and make no random choice, and production code knows nothing of them.
 """
 
 # ruff: noqa: SLF001 - observers read the actors' state
@@ -85,12 +85,12 @@ class Probes:
             for reply in content.replies:
                 self._count_work(sender.role, reply)
                 yield from _reply(reply)
-                if entry := _entry(sender, reply.transaction):
-                    yield from self._reply_for(entry, reply)
+                yield from self._locking_reply(sender, reply)
         elif isinstance(content, EraseRequest):
             yield Situation.ERASURE, content.transactions
-            entries = (_entry(receiver, txn) for txn in content.transactions)
-            yield Situation.ERASURE_BLOCKED, any(one and one.rows for one in entries)
+            if locks := locks_of(receiver):
+                has_votes = self._cluster.erasures.asked(message.call, locks, content.transactions)
+                yield Situation.ERASURE_BLOCKED, has_votes
         elif isinstance(content, list):
             for inquiry in content:
                 yield from self._inquiry(sender, inquiry)
@@ -136,7 +136,9 @@ class Probes:
             yield Situation.SIBLING_LEFT_OUT, UNANSWERED in codes
             yield Situation.NEEDED_AFTER_ALL, before - now.keys()
 
-    def _reply_for(self, entry: Entry, reply: Reply) -> _Tests:
+    def _locking_reply(self, service: SimulatedProcess, reply: Reply) -> _Tests:
+        if (entry := _entry(service, reply.transaction)) is None:
+            return
         is_strict = entry.caution is Caution.STRICT
         yield Situation.STRICT_DOUBTED, is_strict and reply.status is Status.DOUBTED
         if reply.lock:
@@ -157,7 +159,7 @@ class Probes:
             yield Situation.WOUND_DECIDED, txn in self._cluster.decisions
 
     def _redo(self, service: SimulatedProcess, redo: RedoReply) -> _Tests:
-        locks = _locks(service)
+        locks = locks_of(service)
         yield Situation.HOLD_RELOADED, locks and locks.holds.executions
         yield Situation.REDO_SEVERAL, len(redo.votes) > 1
         for votes in redo.votes:
@@ -226,12 +228,12 @@ def _command_for(entry: Entry, command: Command) -> _Tests:
         yield Situation.EXECUTION_LATE, command.execution < entry.execution
 
 
-def _locks(process: SimulatedProcess) -> LockTable | None:
+def locks_of(process: SimulatedProcess) -> LockTable | None:
     """Return the locks of a serializable service that has opened its store."""
     runner = getattr(process.actor, "_runner", None)
     return runner.locks if runner else None
 
 
 def _entry(process: SimulatedProcess, transaction: str) -> Entry | None:
-    locks = _locks(process)
+    locks = locks_of(process)
     return locks.entries.get(transaction) if locks else None

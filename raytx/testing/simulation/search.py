@@ -29,14 +29,14 @@ from raytx.testing.simulation.situations import Situation
 BATCH = 10
 # A search starts worker processes only after this many schedules, since a short one would not gain.
 IN_PROCESS = 200
-VARIED_SHARE = 0.5
+VARIED_SHARE = 1 / 3
 _EXAMPLES_MAX = 8
 _CHEAP_VARIATIONS = 4
 # A rare situation deserves more variations than an equally rare kind of message.
 _NAMED = frozenset(Situation)
 _UNSEEN_BATCHES_MAX = 128
 # How long before its event a variation forks. An earlier fork may also change what led to it.
-_EARLIER_MS = (0, 0, 0, 0, 5, 50, 500)
+_EARLIER_MS = (0, 0, 0, 0, 5, 50, 500, 5_000)
 # The parts of a violation's text that differ between schedules with the same cause.
 _DETAILS = re.compile(r"'[^']*'|[\[{(].*|\S*\d\S*")
 _WORDS_COMPARED = 8

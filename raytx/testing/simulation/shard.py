@@ -197,6 +197,7 @@ class SimulatedShard(SimulatedProcess):
                     self.cluster.check_applied(outcome.transaction)
         if self.cluster.calm is not None:
             self.cluster.calm.queued(chain(*effects.commands.values()))
+        self.cluster.speculation.built(chain(*effects.commands.values()), self.core._open.by_id)
         self._check_punctual()
         apply(effects)
 

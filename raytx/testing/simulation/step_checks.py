@@ -21,6 +21,7 @@ from raytx.actors.runtime.locking.changes import steps_of
 from raytx.actors.runtime.locking.locks import ALL_KEYS, Entry, KeyRange, LockTable, Writes, covers
 from raytx.actors.runtime.quantities import TooLittle, with_lock
 from raytx.actors.runtime.state import State
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import ALL_ROWS, key_range
 from raytx.orchestrator.wire.messages import Command, Kind, Reply
@@ -47,6 +48,9 @@ class StepChecks:
     ) -> None:
         self._world, self._runner, self._report = world, runner, report
         self._watched: _WatchedState | None = None
+        # Whether the latest handler began without a time limit.
+        self._is_trusted = False
+        self._service = runner._service  # noqa: SLF001 - its name
         # The reads of each step, as of its last run in this process. The value is None if a
         # simulated refusal replaced the handler.
         self._ran: dict[Key, _WatchedState | None] = {}
@@ -56,6 +60,7 @@ class StepChecks:
     def watched(self, state: State, transaction: str) -> State:
         """Return a state that records the reads of a locking step's handler."""
         self._watched = _WatchedState(state, self._waits.footprint(transaction))
+        self._is_trusted = thread_limit().seconds == inf
         return self._watched
 
     def handle(self, handle: Handle, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
@@ -65,6 +70,7 @@ class StepChecks:
             self._ran[command.transaction, command.step] = watched = self._watched
             if watched is not None:
                 self._waits.ran(command, watched.takes, watched.adds, batch.state.value)
+                self._check_doubted(command)
         is_applied = (command.transaction, command.step) in batch.changed
         if is_applied and command.kind in (Kind.COMMIT, Kind.PERFORM):
             self._check_stamp(command)
@@ -86,6 +92,18 @@ class StepChecks:
             self._check_chains(locks, batch)
         self._check_waits(locks, batch)
         self._note_holds(locks, works)
+        self._world.speculation.note_entries(self._service, locks.entries.values())
+
+    def _check_doubted(self, command: Command) -> None:
+        entry = self._locks.entries.get(command.transaction) if self._locks else None
+        if not (self._is_trusted and entry and entry.needs is not None):
+            return
+        for other in sorted(self._world.speculation.voiding_services(command) - {self._service}):
+            self._report(
+                Guarantee.SERIALIZABLE,
+                f"trusts the request of {command.transaction} {command.step} after a wait, "
+                f"although {other} has voided an earlier vote",
+            )
 
     def _recover_waits(self) -> None:
         """Start from the recovered votes and holds, after a restart or a failed batch."""
@@ -97,7 +115,7 @@ class StepChecks:
 
     def _note_holds(self, locks: LockTable, works: list[Work]) -> None:
         """Record the holds for the serial replay, which computes them independently."""
-        holds, service = locks.holds, self._runner._service  # noqa: SLF001 - its name
+        holds, service = locks.holds, self._service
         for txn in holds.executions.keys() & (work.command.transaction for work in works):
             amounts = {one.key: one.amount for one in holds.listed("") if one.transaction == txn}
             self._world.seen_holds[txn, holds.executions[txn], service] = amounts

@@ -25,6 +25,7 @@ from raytx.testing.simulation.horizon import Horizon
 from raytx.testing.simulation.outside import Outside
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.situations import Reached, Situation
+from raytx.testing.simulation.speculation import Speculation
 from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
 
 WALL_MS = 1_700_000_000_000
@@ -112,6 +113,7 @@ class World(ABC):
         self.deadlocks = Deadlocks()
         self.outside = Outside()
         self.erasures = Erasures()
+        self.speculation = Speculation()
         self.horizon = Horizon()
         self.reached = Reached()
         self.coverage = FailureCoverage(self.decisions, self.answers, self.served_log)
