@@ -16,6 +16,7 @@ from raytx.orchestrator.core.executions import (
 )
 from raytx.orchestrator.core.states import Phase, RunState, Trust
 from raytx.orchestrator.core.transaction import Transaction, fate_of
+from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import (
     Command,
@@ -28,6 +29,7 @@ from raytx.orchestrator.wire.records import (
     NO_PART,
     Begun,
     Decided,
+    Decision,
     FlowRecords,
     Part,
     StoredTransaction,
@@ -68,6 +70,9 @@ def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Co
             wakes = counter_of_execution(inquiry.execution) // EXECUTIONS_PER_WAKE
             is_over = wakes <= len(records.wakes)
         command = _release(inquiry, epoch, records.held_part) if is_over else None
+    elif inquiry.execution and _is_erased_abort(stored):
+        # A final rollback would store the request and result of this late prepare in the ledger.
+        command = _release(inquiry, epoch)
     else:
         command = None if stored.decided is None else settle(inquiry, stored.decided, epoch)
     return command and _identified(command, stored.begun)
@@ -116,6 +121,11 @@ def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = F
         resolved=resolved or decided.is_resolved,
         execution=execution,
     )
+
+
+def _is_erased_abort(stored: StoredTransaction) -> bool:
+    is_aborted = stored.decided is not None and stored.decided.decision is Decision.ABORT
+    return is_aborted and stored.begun.input == ERASED
 
 
 def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:

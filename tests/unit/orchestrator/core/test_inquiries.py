@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from raytx import RetryPolicy
 from raytx.orchestrator.definitions.saga import RollbackOrder
+from raytx.orchestrator.wire.erasure import erased
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     ActKind,
@@ -66,3 +67,11 @@ def test_a_row_of_an_ended_transaction_follows_the_log(decision, decided, row, a
     identity, (kind, execution) = stored.begun.transaction, answer
     command = CoreBench(adopted=[]).core.answer_loaded(Inquiry(identity, "a", 1, row), stored, 0)
     assert command == Command(identity, "a", kind, 0, 2, "", execution=execution)
+
+
+def test_a_late_vote_of_an_erased_transaction_is_dropped_without_a_ledger_row() -> None:
+    stored = stored_transaction(1, Decision.ABORT, ended=True)
+    stored = replace(stored, begun=erased(stored.begun))
+    identity = stored.begun.transaction
+    command = CoreBench(adopted=[]).core.answer_loaded(Inquiry(identity, "a", 1, 7), stored, 0)
+    assert command == Command(identity, "a", Kind.ROLLBACK, 0, 2, "", execution=7)
