@@ -23,13 +23,18 @@ _attempts: list[str] = []
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+def pytest_runtest_protocol(
+    item: pytest.Item, nextitem: pytest.Item | None
+) -> Generator[None, object, object]:
     """Guard a unit test together with its fixtures, whatever their scope."""
     with pytest.MonkeyPatch.context() as patch:
         if UNIT in item.path.parents:
             for owner, names in _FORBIDDEN.items():
                 for name in names:
                     patch.setattr(owner, name, _refusal(f"{owner.__name__}.{name}"))
+        if nextitem is None:
+            # The last test's teardown also stops the servers that other tests have started.
+            item.teardown = patch.undo
         try:
             return (yield)
         finally:
