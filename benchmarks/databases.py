@@ -120,10 +120,9 @@ def main() -> None:
         say(figure)
         for name, found in runs.items():
             ratios = sorted(a[figure] / b[figure] for a, b in zip(own, found, strict=True))
-            shown = f"DatabaseService has {median(ratios):.2f} times ({ratios[0]:.2f} to {ratios[-1]:.2f})"
-            say(
-                f"  {name:16}{median(one[figure] for one in found):8.1f}  {'' if found is own else shown}"
-            )
+            line = f"  {name:16}{median(one[figure] for one in found):8.1f}"
+            ratio = f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
+            say(line if found is own else f"{line}  DatabaseService / {name}: {ratio}")
 
 
 if __name__ == "__main__":

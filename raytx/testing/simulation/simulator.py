@@ -10,7 +10,7 @@ from functools import lru_cache
 
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import NOT_IN_MEMORY, refuse_own_tables
+from raytx.orchestrator.runtime.participant import refuse_in_memory
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options
@@ -212,7 +212,7 @@ def explore(
 @lru_cache(maxsize=16)
 def run_opening(app: App, *, on_disk: bool = False) -> InitialState:
     """Return the state of an app after its opening transactions, which run without faults."""
-    refuse_own_tables(app.services, NOT_IN_MEMORY)
+    refuse_in_memory(app.services)
     if not on_disk:
         return _opened(empty_journals(app))
     # Import this lazily, because it needs APSW, which only the `test` extra installs.

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from raytx.loadgen.chaos.fault_plan import (
+    DATABASE_KINDS,
     DEPLOYS,
     DISK_KINDS,
     HEAD,
@@ -51,7 +52,7 @@ def test_a_ten_minute_plan_has_every_kind_of_fault_and_enough_kills():
 
 def test_each_planned_fault_has_the_parameters_of_its_kind():
     for step in make_plan(5, 3_000, ACTORS, PLANNED).steps:
-        assert (len(step.actors) == 1) == (step.kind in ONE_ACTOR)
+        assert (len(step.actors) == 1) == (step.kind in ONE_ACTOR | DATABASE_KINDS)
         assert (len(step.actors) > 1) == (step.kind is FaultKind.TOGETHER)
         assert (step.hold_ms > 0) == (
             step.kind in (FaultKind.STOP, FaultKind.SLOW_DISK, FaultKind.FULL_DISK, *SERVER_KINDS)
