@@ -328,7 +328,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "run `raytx audit`, and investigate",
         parked_remedy="log and ledger contradict each other: stop the deployment, run `raytx "
         "audit`, "
-        "and find out which database was changed",
+        "and find out which database was changed. For a seal, enter the lost changes by hand, and "
+        "resolve the step",
     ),
     ErrorCode.UNREACHABLE: CatalogueEntry(
         "the deployment cannot be reached",
@@ -367,7 +368,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.STORE_REFUSED: CatalogueEntry(
         "a database is missing, damaged, outdated or incomplete",
-        "restore the newest copy of the whole data directory, never a part of it",
+        "restore the newest copy of the whole data directory, never a part of it. For the "
+        "database of a DatabaseService, see `raytx settle --accept-loss`",
     ),
     ErrorCode.DISK_FULL: CatalogueEntry(
         "a disk is full, so new transactions are rejected while open ones finish",

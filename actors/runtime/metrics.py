@@ -8,6 +8,7 @@ from raytx.actors.runtime.in_doubt import InDoubtTracker
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.core.counters import Histogram
+from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.wire.messages import Kind, Status
 
@@ -70,9 +71,21 @@ class ServiceMeter:
             metrics.value("lock_reruns", locking.reruns, service=service)
             metrics.value("wounds", self.wounds, service=service)
             metrics.histogram("lock_wait_ms", locking.wait_ms, service=service)
+        if self.database is not None:
+            self._add_votes(metrics, self.database)
         for kind, counts in zip(_KINDS, self.answers, strict=True):
             for status, count in zip(_STATUSES, counts, strict=True):
                 if count:
                     labels = {"message": kind.name.lower(), "status": status.name.lower()}
                     metrics.value("answers", count, service=service, **labels)
         return metrics.plain()
+
+    def _add_votes(self, metrics: MetricsSnapshot, database: Mapping[str, Any]) -> None:
+        labels = {"service": self._service, "database": database["name"]}
+        metrics.value("database_votes", database["prepared"], **labels)
+        age_ms = database["votes"][0]["age_ms"] if database["votes"] else 0
+        # Each named transaction is a series of its own, so only the rare old ones are named.
+        labels["transaction"] = (
+            database["votes"][0]["transaction"] if age_ms >= VOTE_AGE_MS_MAX else ""
+        )
+        metrics.value("database_vote_age_ms", age_ms, **labels)

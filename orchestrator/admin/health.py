@@ -22,12 +22,14 @@ from raytx.orchestrator.admin.undone_work import undone_work
 from raytx.orchestrator.admin.waits import awaited, lock_waiters
 from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.deploy.open_votes import database_reports, votes_in
 from raytx.orchestrator.deploy.reload_requests import reload_in_progress
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
 from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
 from raytx.orchestrator.values.redaction import redact
@@ -259,6 +261,19 @@ def breakers(observed: Observed) -> Iterator[Advice]:
         )
 
 
+def own_databases(observed: Observed) -> Iterator[Advice]:
+    for service, report in database_reports(observed.actors).items():
+        if report["problem"]:
+            yield problem(report["problem"], "see docs/how-to/operate-databases.md")
+        if old := [one for one in votes_in({service: report}) if one.age_ms >= VOTE_AGE_MS_MAX]:
+            more = f", as do {len(old) - 1} more" if old[1:] else ""
+            yield problem(
+                old[0].describe() + more,
+                "`raytx settle --dry-run` says why, and `raytx settle` frees the rows",
+                observed.now_ms - old[0].age_ms,
+            )
+
+
 def overdue(observed: Observed) -> Iterator[Advice]:
     if not (count := observed.backlog.overdue):
         return
@@ -426,7 +441,9 @@ def lock_waits(observed: Observed) -> Iterator[Advice]:
             yield warning(
                 f"long lock wait: {one.describe(observed.now_ms)}",
                 f"`raytx show {one.holder}` says what the holder is waiting for; if it is "
-                "undecided, cancelling it releases its locks",
+                "undecided, cancelling it releases its locks"
+                if one.is_held_by_transaction
+                else "find the holder in that database's pg_stat_activity or pg_prepared_xacts",
                 one.since_ms,
             )
 
@@ -508,6 +525,7 @@ RULES = (
     refused,
     full_disk,
     breakers,
+    own_databases,
     overdue,
     deploying,
     aborting,

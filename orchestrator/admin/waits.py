@@ -8,19 +8,23 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from raytx.orchestrator.admin.number_text import format_duration, plural
+from raytx.orchestrator.deploy.open_votes import database_reports
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.values.redaction import redact
-from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.ids import is_id
+from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, FlowWait
 
 _LINES_MAX = 5
 _QUOTED_CHARS_MAX = 80
+_NOT_KEYS = {None: "pending writes", A_ROW: "a row or table", A_CONNECTION: "a connection"}
 
 
 class LockWaiter(NamedTuple):
     """A step that waits for a lock.
 
-    `holder` is the transaction that holds the lock or is ahead of the step in the queue.
+    `holder` is the transaction that holds the lock or is ahead of the step in the queue. In a
+    service's own database, it may instead describe another program.
     """
 
     service: str
@@ -34,6 +38,10 @@ class LockWaiter(NamedTuple):
     @property
     def lock(self) -> str:
         return describe_awaited(self.key)
+
+    @property
+    def is_held_by_transaction(self) -> bool:
+        return is_id(self.holder)
 
     def describe(self, now_ms: int) -> str:
         waited = format_duration(max(now_ms - self.since_ms, 0))
@@ -80,6 +88,14 @@ def hold_lines(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
     return [f"{plural(count, 'flow')} with holds at {service}" for service, count in counts]
 
 
+def database_lines(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
+    return [
+        f"{service} uses {one['name']}: {one['open']} open, {one['waiting']} waiting, "
+        f"{one['prepared']} prepared"
+        for service, one in database_reports(statuses).items()
+    ]
+
+
 def holds_by_service(statuses: Iterable[Mapping[str, Any]]) -> dict[str, int]:
     counts = {one["role"]: int(total(one.get("figures"), "holds")) for one in statuses}
     return {service: count for service, count in counts.items() if count}
@@ -90,7 +106,7 @@ def describe_lock(key: str | None) -> str:
 
 
 def describe_awaited(key: str | None) -> str:
-    return "pending writes" if key is None else describe_lock(key)
+    return _NOT_KEYS.get(key) or describe_lock(key)
 
 
 def awaited(wait: FlowWait) -> str:

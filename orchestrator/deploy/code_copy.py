@@ -35,6 +35,7 @@ from raytx.orchestrator.app_code.import_path import (
     split_paths,
 )
 from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
+from raytx.orchestrator.deploy.own_databases import password_warnings
 from raytx.orchestrator.deploy.unwatched import DRAFT, remove_folder, workshop_for
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.runtime.app import App, load_app
@@ -526,7 +527,8 @@ def _read(
         files,
         links,
         _steps_of(app),
-        _warnings(left_out),
+        _warnings(left_out)
+        + password_warnings(app, {one.source: contents[at].data for at, one in files.items()}),
         working_dir or "",
         [*search_path],
     )

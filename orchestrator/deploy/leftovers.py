@@ -46,6 +46,17 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
     return record
 
 
+def refuse_surviving_actors(place: Place) -> None:
+    """Refuse data whose actors Ray may restart, since an actor kills the owner of its store."""
+    last = place.record()
+    if last is not None and last.state != "stopped" and last.address and not last.own_head:
+        raise DefiniteError(
+            ErrorCode.DATA_DIR_IN_USE,
+            f"actors of the last deployment on {place.data} may still run on the Ray cluster "
+            f"{last.address}: remove them with `raytx down --data {place.data}`",
+        )
+
+
 def processes_of_head(temp_dir: Path) -> list[ProcessId]:
     """Return the processes of the Ray head with this private directory.
 

@@ -4,9 +4,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import quote
 
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.extras import from_extra
@@ -93,3 +95,20 @@ def deployed_databases(place: Place) -> dict[str, str]:
     """Return the address of each `DatabaseService` of the last run, without importing the app."""
     record = place.record()
     return record.definitions.databases if record and record.definitions else {}
+
+
+def password_warnings(app: App, files: Mapping[str, bytes]) -> list[str]:
+    """Name the app's files that would take a database's password into the copy of the code."""
+    found = []
+    for name, service in app.databases.items():
+        with suppress(DefiniteError):
+            password = str(service.connection_options().get("password") or "")
+            forms = "|".join(map(re.escape, (password, quote(password, safe=""))))
+            pattern = re.compile(rf":({forms})@|(?i:password)\W+({forms})(?!\w)".encode())
+            found += [
+                f"{path} contains the database password of service {name!r}, and the app's files "
+                "are stored with the deployment and its backups: read it from the environment"
+                for path, data in files.items()
+                if password and pattern.search(data)
+            ]
+    return found

@@ -71,6 +71,13 @@ groups:
         annotations:
           summary: "{{ $value }} prepared rows of {{ $labels.service }} are in doubt ({{ $labels.deployment }})"
           description: "Their reservations stay in place until their shard answers. Check that every shard is serving."
+      - alert: RaytxRowsLocked
+        expr: max by (deployment, service, database, transaction) (ray_raytx_database_vote_age_ms) / 1000 > 10
+        for: 15s
+        labels: {severity: critical}
+        annotations:
+          summary: "Transaction {{ $labels.transaction }} has been prepared in {{ $labels.database }} for {{ $value }} s ({{ $labels.deployment }})"
+          description: "Its rows are locked for every program. `raytx settle --dry-run` says why, and `raytx settle` frees them."
       - alert: RaytxFailing
         expr: >-
           sum by (deployment) (rate(ray_raytx_transactions_total{code=~"E_TIMEOUT|E_SERVICE_UNAVAILABLE|E_UNAVAILABLE|E_DISK_FULL|E_BUILDER_FAILED|E_FLOW_FAILED|E_REPLAY"}[5m]))

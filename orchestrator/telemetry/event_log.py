@@ -112,6 +112,8 @@ EVENTS: Final = {
         "100th, ... per reason",
     },
     "INFO": {
+        "votes_left": "the deployment is stopping, but a service's own database still has, or may "
+        "have, a prepared transaction",
         "draining": "a shard has started to drain",
         "breaker_closed": "a service is responding again",
         "provider_breaker_closed": "a service's provider is responding again",

@@ -61,6 +61,8 @@ class Exporter:
         self._labels, self._gather, self._sink = labels, gather, sink
         # The total of each counter when it was last exported.
         self._exported: dict[tuple[str, ...], float] = {}
+        # The gauges that name a transaction. Ray would keep their last values after it has ended.
+        self._passing: list[tuple[str, Labels]] = []
 
     async def run(self, every_ms: int) -> None:
         is_logged = False
@@ -75,6 +77,7 @@ class Exporter:
                 is_logged = True
 
     async def flush(self) -> None:
+        passing = []
         for number, (name, labels, amount, rises) in enumerate(
             samples(self._gather()["metrics"]), start=1
         ):
@@ -83,8 +86,13 @@ class Exporter:
                 self._raise(name, labels, amount)
             else:
                 self._sink.set(name, labels, amount)
+                if "transaction" in labels:
+                    passing.append((name, labels))
             if number % SERIES_AT_ONCE == 0:
                 await asyncio.sleep(0)
+        for name, labels in (one for one in self._passing if one not in passing):
+            self._sink.set(name, labels, 0)
+        self._passing = passing
 
     def _raise(self, name: str, labels: Labels, total: float) -> None:
         key = (name, *labels.values())

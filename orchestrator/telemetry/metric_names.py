@@ -14,6 +14,9 @@ DEPLOYMENT = "deployment"
 BUCKET, BUCKET_LABEL = "bucket", "le"
 HISTOGRAM_PARTS = (BUCKET, "sum", "count")
 
+# A prepared transaction of this age is a problem, because it blocks other programs.
+VOTE_AGE_MS_MAX = 10_000
+
 
 class Type(StrEnum):
     # A counter starts at 0 when its process starts, and only increases.
@@ -115,6 +118,16 @@ _SERVICE = (
     _gauge("held", "Prepared steps without a decision, except those counted in holds", "service"),
     _gauge("in_doubt", "Prepared steps whose decision is overdue", "service"),
     _counter("inquiries", "Requests for overdue decisions", "service"),
+    _gauge(
+        "database_votes", "Prepared transactions in a service's own database", "service", "database"
+    ),
+    _gauge(
+        "database_vote_age_ms",
+        "Age of the oldest of those, whose transaction is named after 10 s",
+        "service",
+        "database",
+        "transaction",
+    ),
     _gauge("holds", "Flows that hold changes of their earlier parts", "service"),
     _gauge("lock_holders", "Transactions that hold locks", "service"),
     _gauge("lock_waiters", "Steps waiting for a lock", "service"),

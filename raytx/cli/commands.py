@@ -28,6 +28,7 @@ from raytx.cli.operate import (
 from raytx.cli.options import as_command
 from raytx.cli.query import query
 from raytx.cli.reconcile import reconcile
+from raytx.cli.settle import settle
 from raytx.cli.show import show
 from raytx.cli.signal import signal
 from raytx.cli.status import metrics, status
@@ -118,6 +119,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "retry": retry,
         "cancel": cancel,
         "resolve": resolve,
+        "settle": settle,
         "forget": forget,
         "pause": pause,
         "resume": resume,

@@ -10,6 +10,7 @@ from raytx.cli.output import EXIT_BAD, make_table, print_result
 from raytx.doctor import Health
 from raytx.doctor.database import examine_database
 from raytx.doctor.machine import Machine, examine
+from raytx.doctor.own_databases import examine_own_databases
 from raytx.doctor.stored_data import examine_data
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
@@ -45,6 +46,7 @@ def doctor(
     )
     findings += examine_database(data)
     findings += examine_data(place)
+    findings += examine_own_databases(place)
     if address:
         from raytx.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
 

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -20,6 +21,7 @@ from raytx.cli.options import (
 )
 from raytx.cli.output import EXIT_BAD, print_note, print_result
 from raytx.orchestrator.admin.deployed import existing
+from raytx.orchestrator.admin.locked_rows import locked_rows
 from raytx.orchestrator.definitions.settings import LogLevel, Settings, make_settings
 from raytx.orchestrator.deploy import start_stop
 from raytx.orchestrator.deploy.attachment import attach
@@ -27,7 +29,7 @@ from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.drain import DrainReport
 from raytx.orchestrator.deploy.drain import drain as drain_deployment
 from raytx.orchestrator.deploy.reload import check_reload, reload_code
-from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
+from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -223,6 +225,9 @@ def down(
     refuses to stop a deployment that programs started for themselves, and lists the pids of those
     programs. Such a deployment exits with the last program that uses it.
 
+    The prepared transactions of each DatabaseService are finished first. If any remain, the command
+    lists them and exits 1.
+
     Example: raytx down --drain --timeout 60
     """
     place = place_at(data)
@@ -238,8 +243,13 @@ def down(
     if report is not None:
         result["drain"] = _report_json(report)
         text = "\n".join([text, *_report_lines(report)])
+    with suppress(RaytxError):
+        if locked := locked_rows(place):
+            result["locked"] = locked
+            remedy = output.complete_commands("`raytx settle` frees the rows")
+            text = "\n".join([text, *locked, remedy])
     print_result(result, text, as_json=as_json)
-    raise typer.Exit(EXIT_BAD if report is not None and not report.complete else 0)
+    raise typer.Exit(EXIT_BAD if "locked" in result or (report and not report.complete) else 0)
 
 
 def _drain(place: Place, timeout_s: float, progress: Callable[[str], None]) -> DrainReport | None:

@@ -34,6 +34,7 @@ from raytx.orchestrator.admin.timeline import (
 )
 from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
 from raytx.orchestrator.admin.waits import awaited, describe_lock, event_name
+from raytx.orchestrator.deploy.own_databases import deployed_databases
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.event_log import Traceback, iso
 from raytx.orchestrator.values.redaction import redact
@@ -74,7 +75,8 @@ def show(
     place = existing(data)
     deployed = app_or_outline(place, app_path(place, app, str(context.obj)))
     found = timeline(place.path, deployed, transaction)
-    if (deployed.serializable or found.decision) and not found.ended_ms and not found.wait:
+    has_locks = deployed.serializable or deployed_databases(place)
+    if (has_locks or found.decision) and not found.ended_ms and not found.wait:
         found = with_live_state(found, statuses_if_running(place))
     failed = tracebacks_of(found, place.path / "logs")
     plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}

@@ -1,6 +1,7 @@
 """`raytx status` and `raytx metrics`: the state, problems and metrics of a running deployment."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from importlib.resources import files
 from pathlib import Path
 from typing import Annotated, Any
@@ -15,9 +16,11 @@ from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json, actor_stat
 from raytx.cli.output import complete_commands, print_result
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
+from raytx.orchestrator.admin.locked_rows import locked_rows
 from raytx.orchestrator.admin.number_text import number, plural
 from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.waits import (
+    database_lines,
     hold_lines,
     holds_by_service,
     lock_wait_lines,
@@ -26,6 +29,8 @@ from raytx.orchestrator.admin.waits import (
 from raytx.orchestrator.deploy.app_folder import switched_link
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.deploy.code_copy import read_code
+from raytx.orchestrator.deploy.open_votes import database_reports
+from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.storage.place import Place
@@ -46,7 +51,7 @@ def status(
 
     Example: raytx status --data orders
     """
-    actors, place = actor_statuses(data, timeout), place_at(data)
+    actors, place = _statuses(data, timeout), place_at(data)
     record = place.record()
     assert record is not None
     observed = observe(place, record, actors)
@@ -98,6 +103,7 @@ def status(
             for (saga, version), count in sorted(observed.backlog.sleepers.items())
         ],
         "deferred": dict(observed.backlog.deferred),
+        "databases": database_reports(actors),
         "holds": holds_by_service(actors),
         "lock_waits": [one._asdict() for one in lock_waiters(actors)],
         "schedules": [one._asdict() for one in schedule_reports(actors)],
@@ -113,6 +119,20 @@ def status(
         advice_text(advice),
     )
     print_result(result, text, as_json=as_json)
+
+
+def _statuses(data: Path, timeout_s: float) -> list[dict[str, Any]]:
+    """Ask the actors. If none are running, the error also names the rows that stay locked."""
+    try:
+        return actor_statuses(data, timeout_s)
+    except RaytxError as error:
+        locked = []
+        with suppress(RaytxError):
+            locked = locked_rows(place_at(data))
+        if not locked:
+            raise
+        message = "\n".join([error.message, *locked, "`raytx settle` frees the rows"])
+        raise type(error)(error.code, message) from None
 
 
 def code_advice(
@@ -158,6 +178,7 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
         )
     for (saga, version), count in sorted(backlog.sleepers.items()):
         yield f"{plural(count, 'sleeping flow')} of {saga} version {version}"
+    yield from database_lines(observed.actors)
     yield from hold_lines(observed.actors)
     yield from (one.describe() for one in schedule_reports(observed.actors))
     yield from lock_wait_lines(observed.actors, observed.now_ms)

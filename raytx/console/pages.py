@@ -24,6 +24,7 @@ from raytx.orchestrator.admin.number_text import UNKNOWN, number, plural, size, 
 from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_live_state
 from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
+from raytx.orchestrator.deploy.open_votes import database_reports
 from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
@@ -128,6 +129,7 @@ def overview(site: Site, request: Request) -> Response:
         backlog=observed.backlog,
         lock_waits=len(lock_waiters(statuses)),
         schedules=schedule_reports(statuses),
+        databases=database_reports(statuses),
         metrics=_overview_metrics(window) if statuses else {},
         is_readable=not observed.unreadable,
         failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),

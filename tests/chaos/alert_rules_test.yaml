@@ -35,6 +35,7 @@ tests:
       - {eval_time: 19m, alertname: RaytxSilent}
       - {eval_time: 19m, alertname: RaytxRestarting}
       - {eval_time: 19m, alertname: RaytxInDoubt}
+      - {eval_time: 19m, alertname: RaytxRowsLocked}
       - {eval_time: 19m, alertname: RaytxFailing}
       - {eval_time: 19m, alertname: RaytxRefusing}
       - {eval_time: 19m, alertname: RaytxServiceTimeouts}
@@ -56,6 +57,7 @@ tests:
       - {series: 'ray_raytx_restarts{actor="shard-0",WorkerId="b"}', values: '0x20'}
       - {series: 'ray_raytx_restarts{actor="shard-0",WorkerId="c"}', values: '_x20 4x60'}
       - {series: 'ray_raytx_in_doubt{actor="service-payment",service="payment"}', values: '7x80'}
+      - {series: 'ray_raytx_database_vote_age_ms{service="stock",database="shop on db",transaction="01a2"}', values: '10000+15000x80'}
       - {series: 'ray_raytx_disk_free_bytes{actor="log"}', values: '5e8x80'}
       - {series: 'ray_raytx_breaker{actor="shard-0",service="payment"}', values: '2x80'}
       - {series: 'ray_raytx_breaker{actor="shard-1",service="payment"}', values: '0x80'}
@@ -85,6 +87,7 @@ tests:
           - {labels: '{alertname="RaytxSilent"}', value: 1}
           - {labels: '{alertname="RaytxRestarting"}', value: 1}
           - {labels: '{alertname="RaytxInDoubt"}', value: 1}
+          - {labels: '{alertname="RaytxRowsLocked"}', value: 1}
           - {labels: '{alertname="RaytxFailing"}', value: 1}
           - {labels: '{alertname="RaytxRefusing"}', value: 1}
           - {labels: '{alertname="RaytxServiceTimeouts"}', value: 1}

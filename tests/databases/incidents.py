@@ -3,12 +3,16 @@
 import json
 from contextlib import contextmanager
 
+from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from databases.banks import sql, transfer
 from postgres.owners import until
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.cli.main import cli
+from raytx.console.queries import Queries
+from raytx.console.security import Access
+from raytx.console.site import build_site
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.admin.backup import back_up
 from raytx.orchestrator.admin.deployed import open_log
@@ -16,6 +20,7 @@ from raytx.orchestrator.admin.operator import Operator
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.deploy.in_process.host import Host
 from raytx.orchestrator.storage.engines import place_at
+from unit.console.site import FakeConnection
 
 NOWHERE = "postgresql://shop@/shop?host=/nonexistent"
 
@@ -76,7 +81,7 @@ class Incidents:
             self.rig.stop()
 
     @contextmanager
-    def stalled(self, *services):
+    def stalled(self, *services, function=purchase):
         """Seal a purchase. These services miss its commit; without any, it stays undecided."""
         finish = DatabaseCore._finish
         with self._patch.context() as patch:
@@ -87,7 +92,7 @@ class Incidents:
             )
             if not services:
                 patch.setattr(FlowDriver, "_commit", lambda *_: None)
-            handle = self.rig.submit(purchase, key="order")
+            handle = self.rig.submit(function, key="order")
             if services:
                 until(lambda: (found := self.stored()) and found.decided)
             left = [int(name in services or not services) for name in ("east", "west")]
@@ -107,3 +112,9 @@ class Incidents:
             with self.stalled(*services) as transaction:
                 self.restore()
         return transaction
+
+    def console(self, path):
+        connection = FakeConnection()
+        connection.attach(*self.rig.client.deployment.statuses())
+        site = build_site(Queries(self.place, ""), connection, Access())
+        return TestClient(site, base_url="http://127.0.0.1:8300").get(path).raise_for_status().text

@@ -34,9 +34,14 @@ class DatabaseActor(ServiceActor):
     _saved_mark = _inquiry_calls = 0
 
     async def close(self) -> None:
+        await self.save_mark()
+        await super().close()
+
+    async def save_mark(self, _: bytes = b"") -> bytes:
+        """Store the latest receipt's number now, because the deployment is about to stop."""
         if self._state == "serving":
             await self._save_mark()
-        await super().close()
+        return b""
 
     async def _recover(self, held: list[Key]) -> None:
         """Look for votes and predecessors. The actor serves even if the database is down."""

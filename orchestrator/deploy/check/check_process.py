@@ -53,6 +53,7 @@ from raytx.orchestrator.deploy.check.required_fields import (
 )
 from raytx.orchestrator.deploy.child_process import Child, Reporter, read_result, start_importer
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
+from raytx.orchestrator.deploy.open_votes import noted_votes
 from raytx.orchestrator.deploy.record import START_S_MAX
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.runtime.app import App, load_app
@@ -147,7 +148,7 @@ def _must_check(place: Place, definitions: Definitions | None) -> bool:
     with closing(place.read_log_of_any_release()) as log:
         if unfinished_in(log) or decode_pins(log.meta.get(PINS)):
             return True
-    return any(open_steps(place))
+    return any(open_steps(place)) or any(noted_votes(place).values())
 
 
 def _may_migrate(place: Place, definitions: Definitions | None) -> bool:

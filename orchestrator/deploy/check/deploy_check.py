@@ -43,6 +43,7 @@ from raytx.orchestrator.deploy.check.replay_check import (
     saga_or_flow,
     version_refusal,
 )
+from raytx.orchestrator.deploy.check.stranded_votes import stranded_votes
 from raytx.orchestrator.deploy.check.unapplied import logged_votes, stranded_commits
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
@@ -118,6 +119,7 @@ def obstacles_of(
         return
     yield from _changed_service_kinds(place, app)
     yield from stranded_commits(place, app)
+    yield from stranded_votes(place, app, before) if before else ()
     with closing(place.read_log_of_any_release()) as log:
         yield from _broken_pins(log, before, definitions)
         of_versions = list(_changed_versions(log, only, app, before, definitions))
@@ -198,12 +200,14 @@ def open_steps(place: Place) -> Iterator[tuple[str, bool, list[Columns]]]:
 def _changed_service_kinds(place: Place, app: App) -> Iterator[Obstacle]:
     reported = set[str]()
     for name, is_locking, steps in list(open_steps(place)):
-        if name in app.by_service.keys() - reported and is_locking != (name in app.serializable):
+        has_changed = name in app.databases or is_locking != (name in app.serializable)
+        if name in app.by_service.keys() - reported and has_changed:
+            kind = f"{'no longer' if is_locking else 'now'} a SerializableService"
             reported.add(name)
             transaction, step = steps[0]
             yield Obstacle(
-                f"service {name!r} is {'no longer' if is_locking else 'now'} a "
-                f"SerializableService, but step {step!r} of transaction {transaction} is still "
+                f"service {name!r} is {'now a DatabaseService' if name in app.databases else kind}"
+                f", but step {step!r} of transaction {transaction} is still "
                 "open there. To change the service's kind, run the previous code, pause the "
                 f"service (`raytx pause --service {name} --reason upgrade`), and wait until its "
                 "open steps have ended, including those of sleeping flows (`raytx list --state "

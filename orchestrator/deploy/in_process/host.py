@@ -32,9 +32,10 @@ from raytx.orchestrator.deploy.launch import (
     new_record,
     prepare_place,
 )
-from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.leftovers import clean_up, refuse_surviving_actors
+from raytx.orchestrator.deploy.open_votes import finish_votes
 from raytx.orchestrator.deploy.record import with_definitions
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
+from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import (
@@ -70,6 +71,7 @@ class Host:
         # `_serving` is closed before the actors are stopped, and `_resources` afterwards.
         self._serving, self._resources = ExitStack(), ExitStack()
         self._stopping = threading.Lock()
+        self._logging = Context()
 
     def start(self, settings: Settings | None, *, copies_code: bool = True) -> None:
         """Run the deployment. After an error, the caller must still call `stop`.
@@ -117,13 +119,15 @@ class Host:
             listener(self.failure)
 
     def finish(self) -> None:
-        """Give the open transactions a few seconds to end."""
+        """Give the open transactions a few seconds to end, and leave no vote behind."""
         # Count the attempts instead of reading a clock, which a test may have frozen.
         with suppress(RaytxError):
             for _ in range(round(FINISH_S_MAX / _FINISH_POLL_S)):
                 if self.failure or wait_until_finished(self.place, 0):
-                    return
+                    break
                 time.sleep(_FINISH_POLL_S)
+        if self.app.databases and not self.failure and self.has_its_data:
+            self._logging.run(finish_votes, self.place, self.record)
 
     def stop(self) -> bool:
         """Stop the deployment, and return whether the data location has been released.
@@ -155,10 +159,11 @@ class Host:
         warnings = prepare_place(place, app)
         self._lock = place.lock()
         self._resources.callback(self._lock.release)
-        _refuse_surviving_actors(place)
+        refuse_surviving_actors(place)
         place.acquire(partial(self.fail, "it was stopped or taken over from another machine"))
         self._resources.callback(place.release)
         code = self._copy_code() if copies_code else None
+        warnings += code.warnings if code else []
         definitions = self._definitions(code)
         check_loaded_app(place, app, definitions)
         clean_up(place)
@@ -209,7 +214,7 @@ class Host:
         record = with_definitions(self.record, definitions)
         self.record = replace(record, state="serving", gateway=gateway.address)
         self.place.write_record(self.record)
-        context = Context()
+        context = self._logging
         context.run(send_events_to, events, "keeper")
         context.run(log_event, "serving", status="serving", run=self.record.run)
         for text in self.record.warnings:
@@ -226,14 +231,3 @@ def _in_background(work: Callable[[], object]) -> None:
     # Python refuses to start a thread while the program exits, which releases everything anyway.
     with suppress(RuntimeError):
         threading.Thread(target=work, name="raytx-stop", daemon=True).start()
-
-
-def _refuse_surviving_actors(place: Place) -> None:
-    """Refuse data whose actors Ray may restart, since an actor kills the owner of its store."""
-    last = place.record()
-    if last is not None and last.state != "stopped" and last.address and not last.own_head:
-        raise DefiniteError(
-            ErrorCode.DATA_DIR_IN_USE,
-            f"actors of the last deployment on {place.data} may still run on the Ray cluster "
-            f"{last.address}: remove them with `raytx down --data {place.data}`",
-        )

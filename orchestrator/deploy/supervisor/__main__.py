@@ -40,6 +40,7 @@ from raytx.orchestrator.deploy.code_copy import (
     remove_other_code,
 )
 from raytx.orchestrator.deploy.launch import Supervision
+from raytx.orchestrator.deploy.open_votes import finish_votes
 from raytx.orchestrator.deploy.record import log_serving
 from raytx.orchestrator.deploy.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
@@ -239,6 +240,7 @@ def _wait(servers: dict[str, int], events: dict[str, int | None]) -> str:
 
 
 def _end(deployment: HostedDeployment) -> None:
+    finish_votes(deployment.place, deployment.record)
     deployment.stop()
     log_event("stopped", status="stopped")
 

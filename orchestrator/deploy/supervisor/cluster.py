@@ -37,6 +37,7 @@ from raytx.orchestrator.deploy.code_copy import (
 )
 from raytx.orchestrator.deploy.launch import Supervision, checked_app, new_record
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.open_votes import finish_votes
 from raytx.orchestrator.deploy.record import actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import (
     Launcher,
@@ -343,6 +344,7 @@ class _Supervisor:
 
     def _stop_if_asked(self, record: DeploymentRecord) -> None:
         if self._lease.request == STOP:
+            finish_votes(self._place, record)
             self._stop(record)
             self._exit(_DONE)
 

@@ -668,7 +668,7 @@ def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> st
     of the `store_nodes`.
     """
     try:
-        services = load_app(app_path).services if app_path else ()
+        app = load_app(app_path) if app_path else None
     except RaytxError as error:
         # The exception came from the app's own code.
         if error.__cause__ is not None:
@@ -691,8 +691,10 @@ def problem_of_this_node(data: str, app_path: str, store_nodes: list[str]) -> st
             "`ray start`"
         )
     try:
-        for service in services:
+        for service in app.services if app else ():
             service.check_settings()
+        for database in app.databases.values() if app else ():
+            database.connection_options()
     except RaytxError as error:
         return f"lacks a setting in the environment of its `ray start` ({error.message})"
     return ""

@@ -1,0 +1,35 @@
+"""Finds the prepared transactions that a stopped deployment has left in its services' databases."""
+
+from raytx.orchestrator.admin.deployed import deployed_app
+from raytx.orchestrator.deploy.open_votes import OpenVote, noted_votes
+from raytx.orchestrator.deploy.own_databases import OwnDatabases, deployed_databases
+from raytx.orchestrator.storage.place import Place
+
+
+def locked_rows(place: Place) -> list[str]:
+    """Describe each vote, and each database that may have votes but cannot be asked."""
+    if not (deployed := deployed_databases(place)):
+        return []
+    noted = noted_votes(place)
+    if not (doubted := [name for name in deployed if noted.get(name) != []]):
+        return []
+    found, problems = {}, {}
+    if (app := deployed_app(place)) is not None:
+        with OwnDatabases(place, app) as databases:
+            found, problems = open_votes(databases), databases.problems
+    unknown = (
+        f"{deployed[name]} may have prepared transactions, but "
+        + problems.get(name, "the app cannot be imported here")
+        for name in doubted
+        if name not in found
+    )
+    return [*(one.describe() for votes in found.values() for one in votes), *unknown]
+
+
+def open_votes(databases: OwnDatabases) -> dict[str, list[OpenVote]]:
+    """Return each service's votes, the oldest first."""
+    found = databases.ask(lambda database: (database.name, database.votes()))
+    return {
+        service: [OpenVote(service, address, one.transaction, votes[one]) for one in votes]
+        for service, (address, votes) in found.items()
+    }

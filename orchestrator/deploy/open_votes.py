@@ -1,0 +1,100 @@
+"""Finishes the votes in the services' own databases before a stop, and notes those that remain.
+
+A vote is a prepared transaction, which keeps its rows locked for every program.
+"""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from raytx.orchestrator.deploy.gateway_client import ask
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.rpc.gateway import ForwardedCall
+from raytx.orchestrator.rpc.transport import service_actor, shard_actor
+from raytx.orchestrator.shard.waiting_submits import Freeze
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.telemetry.event_log import log_event
+
+# A shard waits for its votes for most of a second in each round.
+ROUNDS_MAX: Final = 8
+ANSWER_S_MAX: Final = 3.0
+_FREEZE: Final = msgspec.msgpack.encode(Freeze(60_000, None, delays_seals=True))
+_NOTE: Final = "votes.json"
+
+
+class OpenVote(NamedTuple):
+    service: str
+    database: str
+    transaction: str
+    age_ms: int
+
+    def describe(self) -> str:
+        return (
+            f"transaction {self.transaction} has been prepared for {self.age_ms // 1_000:,} s in "
+            f"{self.database} (service {self.service}), and keeps its rows locked"
+        )
+
+
+def finish_votes(place: Place, record: DeploymentRecord) -> None:
+    """Stop a serving deployment from sealing, wait for its votes, and log those that remain."""
+    if not (record.definitions and (databases := record.definitions.databases)):
+        return
+    is_quiet, reports = _stop_sealing(record), live_reports(record)
+    _call(record, map(service_actor, reports), "save_mark", b"")
+    votes = votes_in(reports)
+    known = [name for name in reports if is_quiet and not reports[name]["problem"]]
+    left = [one.describe() for one in votes]
+    left += [
+        f"{at} may have prepared transactions" for n, at in databases.items() if n not in known
+    ]
+    for text in left:
+        message = f"{text}: start the deployment again, or run `raytx settle`"
+        log_event("votes_left", level="ERROR", message=message)
+    note_votes(place, {name: [v.transaction for v in votes if v.service == name] for name in known})
+
+
+def live_reports(record: DeploymentRecord) -> dict[str, Mapping[str, Any]]:
+    (answer,) = ask(record.gateway, [("statuses", int(ANSWER_S_MAX * 1_000))], 2 * ANSWER_S_MAX)
+    return database_reports(msgspec.msgpack.decode(answer) if answer else ())
+
+
+def database_reports(statuses: Iterable[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """Return what each serving `DatabaseService` says about its database."""
+    return {one["role"]: one["database"] for one in statuses if one.get("database")}
+
+
+def votes_in(reports: Mapping[str, Mapping[str, Any]]) -> list[OpenVote]:
+    return [
+        OpenVote(service, report["name"], vote["transaction"], vote["age_ms"])
+        for service, report in reports.items()
+        for vote in report["votes"]
+    ]
+
+
+def note_votes(place: Place, transactions: Mapping[str, list[str]]) -> None:
+    """Record which votes the last run has left, for the services at which that is certain."""
+    with suppress(RaytxError):
+        if record := place.record():
+            place.write_note(_NOTE, {"run": record.run, "services": transactions})
+
+
+def noted_votes(place: Place) -> dict[str, list[str]]:
+    note, record = place.read_note(_NOTE), place.record()
+    return note["services"] if note and record and note["run"] == record.run else {}
+
+
+def _stop_sealing(record: DeploymentRecord) -> bool:
+    for _ in range(ROUNDS_MAX):
+        answers = _call(record, map(shard_actor, range(record.shards)), "freeze", _FREEZE)
+        if None in answers or not any(answers):
+            return None not in answers
+    return False
+
+
+def _call(
+    record: DeploymentRecord, actors: Iterable[str], method: str, payload: bytes
+) -> list[bytes | None]:
+    calls = (msgspec.msgpack.encode(ForwardedCall(one, method, payload)) for one in actors)
+    return ask(record.gateway, [("call", one) for one in calls], ANSWER_S_MAX)

@@ -1,0 +1,79 @@
+"""`raytx settle`: finish the prepared transactions in the services' own databases."""
+
+from collections.abc import Iterator
+from typing import Annotated
+
+import msgspec
+import typer
+from rich.text import Text
+
+from raytx.cli.operate import DryRun
+from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option
+from raytx.cli.output import EXIT_BAD, complete_commands, print_result
+from raytx.orchestrator.admin import settle as settling
+from raytx.orchestrator.admin.deployed import existing, import_app
+from raytx.orchestrator.admin.number_text import format_duration
+from raytx.orchestrator.admin.settle import Fate, Settlement
+from raytx.orchestrator.errors import invalid_input
+
+_DONE = {Fate.COMMIT: "committed", Fate.ROLL_BACK: "rolled back"}
+_IN_DOUBT = (
+    "A transaction in doubt keeps its rows locked. Find out whether its caller or a provider saw "
+    "it commit, and run `raytx settle --commit ID` or `raytx settle --roll-back ID`."
+)
+
+
+def settle(
+    *,
+    data: Data = DATA_DEFAULT,
+    app: AppPath = None,
+    commit: Annotated[
+        list[str] | None, option("ID", "Commit a transaction that is in doubt; repeatable.")
+    ] = None,
+    roll_back: Annotated[
+        list[str] | None, option("ID", "Roll back a transaction that is in doubt; repeatable.")
+    ] = None,
+    accept_loss: Annotated[
+        str | None, option("SERVICE", "Use this service's database although commits were lost.")
+    ] = None,
+    dry_run: DryRun = False,
+    as_json: Json = False,
+) -> None:
+    """Finish the prepared transactions of each DatabaseService, and so free their rows.
+
+    Each one is committed or rolled back as the log says. If the deployment is stopped, its
+    undecided flows with prepared transactions are aborted first. The command exits 1 if a
+    transaction stays in doubt after a restore, or a database is unavailable or has lost commits.
+
+    Example: raytx settle --data orders
+    """
+    commit, roll_back = commit or [], roll_back or []
+    if both := set(commit) & set(roll_back):
+        raise invalid_input(f"--commit and --roll-back both name {min(both)}: choose one")
+    if accept_loss is not None and (dry_run or commit or roll_back):
+        raise invalid_input("--accept-loss: give it without --dry-run, --commit and --roll-back")
+    place = existing(data)
+    deployed, lines = import_app(place, app_path(place, app, "")), []
+    if accept_loss is not None:
+        settling.accept_loss(place, deployed, accept_loss)
+        lines.append(f"accepted the database of {accept_loss} as it is now")
+    chosen = dict.fromkeys(commit, Fate.COMMIT) | dict.fromkeys(roll_back, Fate.ROLL_BACK)
+    found = settling.settle(place, deployed, chosen, dry_run=dry_run)
+    is_ok = not found.problems and all(one.fate is not Fate.IN_DOUBT for one in found.votes)
+    text = Text(complete_commands("\n".join([*lines, *_lines(found)])))
+    print_result({"ok": is_ok, **msgspec.to_builtins(found)}, text, as_json=as_json)
+    raise typer.Exit(0 if is_ok else EXIT_BAD)
+
+
+def _lines(found: Settlement) -> Iterator[str]:
+    for one in found.votes:
+        what = f"would {one.fate}" if one.fate in _DONE else one.fate
+        yield (
+            f"{_DONE[one.fate] if one.is_finished else what}: {one.transaction} in {one.database} "
+            f"({one.service}), prepared {format_duration(one.age_ms)} ago: {one.reason}"
+        )
+    yield from (f"not settled: {problem}" for problem in found.problems.values())
+    if any(one.fate is Fate.IN_DOUBT for one in found.votes):
+        yield _IN_DOUBT
+    if not (found.votes or found.problems):
+        yield "no prepared transactions"

@@ -1,0 +1,49 @@
+"""Checks the database of each deployed `DatabaseService`."""
+
+from collections.abc import Iterator
+
+from raytx.doctor import Diagnosis, Health
+from raytx.orchestrator.admin.deployed import deployed_app
+from raytx.orchestrator.admin.locked_rows import open_votes
+from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.deploy.own_databases import OwnDatabases, deployed_databases
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
+
+_MANUAL = "see docs/how-to/operate-databases.md"
+
+
+def examine_own_databases(place: Place) -> list[Diagnosis]:
+    try:
+        if not deployed_databases(place):
+            return []
+    except RaytxError:
+        # Another check reports an unreadable data location.
+        return []
+    if (app := deployed_app(place)) is None:
+        do = "run `raytx settle --dry-run --app MODULE:NAME`"
+        return [Diagnosis("own databases", Health.WARN, "the app cannot be imported here", do)]
+    with OwnDatabases(place, app) as databases:
+        return list(_examine(app, databases))
+
+
+def _examine(app: App, databases: OwnDatabases) -> Iterator[Diagnosis]:
+    votes, lost = open_votes(databases), databases.ask(lambda database: database.has_lost())
+    for name in list(databases.reached):
+        with databases.trying(name):
+            app.databases[name].check_database()
+    for name, problem in databases.problems.items():
+        yield Diagnosis(f"database {name}", Health.BAD, problem, _MANUAL)
+    for name, database in databases.reached.items():
+        check, count = f"database {name}", plural(len(votes[name]), "prepared transaction")
+        old = [one for one in votes[name] if one.age_ms >= VOTE_AGE_MS_MAX]
+        if old:
+            yield Diagnosis(
+                check, Health.BAD, f"{count}; {old[0].describe()}", "run `raytx settle`"
+            )
+        if lost[name]:
+            yield Diagnosis(check, Health.BAD, f"{database.name} has lost commits", _MANUAL)
+        if not (old or lost[name]):
+            yield Diagnosis(check, Health.OK, f"{database.name}: {count}")

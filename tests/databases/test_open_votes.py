@@ -1,0 +1,98 @@
+"""Stops and deploys leave no vote behind, and every view names the votes that remain."""
+
+import psycopg
+import pytest
+
+from databases.banks import PATIENCE_S, new_database, transfer
+from databases.incidents import purchase
+from postgres.owners import until
+from raytx import App, DefiniteError, connect
+from raytx.doctor.own_databases import examine_own_databases
+from raytx.orchestrator.admin.waits import lock_waiters
+from raytx.orchestrator.deploy.open_votes import finish_votes
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    monkeypatch.setattr("raytx.orchestrator.deploy.in_process.host.FINISH_S_MAX", 0)
+    for module in ("orchestrator.admin.health", "doctor.own_databases", "actors.runtime.metrics"):
+        monkeypatch.setattr(f"raytx.{module}.VOTE_AGE_MS_MAX", 0)
+
+
+def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient):
+    handles = [rig.submit(transfer, 1, number % 10, key=str(number)) for number in range(40)]
+    handles[0].outcome(PATIENCE_S)
+    for handle in handles:
+        rig.client.abandon(handle)
+    rig.stop()
+    assert rig.prepared() == [0, 0]
+    assert "locked" not in ops.command("down")
+    assert all(rig.run(transfer, 1, n % 10, key=str(n)).committed for n in range(40))
+    assert (rig.balances(), ops.violations()) == ([96, 104], [])
+
+
+def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
+    returned = []
+    rig.east.lock_timeout_ms = rig.east.statement_timeout_ms = 50_000
+
+    async def late(tx):
+        returned.append(await transfer(tx, 1))
+
+    with psycopg.connect(rig.urls[0]) as other:
+        other.execute("SELECT FROM accounts FOR UPDATE")
+        handle = rig.submit(late, key="order")
+        until(lambda: lock_waiters(rig.client.deployment.statuses()))
+        for view in (["status"], ["show", "order"]):
+            wait = "for a row or table at east, held by another program"
+            assert wait in ops.command(*view, as_json=False)
+        page = ops.console("/waiting")
+        assert ("another program" in page, "/transactions/another" in page) == (True, False)
+        finish_votes(ops.place, ops.place.record())
+    until(lambda: returned)
+    rig.client.abandon(handle)
+    rig.stop()
+    assert (rig.prepared(), ops.stored().decided) == ([0, 0], None)
+    assert rig.run(late, key="order").committed
+
+
+def test_an_old_vote_is_named_everywhere(rig, ops, impatient, caplog, monkeypatch):
+    monkeypatch.setattr("raytx.orchestrator.deploy.open_votes.ROUNDS_MAX", 1)
+    with ops.stalled("west") as transaction:
+        status = ops.command("status")
+        assert (status["healthy"], status["databases"]["west"]["prepared"]) == (False, 1)
+        texts = [str(status["advice"]), ops.command("metrics", "--prometheus", as_json=False)]
+        texts.append(ops.console("/"))
+        rig.stop()
+    texts += [caplog.text, str(examine_own_databases(ops.place))]
+    texts += [
+        ops.command("status", exit_code=3, as_json=False),
+        str(ops.command("down", exit_code=1)),
+    ]
+    for text in texts:
+        assert transaction in text
+        assert status["databases"]["west"]["name"] in text
+
+
+def test_a_service_with_votes_may_move_only_together_with_its_database(rig, ops):
+    async def charge_last(tx):
+        await transfer(tx, 10)
+        await tx.step("cards.charge", "card")
+
+    with ops.stalled(function=charge_last):
+        ops.kill()
+    with pytest.raises(DefiniteError, match="service 'west' was removed"):
+        connect(rig.data, app=App([rig.east], []), in_process=True)
+    rig.west.url = new_database(rig.server)
+    with pytest.raises(DefiniteError, match=r"service 'west' now uses .* may still be prepared"):
+        assert rig.client
+    rig.west.url = f"{rig.urls[1]}/."
+    assert rig.run(charge_last, key="order").committed
+    assert (rig.balances(), rig.prepared()) == ([90, 110], [0, 0])
+
+
+def test_a_settled_service_may_get_another_database(rig, ops):
+    with ops.stalled():
+        ops.kill()
+    ops.command("settle")
+    rig.west.url = new_database(rig.server)
+    assert rig.run(purchase).value == [110, 90]

@@ -1,0 +1,101 @@
+"""The password in a database's URL reaches no output and no file of a deployment."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from databases.banks import PATIENCE_S, new_database, sql
+from databases.incidents import purchase
+from raytx import DefiniteError
+from raytx.orchestrator.deploy.own_databases import password_warnings
+
+CANARY = "canary-5f1c9e"
+APP = """
+from pydantic import BaseModel
+from raytx import App, DatabaseService, Flow
+
+class Order(BaseModel):
+    amount: int
+
+class Till(DatabaseService):
+    name = "till"
+
+    def transact_add(self, db, order: Order) -> int:
+        return db.execute("UPDATE accounts SET balance = balance + %s", [order.amount]).rowcount
+
+async def pay(tx, order):
+    return await tx.step(till.transact_add, order)
+
+till = Till()
+app = App([till], [Flow(name="pay", input=Order, run=pay, services=[till])])
+"""
+
+
+def leaks(*folders):
+    files = [one for folder in folders for one in folder.rglob("*") if one.is_file()]
+    assert files
+    return [one for one in files if CANARY.encode() in one.read_bytes()]
+
+
+@pytest.mark.slow
+def test_a_url_in_the_environment_reaches_the_ray_actors_and_nothing_else(server, tmp_path):
+    url = new_database(server).replace("@", f":{CANARY}@")
+
+    def raytx(*arguments):
+        done = subprocess.run(
+            [Path(sys.executable).with_name("raytx"), *arguments, "--data", "data"],
+            cwd=tmp_path,
+            env=os.environ | {"RAYTX_TILL_URL": url},
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+            check=False,
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        assert CANARY not in done.stdout + done.stderr
+
+    (tmp_path / "till.py").write_text(APP)
+    (tmp_path / "order.json").write_text('{"amount": 1}')
+    try:
+        raytx("up", "--app", "till:app", "--no-dashboard")
+        raytx("submit", "order.json", "--saga", "pay")
+        (tmp_path / "till.py").write_text(APP.replace("+ %s", "+ 10 * %s"))
+        raytx("reload")
+        (tmp_path / "order.json").write_text('{"amount": 2}')
+        raytx("submit", "order.json", "--saga", "pay")
+        raytx("status", "--json")
+        raytx("backup", "backup")
+    finally:
+        raytx("down")
+    assert '"till": []' in (tmp_path / "data" / "votes.json").read_text()
+    raytx("audit")
+    assert (sql(url, "SELECT max(balance) FROM accounts"), leaks(tmp_path)) == (121, [])
+
+
+def test_no_error_has_the_password(rig, ops, tmp_path, caplog):
+    rig.east.url = rig.urls[0].replace("@", f":{CANARY}@")
+    rig.run(purchase)
+    rig.stop()
+    texts = []
+    for url in (f"postgresql://a:{CANARY}@[", f"password={CANARY} x", f"mysql://a:{CANARY}@/b"):
+        rig.east.url = url
+        with pytest.raises(DefiniteError) as raised:
+            assert rig.client
+        texts += [raised.value, ops.command("settle", exit_code=1)]
+    rig.east.url, rig.deadline_ms = f"postgresql://a:{CANARY}@/b?host=/nonexistent", 1_000
+    texts += [rig.submit(purchase).outcome(PATIENCE_S), ops.command("status"), ops.console("/")]
+    texts += [ops.command("audit", "--app", "any:app", exit_code=3, as_json=False), ops.back_up()]
+    ops.kill()
+    assert "/nonexistent" in str(texts)
+    assert (CANARY in f"{texts}{caplog.text}", leaks(tmp_path)) == (False, [])
+
+
+def test_a_password_in_the_copied_code_gets_a_warning(rig):
+    rig.east.url = f"postgresql://a:{CANARY}@/b"
+    files = {"a.py": rig.east.url.encode(), "b.py": b'"PASSWORD": "%s"' % CANARY.encode(), "c": b""}
+    warnings = password_warnings(rig.app, files)
+    assert [one.split()[0] for one in warnings] == ["a.py", "b.py"]
+    assert CANARY not in str(warnings)

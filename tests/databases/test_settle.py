@@ -1,0 +1,114 @@
+"""`raytx settle` frees every row, and the next start agrees with what it did."""
+
+import psycopg
+import pytest
+
+from databases.banks import PATIENCE_S, new_database, sql, transfer
+from databases.incidents import NOWHERE, purchase
+from postgres.owners import until
+
+
+def fates(result):
+    return [(one["service"], one["fate"], one["is_finished"]) for one in result["votes"]]
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_an_undecided_flow_is_aborted_everywhere(rig, ops, postgres_url, is_shared):
+    rig.data = postgres_url if is_shared else rig.data
+    with ops.stalled():
+        assert fates(ops.command("settle"))[0] == ("east", "running", False)
+        ops.kill()
+    assert "would roll back" in ops.command("settle", "--dry-run", as_json=False)
+    assert (rig.prepared(), ops.stored().decided) == ([1, 1], None)
+    ops.command("settle")
+    assert (rig.prepared(), rig.balances()) == ([0, 0], [100, 100])
+    assert "raytx settle" in rig.run(purchase, key="order").message
+    assert rig.cards.calls == ["prepare card", "rollback card"]
+    assert rig.run(purchase).results["earn"] == 5
+    assert ops.violations() == []
+
+
+def test_an_unavailable_or_wrong_database_keeps_no_other_one_locked(rig, ops):
+    with ops.stalled("east", "west"):
+        ops.kill()
+    for url in (NOWHERE, new_database(rig.server)):
+        rig.east.url = url
+        assert list(ops.command("settle", exit_code=1)["problems"]) == ["east"]
+        assert rig.prepared() == [1, 0]
+    rig.east.url = rig.urls[0]
+    assert fates(ops.command("settle")) == [("east", "commit", True)]
+    assert (rig.run(purchase, key="order").value, rig.balances()) == ([110, 90], [90, 110])
+    assert ops.violations() == []
+
+
+def test_the_sessions_of_a_frozen_process_are_ended(rig, ops):
+    rig.run(purchase)
+    rig.stop()
+    name = f"raytx:{sql(rig.urls[0], 'SELECT store FROM raytx_receipts')}:1f"
+    with psycopg.connect(rig.urls[0], application_name=name) as frozen:
+        frozen.execute("UPDATE accounts SET balance = 0")
+        ops.command("settle")
+        with pytest.raises(psycopg.OperationalError):
+            frozen.commit()
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+def test_a_receipt_proves_the_commit_that_the_log_has_lost(rig, ops, is_declared):
+    transaction = ops.lose_decision("west")
+    if not is_declared:
+        (rig.data / "backup.json").unlink()
+    refusal = ops.command("settle", "--roll-back", transaction, exit_code=2, as_json=False)
+    assert "another database has committed it" in refusal
+    assert fates(ops.command("settle")) == [("west", "commit", True)]
+    assert ops.await_parking().code == "E_FAILOVER"
+    ops.operator.retry(["order"], who="me")
+    assert (rig.run(purchase, key="order").value, rig.balances()) == ([110, 90], [90, 110])
+
+
+def test_a_lost_decision_without_a_receipt_needs_a_choice(rig, ops):
+    transaction = ops.lose_decision("east", "west")
+    assert "may have lost its decision" in ops.command("settle", exit_code=1, as_json=False)
+    ops.await_parking()
+    ops.command("settle", "--commit", transaction)
+    assert rig.balances() == [90, 110]
+    assert ops.operator.cancel(["order"], who="me")[0].code == "E_TOO_LATE"
+
+
+def test_an_unknown_vote_can_be_rolled_back_while_the_deployment_runs(rig, ops):
+    assert rig.client
+    ops.back_up()
+    with ops.stalled("east", "west") as transaction:
+        ops.restore()
+    assert rig.client
+    assert "the log does not know it" in ops.command("settle", exit_code=1, as_json=False)
+    ops.command("settle", "--roll-back", transaction)
+    assert (rig.run(transfer, 1).value, ops.violations()) == ([101, 99], [])
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_a_restored_database_serves_again_once_its_loss_is_accepted(rig, ops, is_running):
+    rig.run(purchase)
+    rig.stop()
+    sql(rig.urls[0], "DELETE FROM raytx_receipts; UPDATE accounts SET balance = 100")
+    if is_running:
+        assert rig.client
+        assert not ops.command("status")["healthy"]
+    assert ops.violations() == ["atomicity"]
+    assert "--accept-loss east" in ops.command("settle", exit_code=1, as_json=False)
+    ops.command("settle", "--accept-loss", "cards", exit_code=2, as_json=False)
+    ops.command("settle", "--accept-loss", "east")
+    assert (rig.run(transfer, 1).value, ops.violations()) == ([111, 99], [])
+    sql(rig.urls[0], "DELETE FROM raytx_receipts WHERE execution > 0")
+    assert ops.violations() == ["atomicity"]
+
+
+def test_a_vote_that_was_rolled_back_by_hand_parks_its_seal_until_it_is_resolved(rig, ops):
+    with ops.stalled("west"):
+        ops.kill()
+    ops.roll_back_by_hand(rig.urls[1])
+    assert (ops.await_parking().step, ops.violations()) == ("(seal west)", ["atomicity"])
+    assert "ROLLBACK PREPARED" in ops.command("show", "order", as_json=False)
+    ops.command("resolve", "order", "(seal west)", "--reason", "entered by hand")
+    until(lambda: ops.stored().ended_ms)
+    assert rig.submit(purchase, key="order").outcome(PATIENCE_S).committed
+    assert ops.violations() == []
