@@ -141,13 +141,20 @@ class Parking:
         A step with its own attempt limit is allowed to reach that limit, since a flow may have a
         fallback.
         """
-        if progress.error_code != ErrorCode.SERVICE_ERROR or not may_be_parked_by(txn, progress):
+        if progress.error_code != ErrorCode.SERVICE_ERROR:
+            return False
+        may_park = txn.parks_on_fault or txn.decision_may_be_lost
+        if not (may_park and txn.driver.depends_on(txn, progress)):
             return False
         # If the same step fails again during a retry, park at once to release the locks.
         is_again = txn.fault is not None and progress.step.name in txn.fault.attempts
         if progress.has_own_limit or progress.failures < (1 if is_again else FAULT_ATTEMPTS):
             return False
-        self.park_for_service(txn, progress, progress.error_message)
+        if txn.decision_may_be_lost:
+            failure = f"step {progress.step.name!r} keeps failing: {progress.error_message}"
+            self.park_lost_decision(txn, f"; the retry did not commit, because {failure}")
+        else:
+            self.park_for_service(txn, progress, progress.error_message)
         return True
 
     def unpark(self, txn: Transaction) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raytx.orchestrator.core.effects import Effects, ReplyTo
+from raytx.orchestrator.core.parking import FAULT_ATTEMPTS
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import ActKind, ActRequest, Status
 from raytx.orchestrator.wire.records import Decision, Parked
@@ -114,3 +115,13 @@ def test_a_cancelled_transaction_stays_parked_while_its_saga_is_not_deployed() -
     # watermark.
     cancelled = act(recovered(version=2), ActKind.CANCEL)
     assert codes(cancelled) == [UNPARKED, ("Parked", "E_UNKNOWN_SAGA"), ("Decided", "E_CANCELLED")]
+
+
+def test_a_retry_whose_handler_keeps_raising_is_parked_again_before_its_deadline() -> None:
+    bench = recovered()
+    effects = act(bench, ActKind.RETRY)
+    for _ in range(FAULT_ATTEMPTS):
+        while not commands(effects):
+            effects = bench.tick(bench.core.next_due_ms - bench.now_ms)
+        effects = bench.reply(commands(effects)[0], Status.ERROR, code="E_SERVICE_ERROR")
+    assert codes(effects) == [PARKED]
