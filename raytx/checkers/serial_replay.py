@@ -264,7 +264,8 @@ class _Replay:
             self._hold(logged)
             self.found.counts["parts"] += 1
             return
-        if decided.decision is Decision.COMMIT:
+        # A resolved COMMIT stands only for what the services' own databases had committed.
+        if decided.decision is Decision.COMMIT and not decided.is_resolved:
             self._commit(logged)
             return
         self._end_hold(transaction, [])

@@ -13,18 +13,21 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.storage.system import processor_count
-from raytx.testing import tell
+from raytx.testing import Simulator, tell
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
-from simulation.generated import app, is_focused, plan_of, simulator
+from simulation import generated, generated_sql
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
 ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 8
+# These schedules also have services with databases of their own.
+SQL_EVERY = 4
 
 
-def report(run: Run, *, on_disk: bool = False) -> str:
+def report(run: Run, *, on_disk: bool = False, has_sql: bool = False) -> str:
     command = replay_command(run)
-    run = simulator(on_disk=on_disk).shrink(run)
+    run = _simulator(on_disk=on_disk, has_sql=has_sql).shrink(run)
+    plan_of = (generated_sql if has_sql else generated).plan_of
     inputs = {(one.key, one.saga, decode_plain(one.input)["number"]) for one in run.submits}
     plans = [f"{key}, {saga}: {plan_of(saga, number)}" for key, saga, number in sorted(inputs)]
     faults = f"seed {run.seed}: {run.options}\nwith the faults {run.fired}"
@@ -37,17 +40,25 @@ def replay_command(run: Run) -> str:
 
 
 def _is_on_disk(seed: int) -> bool:
-    if is_focused(seed):
+    if generated.is_focused(seed):
         return seed % FOCUSED_ON_DISK_EVERY == 0
     return seed % ON_DISK_EVERY == ON_DISK_EVERY - 1
 
 
+def _kind_of(seed: int) -> dict[str, bool]:
+    return {"on_disk": _is_on_disk(seed), "has_sql": seed % SQL_EVERY == 2}
+
+
+def _simulator(*, on_disk: bool, has_sql: bool) -> Simulator:
+    return generated_sql.simulator() if has_sql else generated.simulator(on_disk=on_disk)
+
+
 def run_case(seed: int, variation: str = "") -> Run:
-    return simulator(on_disk=_is_on_disk(seed)).vary(seed, variation)
+    return _simulator(**_kind_of(seed)).vary(seed, variation)
 
 
 def new_search(first: Case) -> Search:
-    return Search(partial(run_cases, run_case), first, app.by_service)
+    return Search(partial(run_cases, run_case), first, generated_sql.app.by_service)
 
 
 def hunt(
@@ -79,7 +90,7 @@ def hunt(
         flush=True,
     )
     for run in search.findings.values() if shrink else ():
-        print(f"\n{report(run, on_disk=_is_on_disk(run.seed))}", flush=True)
+        print(f"\n{report(run, **_kind_of(run.seed))}", flush=True)
     sys.exit(1 if told else 0)
 
 

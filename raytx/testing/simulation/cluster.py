@@ -12,6 +12,7 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.records import Decided, Parked
 from raytx.testing.contract.flows import await_advice
 from raytx.testing.simulation.client import SimulatedClient
+from raytx.testing.simulation.databases.service import SimulatedDatabaseService
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.log import SimulatedLog
 from raytx.testing.simulation.process import Network, SimulatedProcess
@@ -159,6 +160,8 @@ class SimulatedCluster(Network):
             return SimulatedClient(self, role, number)
         if role.startswith("shard-"):
             return SimulatedShard(self, role, number)
+        if role in self.databases:
+            return SimulatedDatabaseService(self, role, number)
         return SimulatedService(self, role, number)
 
 

@@ -104,6 +104,12 @@ class Options:
         restore_after_ms: the time between the loss of all data and a start from a backup; 0 takes
             no backup. Schedules on PostgreSQL take none either.
         outage_ms: for how long from the start every step after a decision answers `NotYet`.
+        connections_max: replaces that attribute of each `DatabaseService`, unless it is 0.
+        database_faults: how often such a service's database crashes, ends its sessions, or has rows
+            locked by another program. Further such faults follow votes.
+        database_errors: the probability that a job in such a database is slow, or that its
+            connection breaks. A PREPARE may then still run later.
+        database_restores: how often such a database may go back to an earlier state.
     """
 
     shards: int = 1
@@ -173,6 +179,10 @@ class Options:
     bad_migration: str = ""
     restore_after_ms: int = 0
     outage_ms: int = 0
+    connections_max: int = 0
+    database_faults: int = 0
+    database_errors: float = 0.0
+    database_restores: int = 0
 
     def __str__(self) -> str:
         base = asdict(Options())

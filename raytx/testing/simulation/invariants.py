@@ -165,7 +165,20 @@ def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -
         if stored is None:
             yield Guarantee.ATOMIC, f"{txn} was forgotten before its end"
         else:
-            yield from _judge(cluster, stored, list(found.values()), purged=False)
+            rows = _unwritten_rollbacks(stored) | found
+            yield from _judge(cluster, stored, list(rows.values()), purged=False)
+
+
+def _unwritten_rollbacks(stored: StoredTransaction) -> dict[tuple[str, str], Found]:
+    """An inquiry can roll back an expired sleeper's hold, for which a service writes no rows."""
+    parts = stored.flow.parts if stored.flow and stored.state is TransactionState.ABORTED else ()
+    txn, held = stored.begun.transaction, (one.step for part in parts for one in part.steps)
+    return {
+        (one.service, one.name): Found(
+            one.service, StepState(txn, one.name, one.operation, "ROLLED_BACK")
+        )
+        for one in held
+    }
 
 
 def _isolation_and_waits(
@@ -296,7 +309,14 @@ def _results(
         steps = [
             one for one in chain(staged, held, last) if one.name in (entry.decided.commits or ())
         ]
-    for step in steps:
+        logged = {one.step: one.result for one in entry.decided.flow.answers}
+        for name in (one.name for one in steps if one.service in cluster.databases):
+            if results.get(name) != decode_plain(logged[name]):
+                yield (
+                    Guarantee.KEPT,
+                    f"{answer.key} got another result of {name!r} than the log has",
+                )
+    for step in (one for one in steps if one.service not in cluster.databases):
         if step.name not in results and (entry.begun.transaction, step.name) in cluster.parked:
             # A caller does not wait for a parked step.
             continue

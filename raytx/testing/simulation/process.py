@@ -34,6 +34,7 @@ from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import AppendResult, Record
 from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
+from raytx.testing.simulation.databases.server import Server
 from raytx.testing.simulation.event_loop import SimulatedLoop
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.footprints import Footprint
@@ -121,6 +122,9 @@ class Network(World):
         # The keys that each transaction has used, by service and number of migrations.
         self.footprints: dict[tuple[str, int], dict[str, Footprint]] = {}
         self.stores = initial.stores(self)
+        self.databases = {
+            name: Server(name, partial(self.after, 0, None)) for name in self.app.databases
+        }
         # Each event has a time, a sequence number, a process, and an action or a message.
         self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
         self._numbers: dict[str, int] = {}
@@ -193,6 +197,7 @@ class Network(World):
         else:
             process.dying(when)
         process.alive = False
+        process.died()
         self.processes.pop(process.name, None)
         for call in process.received:
             call.caller.fail_after(1, call)
@@ -413,6 +418,9 @@ class Network(World):
         # Only a journal still has the rows that were purged.
         if self.stores.log_journal is not None:
             steps = decided.commits or [one.partition("@")[0] for one in decided.outline.split()]
+            # SQL steps have no ledger. Their acknowledgements are checked when they are sent.
+            locking = decided.flow.locking if decided.flow else ()
+            states |= {one.name: "COMMITTED" for one in locking if one.service in self.databases}
             wrong |= {
                 step: states.get(step, "") for step in steps if states.get(step) != "COMMITTED"
             }
@@ -548,6 +556,9 @@ class SimulatedProcess(Process):
 
     def dying(self, when: str) -> None:
         """Observe this process's crash at a crash point. "" means a crash between two events."""
+
+    def died(self) -> None:
+        """Release what the operating system would release."""
 
     def arrived(self, request: NetworkMessage) -> None:
         """Observe a request before the actor gets it."""

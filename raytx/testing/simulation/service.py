@@ -58,6 +58,8 @@ _ASKING = ("owner", "inquire")
 class SimulatedService(SimulatedProcess, ServiceProcess):
     """One process of a service, which checks the commands it receives and the replies it sends."""
 
+    actor_class: type[ServiceActor] = ServiceActor
+
     def __init__(self, cluster: Network, role: str, number: int) -> None:
         super().__init__(cluster, role, number)
         # The transaction and step that wait for each running external call.
@@ -81,7 +83,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def boot(self) -> None:
         spec = ParticipantSpec(self.role, "", "", "", self.run, self.settings())
-        self.actor = ServiceActor(spec, None, self)
+        self.actor = self.actor_class(spec, None, self)
         server = self.actor._server  # noqa: SLF001
         server.put = partial(self._put, server.put)
 
@@ -338,7 +340,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def _follows(self, command: Command, decided: Decided | None) -> bool:
         """Return whether the durable decision allows a commit, rollback or perform."""
-        commits = decided is not None and decided.decision is Decision.COMMIT
+        # A resolved COMMIT stands only for what the services' own databases had committed.
+        commits = bool(decided and decided.decision is Decision.COMMIT and not decided.is_resolved)
         if command.kind is Kind.ROLLBACK and 0 < command.execution < ALL_EXECUTIONS:
             ended = self.cluster.ended.get(command.transaction)
             if ended is not None and not ended.resolved:
@@ -446,8 +449,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                     Guarantee.LIVE, f"a deadlock is not resolved: {' -> '.join(cycle)}"
                 )
             if reply.status is Status.VIOLATION:
-                what = f"{reply.kind.name} of {reply.transaction} {reply.step}"
-                cluster.violation(Guarantee.LEGAL, f"{self.role}: {what}: {reply.message}")
+                self._check_violation(reply)
             if reply.status is Status.ERROR:
                 self._note_error(reply)
             self._check_durability(reply)
@@ -455,6 +457,10 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         if cluster.faulty and cluster.rng.hits("loss", cluster.options.losses):
             after_ms = cluster.rng.pick("lost after", LOSS_AFTER_MS)
             cluster.after(after_ms, None, self._lose_writes)
+
+    def _check_violation(self, reply: Reply) -> None:
+        what = f"{reply.kind.name} of {reply.transaction} {reply.step}"
+        self.cluster.violation(Guarantee.LEGAL, f"{self.role}: {what}: {reply.message}")
 
     def _lose_writes(self) -> None:
         if self.cluster.faulty:

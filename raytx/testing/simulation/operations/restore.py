@@ -28,12 +28,14 @@ from raytx.orchestrator.wire.records import (
     Act,
     AppendResult,
     AppendStatus,
+    Begun,
     Record,
     Signalled,
     StoredTransaction,
 )
 from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
+from raytx.testing.simulation.databases.disasters import Moment, moments_from_now
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.operations.payments import Payments, ProviderRequest
 from raytx.testing.simulation.operations.releases import with_flaw
@@ -60,6 +62,8 @@ class _Backup(NamedTuple):
     requests: int
     history: dict[str, Any]
     records: list[StoredRecord]
+    # The services' own databases are not in the backup, and go on until the disaster.
+    moments: list[Moment]
 
 
 class BackupAndRestore:
@@ -82,14 +86,18 @@ class BackupAndRestore:
             return
         lost, count = self._lost, len(self._requests)
         early = lost.rng.between("disaster", backup.requests, count)
-        requests = self._requests[: lost.rng.pick("disaster", (early, count))]
-        disaster_ms = max([backup.wall_ms, *(one.wall_ms for one in requests)])
+        moment = lost.rng.pick("last vote", backup.moments)
+        count = moment.requests if lost.databases else lost.rng.pick("disaster", (early, count))
+        requests = self._requests[:count]
+        disaster_ms = max([moment.wall_ms, *(one.wall_ms for one in requests)])
         with self._restored(backup, disaster_ms + lost.options.restore_after_ms) as cluster:
             cluster.note(
                 "restore", f"of a backup that is {cluster.wall_ms - backup.wall_ms} ms old"
             )
+            moment.hand_to(cluster)
             _Reconciler(cluster, Payments(requests))
             _resend_events(lost, cluster)
+            _resubmit_committed(lost, cluster)
             run(cluster)
 
     def _stored(self, _records: Iterable[tuple[Record, AppendResult]]) -> None:
@@ -108,8 +116,9 @@ class BackupAndRestore:
         history = {name: getattr(cluster, name).copy() for name in _HISTORY}
         history |= {"outside": cluster.outside.copy(), "erasures": deepcopy(cluster.erasures)}
         state = InitialState(app, cluster.stores.save(), dict(cluster.decisions))
+        records, moments = cluster.stores.whole_log(), moments_from_now(cluster, self._requests)
         self._backup = _Backup(
-            state, cluster.wall_ms, len(self._requests), history, cluster.stores.whole_log()
+            state, cluster.wall_ms, len(self._requests), history, records, moments
         )
 
     def _note_request(self, kind: Kind, call: Call) -> None:
@@ -139,14 +148,21 @@ class BackupAndRestore:
 
 
 class _RestoredCluster(AimedCluster):
-    """A cluster whose only caller is the operator."""
+    """A cluster whose callers only repeat what the log has lost."""
 
     events_sent = 0
 
     @property
     def has_commands_under_way(self) -> bool:
-        # An event for a parked flow may wait until the operator has dealt with that flow.
-        return bool(self.client.waiting > self.events_sent - len(self.signals))
+        # An event or a submit may wait until the operator has dealt with its parked flow.
+        return bool(self.client.waiting > self.events_sent - len(self.signals) + self._submitting)
+
+    @property
+    def _submitting(self) -> int:
+        return len(self.submits) - len(self.answers)
+
+    def resubmit(self, begun: Begun) -> None:
+        self.client.submit(begun.saga, begun.key, begun.input, 0)
 
     def send_event(self, signal: Signal) -> None:
         self.events_sent += 1
@@ -162,7 +178,7 @@ class _RestoredCluster(AimedCluster):
 
     def has_requests_under_way(self) -> bool:
         """Keep the clock from skipping while a command of the operator may be sent again."""
-        return bool(self.client and self.client.waiting)
+        return bool(self.client and self.client.waiting > self._submitting)
 
 
 class _Reconciler:
@@ -230,7 +246,15 @@ class _Reconciler:
         return any(step.code == ErrorCode.FAILOVER for step in parked)
 
     def _is_served(self, work: DoubtfulWork) -> bool:
+        if not work.step and self._has_receipt(work.key):
+            return True
         return work.provider_key is not None and self._payments.has_served(work.provider_key)
+
+    def _has_receipt(self, key: str) -> bool:
+        servers = self._cluster.databases.values()
+        identities = {one.receipt.identity for server in servers for one in server.contents.commits}
+        stored = self._cluster.log.contents.by_key(key)
+        return stored is not None and stored.begun.receipt_identity in identities
 
     def _advice(self, work: DoubtfulWork) -> AdvisedCommand:
         if self._is_served(work):
@@ -269,6 +293,16 @@ def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
     cluster.on_stored.append(stored)
     for txn in cluster.stores.read_log().held():
         resend(txn)
+
+
+def _resubmit_committed(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
+    """Let callers repeat the orders that a service's database has, but the log has lost."""
+    known = cluster.stores.read_log().transactions.keys() | cluster.ended.keys()
+    servers = cluster.databases.values()
+    committed = {vote.transaction for server in servers for vote in server.ever_committed}
+    for txn in sorted(committed - known):
+        if (begun := lost.ended[txn].begun).origin is None:
+            cluster.plan(0, partial(cluster.resubmit, begun))
 
 
 def _request(cluster: SimulatedCluster, kind: Kind, call: Call) -> ProviderRequest:

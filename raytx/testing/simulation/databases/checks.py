@@ -1,0 +1,152 @@
+"""Compares what the databases have done with the log, without asking the services."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raytx.actors.runtime.databases.jobs import Vote
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.messages import BUILT_IN
+from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd, TransactionState
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.databases.server import Prepared, Server
+from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.situations import Situation
+
+Findings = Iterator[tuple[Guarantee, str]]
+# The name and result of each step.
+_Results = list[tuple[str, bytes]]
+
+
+class DatabaseChecks:
+    """Checks each vote when it is made and finished, and the committed rows at the end."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        cluster.final_checks.append(self._check_rows)
+        for server in cluster.databases.values():
+            server.observers.append(self._changed)
+
+    def _changed(self, server: Server, event: str, prepared: Prepared) -> None:
+        txn, execution = prepared.vote
+        self._cluster.note(f"database {event}", f"{server.name} {txn} {execution:x}")
+        check = {"prepare": self._prepared, "commit": self._committed}.get(event, self._rolled_back)
+        self._report(server, check(server, prepared))
+
+    def _prepared(self, _server: Server, prepared: Prepared) -> Findings:
+        self._cluster.reach(Situation.SEALED)
+        if not self._is_known(txn := prepared.vote.transaction):
+            yield Guarantee.DECIDED, f"prepares {txn}, whose Begun is not durable"
+
+    def _committed(self, server: Server, prepared: Prepared) -> Findings:
+        vote, cluster = prepared.vote, self._cluster
+        others = (one for one in cluster.databases.values() if one is not server)
+        if not (self._is_decided(vote) or any(vote in one.ever_committed for one in others)):
+            yield Guarantee.ATOMIC, f"commits {vote}, which the log has not decided to commit"
+        for earlier in _same_order(server, prepared) if prepared.steps else ():
+            other = earlier.vote.transaction
+            has_expired = began_ms_of(other) < cluster.stores.read_log().watermark_ms
+            if earlier.steps and (other == vote.transaction or not has_expired):
+                yield Guarantee.EXACTLY_ONCE, f"commits twice: {earlier.vote}, then {vote}"
+
+    def _rolled_back(self, _server: Server, prepared: Prepared) -> Findings:
+        vote, servers = prepared.vote, self._cluster.databases.values()
+        if self._is_decided(vote):
+            yield Guarantee.ATOMIC, f"rolls back the committed {vote}"
+        elif any(vote in one.ever_committed for one in servers):
+            yield Guarantee.ATOMIC, f"rolls back what another database has committed: {vote}"
+
+    def _is_known(self, transaction: str) -> bool:
+        cluster, log = self._cluster, self._cluster.served_log()
+        if transaction in cluster.decisions or (log and transaction in log.transactions):
+            return True
+        return transaction in cluster.stores.read_log().transactions
+
+    def _is_decided(self, vote: Vote) -> bool:
+        decided = self._cluster.decisions.get(vote.transaction)
+        return bool(
+            decided and (decided.decision, decided.execution) == (Decision.COMMIT, vote.execution)
+        )
+
+    def _check_rows(self) -> None:
+        records = (one.record for one in self._cluster.stores.whole_log())
+        decisions = [one for one in records if isinstance(one, Decided)]
+        for server in self._cluster.databases.values():
+            self._report(server, self._aborts_of_lost_orders(server))
+            self._report(server, differences_from_log(server, decisions))
+            self._report(server, differences_from_serial_order(server, decisions))
+
+    def _aborts_of_lost_orders(self, server: Server) -> Findings:
+        """Check the orders that have begun again under a new id, unless their key had expired."""
+        lost = {
+            one.receipt.identity: one for one in server.contents.commits if one.era < server.era
+        }
+        watermark_ms = self._cluster.stores.read_log().watermark_ms if lost else 0
+        for stored in self._cluster.ended.values():
+            first = lost.get(stored.begun.receipt_identity)
+            is_aborted = stored.state is TransactionState.ABORTED
+            if (
+                first
+                and is_aborted
+                and watermark_ms <= began_ms_of(first.vote.transaction) < stored.begun.began_ms
+            ):
+                yield Guarantee.KEPT, f"has committed {stored.begun.key}, whose repeat is ABORTED"
+
+    def _report(self, server: Server, findings: Findings) -> None:
+        for guarantee, text in findings:
+            self._cluster.violation(guarantee, f"the database of {server.name} {text}")
+
+
+def differences_from_log(server: Server, decisions: list[Decided]) -> Findings:
+    """Check that a database has exactly the steps that the log commits, with the logged results."""
+    commits = {one.vote.transaction: one for one in server.contents.commits}
+    for decided in decisions:
+        txn, commit = decided.transaction, commits.get(decided.transaction)
+        if decided.decision is Decision.ABORT:
+            if commit:
+                yield Guarantee.KEPT, f"has committed {txn}, which is ABORTED with {decided.code}"
+        # An operator who resolves a whole transaction enters its other effects by hand.
+        elif not decided.is_resolved and (
+            commit or Vote(txn, decided.execution) not in server.lost
+        ):
+            found, due = _results(server, commit), _logged_results(server.name, decided)
+            if sorted(found) != sorted(due):
+                yield Guarantee.ATOMIC, f"differs from the log: {txn} has {found} instead of {due}"
+
+
+def differences_from_serial_order(server: Server, decisions: list[Decided]) -> Findings:
+    """Check that each commit has found its locked rows as the log's earlier commits left them."""
+    order = {one.transaction: at for at, one in enumerate(decisions)}
+    rows: dict[str, int] = {}
+    commits = server.contents.commits
+    # The log has lost the order of an earlier era, whose commits precede all others.
+    places = [order[one.vote.transaction] if one.era == server.era else -1 for one in commits]
+    for _, commit in sorted(zip(places, commits, strict=True), key=lambda pair: pair[0]):
+        for savepoint in commit.savepoints:
+            if (due := {row: rows.get(row, 0) for row in savepoint.locked}) != savepoint.locked:
+                text = f"breaks the log's order: {commit.vote} read {savepoint.locked}, not {due}"
+                yield Guarantee.SERIALIZABLE, text
+            rows |= savepoint.writes
+
+
+def _results(server: Server, commit: Prepared | None) -> _Results:
+    """Return a commit's steps or, if it only replaced a receipt, those of the lost run."""
+    if commit is None:
+        return []
+    lost = (one for one in _same_order(server, commit) if one.era < commit.era)
+    repeated = (one.steps for one in lost if one.receipt.steps == commit.receipt.steps)
+    return [(command.step, result) for command, result in commit.steps or next(repeated, [])]
+
+
+def _logged_results(service: str, decided: Decided) -> _Results:
+    end = decided.flow or FlowEnd()
+    here = {
+        one.name for one in end.locking if one.service == service if one.operation not in BUILT_IN
+    }
+    kept = here.intersection(decided.commits or ())
+    return [(one.step, one.result) for one in end.answers if one.step in kept]
+
+
+def _same_order(server: Server, commit: Prepared) -> list[Prepared]:
+    others = (one for one in server.contents.commits if one is not commit)
+    return [one for one in others if one.receipt.identity == commit.receipt.identity]

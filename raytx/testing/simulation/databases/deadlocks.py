@@ -1,0 +1,76 @@
+"""Finds deadlocks across databases that only a lock timeout or a deadline would end."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raytx.actors.runtime.databases.jobs import Blocker, Vote
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.databases.service import SimulatedDatabaseService
+from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.shard import SimulatedShard
+from raytx.testing.simulation.situations import Situation
+
+LOOK_EVERY_MS = 60
+# This leaves time for several wounds, and is below the default lock timeout.
+DEADLOCK_MS_MAX = 1_200
+_DELAY_MS_MAX = 30
+# An execution, and the executions of which at least one must move before it can.
+_Wait = tuple[Vote, set[Vote]]
+
+
+class DeadlockWatch:
+    """Watches a schedule up to its first fault, after which a wound may rightly be late."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster, options = cluster, cluster.options
+        self._stuck: set[Vote] = set()
+        self._since_ms = 0
+        if max(options.delay_ms, options.slow_disk_ms) <= _DELAY_MS_MAX:
+            self._look()
+
+    def _look(self) -> None:
+        cluster = self._cluster
+        if any(kind != "transaction" for kind, _ in cluster.rng.fired):
+            return
+        cluster.after(LOOK_EVERY_MS, None, self._look)
+        waits = list(self._waits())
+        if not (lasting := _deadlocked([one for one in waits if one[0] in self._stuck])):
+            self._stuck, self._since_ms = _deadlocked(waits), cluster.now_ms
+            if self._stuck:
+                cluster.reach(Situation.SQL_DEADLOCK)
+        elif cluster.now_ms - self._since_ms > DEADLOCK_MS_MAX:
+            text = f"without any fault, a deadlock is left to a timeout: {sorted(lasting)}"
+            cluster.violation(Guarantee.EFFICIENT, text)
+
+    def _waits(self) -> Iterator[_Wait]:
+        processes = [one for one in self._cluster.roles.values() if one.serving]
+        for service in processes:
+            if isinstance(service, SimulatedDatabaseService):
+                yield from _waits_at(service)
+        flows = [txn for one in processes if isinstance(one, SimulatedShard) for txn in one.open]
+        current = {txn.id: Vote(txn.id, txn.execution_number) for txn in flows}
+        for txn in flows:
+            for step in txn.execution.sent if txn.execution and txn.is_undecided else ():
+                lock = txn.lock_wait_of(step)
+                if lock and lock.holder in current and step.step.service not in txn.databases:
+                    yield current[txn.id], {current[lock.holder]}
+
+
+def _waits_at(service: SimulatedDatabaseService) -> Iterator[_Wait]:
+    connected = service.core.by_lane.values()
+    owners: dict[Blocker, Vote] = {one.ticket: one.vote for one in connected}
+    owners |= {vote: vote for vote in owners.values()}
+    for waiter, (holder,) in service.cluster.databases[service.role].waits().items():
+        if waiter in owners and holder in owners:
+            yield owners[waiter], {owners[holder]}
+    for entry in service.core.entries.values():
+        if entry.lane is None and entry.next_work:
+            yield entry.vote, set(owners.values())
+
+
+def _deadlocked(waits: list[_Wait]) -> set[Vote]:
+    stuck = {waiter for waiter, _ in waits}
+    while stuck != (still := {waiter for waiter, holders in waits if holders <= stuck}):
+        stuck = still
+    return stuck

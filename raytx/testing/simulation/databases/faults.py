@@ -1,0 +1,99 @@
+"""Crashes and restores of the services' databases, and other programs that lock their rows."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.databases.server import (
+    Blocked,
+    OpenTransaction,
+    Prepared,
+    RowWait,
+    Savepoint,
+    Server,
+)
+
+_LENGTHS_MS = (0, 30, 400, 3_000)
+# The rows that other programs lock. A workload should use these names too.
+ROWS = ("r0", "r1", "r2", "r3")
+
+
+class DatabaseFaults:
+    """Plans the faults of `Options.database_faults` and `Options.database_restores`."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster, self._rng, options = cluster, cluster.rng, cluster.options
+        self._servers = list(cluster.databases.values())
+        self._backups = {one: [one.contents.copy()] for one in self._servers}
+        self._restores_left = options.database_restores
+        cluster.plan_faults("database fault", options.database_faults, self._strike)
+        for server in self._servers:
+            server.observers.append(self._changed)
+            if options.database_faults and self._rng.hits("early program", 0.3):
+                self._run_program(server)
+
+    def _changed(self, server: Server, _event: str, _prepared: Prepared) -> None:
+        """Aim faults at the moments after a vote has been made or finished."""
+        cluster = self._cluster
+        self._backups[server].append(server.contents.copy())
+        if cluster.faulty and self._restores_left and self._rng.hits("database restore", 0.3):
+            self._restores_left -= 1
+            self._soon(partial(self._restore, server))
+        elif cluster.faulty and self._rng.hits("at a vote", cluster.options.database_faults / 30):
+            self._soon(self._strike)
+
+    def _soon(self, fault: Callable[[], None]) -> None:
+        delay_ms = self._rng.pick("database fault after", (0, 2, 30, 300))
+        self._cluster.after(delay_ms, None, partial(self._cluster.while_faulty, fault))
+
+    def _strike(self) -> None:
+        faults = (self._crash, self._end_sessions, self._run_program)
+        self._rng.pick("which database fault", faults)(self._rng.pick("database", self._servers))
+
+    def _crash(self, server: Server) -> None:
+        self._cluster.note("database crashes", server.name)
+        server.crash(self._cluster.now_ms + self._length_ms())
+
+    def _restore(self, server: Server) -> None:
+        backups = self._backups[server]
+        del backups[self._rng.between("database backup", 1, len(backups)) :]
+        self._crash(server)
+        self._cluster.note("database is restored", server.name)
+        server.restore(backups[-1])
+
+    def _end_sessions(self, server: Server) -> None:
+        self._cluster.note("database ends its sessions", server.name)
+        for one in list(server.open):
+            server.terminate(one)
+
+    def _run_program(self, server: Server) -> None:
+        """Lock two rows in turn, with no timeout, so that a deadlock may run through them."""
+        # Two such programs could block each other for ever.
+        if any(isinstance(one.name, str) for one in server.open):
+            return
+        db = server.begin(f"another program (since {self._cluster.now_ms} ms)")
+        db.savepoints.append(Savepoint())
+        self._cluster.note("database is used", f"{server.name} by {db.name}")
+        self._lock(db, self._rng.shuffled("foreign rows", ROWS[:2]))
+
+    def _lock(self, db: OpenTransaction, rows: list[str]) -> None:
+        def retry() -> None:
+            if db.wait and db.wait.retry is retry:
+                self._lock(db, rows)
+
+        if not rows or db not in db.server.open:
+            db.server.end(db)
+            return
+        try:
+            db.lock(rows[0])
+        except Blocked:
+            db.wait = RowWait(rows[0], retry, partial(db.server.end, db))
+            return
+        # Half of the programs are other deployments, whose votes survive a crash.
+        db.wait, db.is_detached = None, len(rows) == 1 and self._rng.pick("votes", (False, True))
+        self._cluster.after(self._length_ms(), None, partial(self._lock, db, rows[1:]))
+
+    def _length_ms(self) -> int:
+        return self._rng.pick("database fault for", _LENGTHS_MS)

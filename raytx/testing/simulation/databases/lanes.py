@@ -1,0 +1,231 @@
+"""The `Database` of a simulated service, whose connections run its jobs on a `Server`."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from raytx.actors.runtime.batch import UNASKED, encode_result, read_request
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.jobs import Answer, Cause, Failure, Vote
+from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
+from raytx.actors.runtime.operation import Operation, Refused
+from raytx.actors.runtime.store import Retention
+from raytx.orchestrator.errors import ErrorCode, RaytxError
+from raytx.testing.simulation.databases.server import Blocked, OpenTransaction, RowWait, Savepoint
+from raytx.testing.simulation.process import SimulatedProcess
+from raytx.testing.simulation.situations import Situation
+
+VOTES_MAX = 100
+# The connection breaks before a job, after it, or while the server has yet to run it. Or the job
+# or its result is only slow.
+_FAULTS = ("before", "after", "late", "slow job", "slow result")
+_DELAYS_MS = (5, 80, 700, 2_500)
+_LOST = Failure(Cause.LOST, ErrorCode.UNAVAILABLE, SIMULATED_FAILURE)
+_DOWN = _LOST._replace(cause=Cause.UNREACHABLE)
+_RAISED = Failure(Cause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
+_VIOLATED = _RAISED._replace(cause=Cause.CONSTRAINT)
+_CONFLICT = Failure(Cause.CONFLICT, "", "")
+Done = Callable[[Any], None]
+
+
+class ConstraintError(Exception):
+    """A simulated handler has violated a constraint."""
+
+
+class SimulatedDatabase:
+    """The connections of one process. A job that was sent runs even if the process dies."""
+
+    def __init__(
+        self, process: SimulatedProcess, operations: Mapping[str, Operation], lock_timeout_ms: int
+    ) -> None:
+        self.name, self._process, self._cluster = process.role, process, process.cluster
+        self._server = process.cluster.databases[process.role]
+        self._operations, self._lock_timeout_ms = operations, lock_timeout_ms
+        self._queues: dict[int, deque[tuple[jobs.Job, Done]]] = {}
+        self._open: dict[int, OpenTransaction] = {}
+
+    def run(self, lane: int, job: jobs.Job, done: Done) -> None:
+        queue = self._queues.setdefault(lane, deque())
+        queue.append((job, done))
+        if len(queue) == 1:
+            self._send(lane)
+
+    def close(self) -> None:
+        for lane in list(self._open):
+            self._disconnect(lane)
+
+    def _send(self, lane: int) -> None:
+        cluster, job = self._cluster, self._queues[lane][0][0]
+        kind, fault, delay_ms = f"database {type(job).__name__}", "", 0
+        chance = cluster.options.database_errors * (3 if isinstance(job, jobs.Seal) else 1)
+        if cluster.faulty and cluster.rng.hits(kind, chance):
+            fault = cluster.rng.pick(f"how {kind}", _FAULTS)
+            delay_ms = cluster.rng.pick(f"how {kind}", _DELAYS_MS)
+            cluster.note(f"{kind} fails", f"{self._process} {fault}, {delay_ms} ms")
+        if fault == "late" and isinstance(job, jobs.Seal) and lane in self._open:
+            late = self._open.pop(lane)
+            late.is_detached = True
+            cluster.after(delay_ms, None, partial(self._prepare_late, late, job))
+        if fault in ("before", "late"):
+            self._reply(lane, 1, _LOST)
+            return
+        done: Done = partial(self._reply, lane, delay_ms * (fault == "slow result"))
+        if fault == "after":
+            done = partial(self._lose_result, lane)
+        attempt = partial(self._attempt, lane, job, done)
+        cluster.after(delay_ms if fault == "slow job" else 1, None, attempt)
+
+    def _lose_result(self, lane: int, _result: object) -> None:
+        self._reply(lane, 0, _LOST)
+
+    def _reply(self, lane: int, delay_ms: int, result: object) -> None:
+        if result is _LOST:
+            self._disconnect(lane)
+        self._process.after(delay_ms, partial(self._deliver, lane, result))
+
+    def _deliver(self, lane: int, result: object) -> None:
+        _, done = self._queues[lane].popleft()
+        if self._queues[lane]:
+            self._send(lane)
+        self._process.loop.run(done, result)
+
+    def _disconnect(self, lane: int) -> None:
+        """Close a connection. After a power loss or a cut, the server never notices that."""
+        cluster, transaction = self._cluster, self._open.pop(lane, None)
+        if transaction and not (cluster.faulty and cluster.rng.hits("half-open connection", 0.4)):
+            cluster.after(2, None, partial(self._server.end, transaction))
+
+    def _attempt(self, lane: int, job: jobs.Job, done: Done) -> None:
+        if isinstance(job, jobs.Run | jobs.Undo | jobs.Seal):
+            self._continue(self._open.get(lane), job, done)
+        else:
+            done(
+                _DOWN if self._cluster.now_ms < self._server.down_until_ms else self._do(lane, job)
+            )
+
+    def _continue(
+        self, db: OpenTransaction | None, job: jobs.Run | jobs.Undo | jobs.Seal, done: Done
+    ) -> None:
+        """Run a job within a transaction. After a wait it starts again, and keeps its locks."""
+        if db is None or db not in self._server.open:
+            done(_LOST)
+        elif isinstance(job, jobs.Undo):
+            self._cluster.reach(Situation.SQL_UNDO)
+            db.undo(job.position)
+            done(None)
+        else:
+            if db.wait is None:
+                db.savepoints.append(Savepoint(job.command if isinstance(job, jobs.Run) else None))
+            db.wait = None
+            try:
+                done(self._handle(db, job) if isinstance(job, jobs.Run) else self._seal(db, job))
+            except Blocked as blocked:
+                self._wait(db, blocked.args[0], partial(self._continue, db, job, done), done)
+
+    def _wait(self, db: OpenTransaction, row: str, again: Callable[[], None], done: Done) -> None:
+        server = self._server
+
+        def retry() -> None:
+            if db.wait is wait and not (db in server.open and server.holder_of(row)):
+                again()
+                db.wait = db.wait if db in server.open else None
+
+        def fail(failure: Failure) -> None:
+            if db.wait is wait:
+                db.wait = None
+                db.savepoints.pop()
+                server.wake_waiters()
+                done(failure)
+                if failure is _CONFLICT:
+                    self._cluster.reach(Situation.LOCK_TIMEOUT)
+
+        db.savepoints[-1].writes.clear()
+        db.wait = wait = RowWait(row, retry, partial(fail, _RAISED))
+        self._cluster.after(self._lock_timeout_ms, None, partial(fail, _CONFLICT))
+
+    def _handle(self, db: OpenTransaction, run: jobs.Run) -> Answer | Failure:
+        command, operation = run.command, self._operations[run.command.operation]
+        request = read_request(operation, command, accepted=False)
+        try:
+            result = operation.start(command, db, request, UNASKED)  # type: ignore[arg-type]
+        except (RaytxError, ConstraintError) as error:
+            db.undo(command.position)
+            return _RAISED if isinstance(error, RaytxError) else _VIOLATED
+        if isinstance(result, Refused):
+            db.undo(command.position)
+            return Answer(b"", result.code, result.message)
+        db.savepoints[-1].result, _ = encode_result(operation, result)
+        return Answer(db.savepoints[-1].result)
+
+    def _seal(self, db: OpenTransaction, seal: jobs.Seal) -> Failure | None:
+        identity = seal.receipt.identity
+        db.lock(f"receipt {identity}")
+        if self._server.contents.receipts.get(identity) not in (None, seal.replaces):
+            return _CONFLICT
+        self._server.prepare(db, seal.receipt, self._cluster.wall_ms)
+        return None
+
+    def _prepare_late(self, db: OpenTransaction, seal: jobs.Seal) -> None:
+        def done(failure: Failure | None) -> None:
+            self._server.end(db)
+            if failure is None:
+                self._cluster.reach(Situation.PREPARE_LATE)
+
+        self._continue(db, seal, done)
+
+    def _do(self, lane: int, job: jobs.Job) -> object:
+        server, contents, now_ms = self._server, self._server.contents, self._cluster.wall_ms
+        match job:
+            case jobs.Begin():
+                self._open[lane] = server.begin(job.ticket)
+                return jobs.Began(contents.receipts.get(job.identity), contents.top)
+            case jobs.End():
+                server.end(self._open.pop(lane, None))
+                return self._finish(job)
+            case jobs.Survey():
+                ages = {vote: max(now_ms - one.wall_ms, 0) for vote, one in contents.votes.items()}
+                tickets = [one.name for one in server.open if isinstance(one.name, int)]
+                return jobs.Surveyed(ages, tickets, contents.top, VOTES_MAX)
+            case jobs.FindReceipt():
+                found = (
+                    one for key, one in contents.receipts.items() if key.startswith(job.prefix)
+                )
+                return max(found, key=lambda one: one.number, default=None)
+            case jobs.FindWaits():
+                return server.waits()
+            case jobs.Interrupt():
+                self._interrupt(job)
+            case jobs.Purge():
+                self._purge(job.retention)
+        return None
+
+    def _finish(self, end: jobs.End) -> jobs.Ended:
+        for execution in end.rollbacks:
+            self._server.finish(Vote(end.transaction, execution), commits=False)
+        self._server.finish(vote := Vote(end.transaction, end.commit), commits=True)
+        receipts = self._server.contents.receipts.values()
+        numbers = (one.number for one in receipts if (one.transaction, one.execution) == vote)
+        return jobs.Ended(next(numbers, 0))
+
+    def _interrupt(self, job: jobs.Interrupt) -> None:
+        for one in [one for one in self._server.open if one.name in job.tickets]:
+            if job.ends:
+                self._cluster.reach(Situation.SESSION_EVICTED)
+                self._server.terminate(one)
+            elif one.wait:
+                one.wait.cancel()
+
+    def _purge(self, retention: Retention) -> None:
+        contents = self._server.contents
+        for receipt, _, sealed_ms, _ in contents.commits:
+            if (
+                contents.receipts.get(receipt.identity) is receipt
+                and sealed_ms < retention.watermark_ms
+                and retention.has_expired(receipt.transaction)
+                and receipt.number < contents.top
+                and not self._server.holder_of(f"receipt {receipt.identity}")
+            ):
+                del contents.receipts[receipt.identity]

@@ -1,0 +1,61 @@
+"""Does the work that the manual leaves to the operator of services with their own databases."""
+
+from __future__ import annotations
+
+from raytx.actors.runtime.databases.jobs import Receipt
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.databases.server import Server
+from raytx.testing.simulation.databases.service import SimulatedDatabaseService
+from raytx.testing.simulation.operator import WHO, WHY
+from raytx.testing.simulation.situations import Situation
+
+# The services get time to act first, so that their mistakes show.
+LOOK_EVERY_MS = 3_500
+# A flow that has waited is parked if a rerun changes its requests, or if it violates a constraint.
+_APP_FAULTS = (ErrorCode.FINGERPRINT, ErrorCode.SERVICE_ERROR)
+
+
+def attend_databases(cluster: SimulatedCluster) -> None:
+    """Deal with lost commits, unknown votes and flows that cannot go on, until the run ends."""
+    cluster.after(LOOK_EVERY_MS, None, lambda: attend_databases(cluster))
+    log = cluster.served_log()
+    if log is None or cluster.client is None or not cluster.log.owns_store:
+        return
+    for server in cluster.databases.values():
+        _accept_loss(cluster, server)
+        _settle_unknown(cluster, server, log)
+    for txn, stored in log.held().items():
+        for one in stored.parked:
+            if one.code == ErrorCode.VIOLATION:
+                _act(cluster, ActKind.RESOLVE, txn, one.step)
+            elif (one.code in _APP_FAULTS and not one.step) or "cannot wait after" in one.message:
+                _act(cluster, ActKind.CANCEL, txn, "")
+
+
+def _accept_loss(cluster: SimulatedCluster, server: Server) -> None:
+    service = cluster.roles.get(server.name)
+    # Without a real loss nobody helps, so a false alarm keeps the service from working.
+    if not (cluster.options.database_restores and isinstance(service, SimulatedDatabaseService)):
+        return
+    if service.serving and service.core.has_lost:
+        cluster.note("operator", f"accepts the loss in {server.name}")
+        server.contents.receipts[""] = Receipt("", "", 0, service.core.mark, b"")
+
+
+def _settle_unknown(cluster: SimulatedCluster, server: Server, log: LogContents) -> None:
+    for vote, prepared in list(server.contents.votes.items()):
+        is_lost = prepared.era < server.era
+        if vote.transaction not in log.transactions and (
+            is_lost or vote.transaction in cluster.ended
+        ):
+            cluster.note("operator", f"settles {vote} in {server.name}")
+            cluster.reach(Situation.VOTE_UNKNOWN)
+            commits = any(vote in one.ever_committed for one in cluster.databases.values())
+            server.finish(vote, commits=commits)
+
+
+def _act(cluster: SimulatedCluster, kind: ActKind, transaction: str, step: str) -> None:
+    cluster.run_as(cluster.client, cluster.client.act, kind, transaction, step, WHO, WHY)

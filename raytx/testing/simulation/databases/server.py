@@ -1,0 +1,196 @@
+"""An in-memory PostgreSQL database: row locks, savepoints, a sequence and prepared transactions.
+
+It neither detects deadlocks nor ends idle transactions, because either would hide a rule that the
+service has broken.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
+from raytx.orchestrator.wire.messages import Command
+
+
+class Blocked(BaseException):
+    """A statement must wait for the row in its argument. No handler may catch this."""
+
+
+@dataclass(slots=True)
+class Savepoint:
+    """One step. `locked` has the committed value of each row that this step was first to lock."""
+
+    command: Command | None = None
+    locked: dict[str, int] = field(default_factory=dict)
+    writes: dict[str, int] = field(default_factory=dict)
+    result: bytes = b""
+
+
+class Prepared(NamedTuple):
+    """A transaction that the service has sealed in the deployment's `era`; see `Server.era`."""
+
+    receipt: Receipt
+    savepoints: list[Savepoint]
+    wall_ms: int
+    era: int
+
+    @property
+    def vote(self) -> Vote:
+        return Vote(self.receipt.transaction, self.receipt.execution)
+
+    @property
+    def steps(self) -> list[tuple[Command, bytes]]:
+        return [(one.command, one.result) for one in self.savepoints if one.command]
+
+
+@dataclass(slots=True)
+class Contents:
+    """What survives a crash of the server. The receipts are keyed by identity."""
+
+    rows: dict[str, int] = field(default_factory=dict)
+    receipts: dict[str, Receipt] = field(default_factory=dict)
+    votes: dict[Vote, Prepared] = field(default_factory=dict)
+    commits: list[Prepared] = field(default_factory=list)
+    sequence: int = 0
+
+    def copy(self) -> Contents:
+        names = ("rows", "receipts", "votes", "commits")
+        return replace(self, **{name: getattr(self, name).copy() for name in names})
+
+    @property
+    def top(self) -> int:
+        return max((one.number for one in self.receipts.values()), default=0)
+
+
+class RowWait(NamedTuple):
+    row: str
+    retry: Callable[[], None]
+    cancel: Callable[[], None]
+
+
+@dataclass(eq=False)
+class OpenTransaction:
+    """A session's transaction, which a simulated handler gets as `db`.
+
+    `name` is the service's ticket, or the description of another program.
+    """
+
+    server: Server
+    name: int | str
+    savepoints: list[Savepoint] = field(default_factory=list)
+    wait: RowWait | None = None
+    # Whether it outlives its session: its PREPARE has begun, or it is another deployment's vote.
+    is_detached: bool = False
+
+    def lock(self, row: str) -> int:
+        """Return a row's value, as SELECT FOR UPDATE does. Every row exists, and begins as 0."""
+        holder, value = self.server.holder_of(row), self.server.contents.rows.get(row, 0)
+        if holder is None:
+            self.savepoints[-1].locked[row] = value
+        elif holder is not self:
+            raise Blocked(row)
+        return next((one.writes[row] for one in self.savepoints[::-1] if row in one.writes), value)
+
+    def update(self, row: str, value: int) -> None:
+        self.lock(row)
+        self.savepoints[-1].writes[row] = value
+
+    def next_value(self) -> int:
+        """Advance the sequence, which no rollback undoes."""
+        self.server.contents.sequence += 1
+        return self.server.contents.sequence
+
+    def undo(self, position: int) -> None:
+        self.savepoints = [
+            one for one in self.savepoints if one.command and one.command.position < position
+        ]
+        self.server.wake_waiters()
+
+
+class Server:
+    """One service's database.
+
+    Attributes:
+        era: the number of times that the deployment's log has been restored.
+        lost: the votes and commits that restores of this database have discarded.
+        ever_committed: the receipt's number for every commit, including the lost ones.
+        observers: told of each "prepare", "commit" and "rollback" of a vote.
+    """
+
+    def __init__(self, name: str, soon: Callable[[Callable[[], None]], None]) -> None:
+        self.name, self.contents, self._soon = name, Contents(), soon
+        self.open: list[OpenTransaction] = []
+        self.down_until_ms = self.era = 0
+        self.lost: set[Vote] = set()
+        self.ever_committed: dict[Vote, int] = {}
+        self.observers: list[Callable[[Server, str, Prepared], None]] = []
+
+    def begin(self, name: int | str) -> OpenTransaction:
+        self.open.append(OpenTransaction(self, name))
+        return self.open[-1]
+
+    def end(self, transaction: OpenTransaction | None) -> None:
+        if transaction in self.open:
+            self.wake_waiters()
+            self.open.remove(transaction)
+
+    def terminate(self, transaction: OpenTransaction) -> None:
+        if not transaction.is_detached:
+            self.end(transaction)
+
+    def prepare(self, transaction: OpenTransaction, receipt: Receipt, wall_ms: int) -> None:
+        prepared = Prepared(receipt, transaction.savepoints, wall_ms, self.era)
+        self.open.remove(transaction)
+        self.contents.votes[prepared.vote] = prepared
+        self._tell("prepare", prepared)
+
+    def finish(self, vote: Vote, *, commits: bool) -> None:
+        contents = self.contents
+        if (prepared := contents.votes.pop(vote, None)) is None:
+            return
+        if commits:
+            for savepoint in prepared.savepoints:
+                contents.rows |= savepoint.writes
+            contents.receipts[prepared.receipt.identity] = prepared.receipt
+            contents.commits.append(prepared)
+            self.ever_committed[vote] = prepared.receipt.number
+        self.wake_waiters()
+        self._tell("commit" if commits else "rollback", prepared)
+
+    def crash(self, until_ms: int) -> None:
+        self.down_until_ms = max(self.down_until_ms, until_ms)
+        self.wake_waiters()
+        self.open = [one for one in self.open if one.is_detached and isinstance(one.name, str)]
+
+    def restore(self, backup: Contents) -> None:
+        kept = {*backup.votes, *(one.vote for one in backup.commits)}
+        self.lost |= {*self.contents.votes, *self.ever_committed} - kept
+        self.wake_waiters()
+        self.contents, self.open = backup.copy(), []
+
+    def holder_of(self, row: str) -> OpenTransaction | Prepared | None:
+        holders: list[OpenTransaction | Prepared] = [*self.open, *self.contents.votes.values()]
+        return next((one for one in holders if any(row in s.locked for s in one.savepoints)), None)
+
+    def waits(self) -> Waits:
+        holders = {one: self.holder_of(one.wait.row) for one in self.open if one.wait}
+        return {one.name: [_blocker(holder)] for one, holder in holders.items() if holder}
+
+    def wake_waiters(self) -> None:
+        for one in self.open:
+            if one.wait:
+                self._soon(one.wait.retry)
+
+    def leftovers(self) -> list[Blocker]:
+        """Return the service's open and prepared transactions."""
+        return [*(one.name for one in self.open if isinstance(one.name, int)), *self.contents.votes]
+
+    def _tell(self, event: str, prepared: Prepared) -> None:
+        for observe in self.observers:
+            observe(self, event, prepared)
+
+
+def _blocker(holder: OpenTransaction | Prepared) -> Blocker:
+    return holder.vote if isinstance(holder, Prepared) else holder.name

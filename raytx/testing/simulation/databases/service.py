@@ -1,0 +1,94 @@
+"""The process of a `DatabaseService`: the production actor, with checks on its replies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from copy import copy
+from typing import Any
+
+from raytx.actors.runtime.databases.actor import DatabaseActor
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.jobs import Database, Vote
+from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.service_kinds import operations_of
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
+from raytx.orchestrator.wire.messages import A_CONNECTION, RECEIPT, Command, Kind, Reply, Status
+from raytx.testing.simulation.databases.lanes import SimulatedDatabase
+from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.service import SimulatedService
+from raytx.testing.simulation.shard import SimulatedShard
+from raytx.testing.simulation.situations import Situation
+
+
+class SimulatedDatabaseService(SimulatedService):
+    """Its handlers must use the methods of `OpenTransaction` instead of SQL."""
+
+    actor_class = DatabaseActor
+    _database: SimulatedDatabase | None = None
+
+    @property
+    def core(self) -> DatabaseCore:
+        core: DatabaseCore = self.actor._core  # noqa: SLF001 - only read
+        return core
+
+    def load_service(self, spec: ParticipantSpec) -> Any:
+        service: Any = copy(super().load_service(spec))
+        service.connections_max = self.cluster.options.connections_max or service.connections_max
+        return service
+
+    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
+        return operations_of(service)
+
+    def open_database(
+        self,
+        service: Any,
+        _store: str,
+        operations: Mapping[str, Operation],
+        _watchdog: object,
+        _failed: object,
+    ) -> Database:
+        self._database = SimulatedDatabase(self, operations, service.lock_timeout_ms)
+        return self._database
+
+    def died(self) -> None:
+        if self._database is not None:
+            self._database.close()
+
+    def _check_begun(self, prepare: Command) -> None:
+        if prepare.operation != RECEIPT:
+            super()._check_begun(prepare)
+
+    def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
+        """Every message names its execution, so this service may answer a replaced shard."""
+
+    def _check_violation(self, reply: Reply) -> None:
+        if self._decided_vote(reply) in self.cluster.databases[self.role].lost:
+            self.cluster.reach(Situation.VOTE_LOST)
+        elif reply.transaction not in self.cluster.ended:
+            super()._check_violation(reply)
+
+    def _check_durability(self, reply: Reply) -> None:
+        """Check that the database has made every commit that the service acknowledges."""
+        cluster, txn = self.cluster, reply.transaction
+        self._note_situations(reply)
+        if (reply.kind, reply.status) != (Kind.COMMIT, Status.ACK) or txn in cluster.ended:
+            return
+        if self._decided_vote(reply) not in cluster.databases[self.role].ever_committed:
+            stored = cluster.stores.read_log().transactions[txn]
+            if all(one.step != reply.step for one in stored.resolved):
+                text = f"{self.role} acknowledges {txn}, which its database has never committed"
+                cluster.violation(Guarantee.KEPT, text)
+
+    def _decided_vote(self, reply: Reply) -> Vote:
+        return Vote(reply.transaction, self.cluster.decisions[reply.transaction].execution)
+
+    def _note_situations(self, reply: Reply) -> None:
+        for situation, is_present in (
+            (Situation.SQL_RERUN, reply.status is Status.DOUBTED),
+            (Situation.CONNECTIONS_BUSY, reply.lock and reply.lock.key == A_CONNECTION),
+            (Situation.RECEIPT_ANSWERS, reply.has_committed),
+            (Situation.COMMITS_MISSED, reply.code == ErrorCode.STORE_REFUSED),
+        ):
+            if is_present:
+                self.cluster.reach(situation)

@@ -1,0 +1,98 @@
+"""Each check on the services' own databases finds a planted bug, and passes without it."""
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.entries import Entry
+from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.orchestrator.core.flows.driver import FlowDriver
+from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.receipt_checks import ReceiptChecks
+from raytx.testing import Options
+from raytx.testing.simulation.databases.server import Server
+from raytx.testing.simulation.schedule import Run
+from raytx.testing.simulation.situations import Situation
+from simulation.generated import BLOCK, FOCUSED
+from simulation.generated_sql import simulator
+
+SEEDS_MAX = 1_000
+SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
+LOG_RESTORED, DATABASE_RESTORED = {"restore_after_ms": 60_000}, {"database_restores": 1}
+
+
+def runs(**options) -> Iterator[Run]:
+    for seed in range(SEEDS_MAX):
+        chosen = Options(first_example=FOCUSED.start + BLOCK * seed, **SMALL | options)
+        yield simulator().run(seed, chosen)
+
+
+def instead(owner: type, name: str, wrong=lambda *_, **__: None):
+    """Replace a method with a function that gets the real, bound method as its first argument."""
+    real = getattr(owner, name)
+    return patch.object(owner, name, lambda self, *a, **k: wrong(real.__get__(self), *a, **k))
+
+
+def _always(*, commits: bool):
+    def end_of(real, txn, execution, **_):
+        end = real(txn, execution, commits=False)
+        return jobs.End(txn, commit=max(end.rollbacks, default=0)) if commits else end
+
+    return instead(DatabaseCore, "_end_of", end_of)
+
+
+def _without_undo(real, entry, job, then):
+    real(entry, jobs.Undo(1_000) if isinstance(job, jobs.Undo) else job, then)
+
+
+def _without_results(real, *arguments, **more):
+    return replace(real(*arguments, **more), results=[])
+
+
+def _acknowledging(*, is_missing: bool):
+    return instead(
+        DatabaseCore, "_acknowledge", lambda real, work, **_: real(work, is_missing=is_missing)
+    )
+
+
+_NO_RECEIPT_CHECKS = instead(ReceiptChecks, "is_needed")
+BUGS = {
+    "differs from the log": (instead(DatabaseCore, "_start", _without_undo), {}),
+    "breaks the log's order": (instead(Server, "holder_of"), {}),
+    "got another result": (instead(FlowProgress, "committed", _without_results), {}),
+    "rolls back the committed": (_always(commits=False), {}),
+    "has not decided to commit": (_always(commits=True), {"database_errors": 0.1}),
+    "Begun is not durable": (instead(FlowDriver, "will_freeze"), {"slow_disk_ms": 400}),
+    "has never committed": (_acknowledging(is_missing=False), DATABASE_RESTORED),
+    "neither the prepared": (_acknowledging(is_missing=True), {}),
+    "commits twice": (instead(Entry, "replay"), LOG_RESTORED),
+    "another database has committed": (_NO_RECEIPT_CHECKS, LOG_RESTORED),
+    "which is ABORTED": (_NO_RECEIPT_CHECKS, LOG_RESTORED | {"decline": 0.2}),
+    "repeat is ABORTED": (_NO_RECEIPT_CHECKS, LOG_RESTORED | {"decline": 0.2, "spread_ms": 400}),
+    "in its database": (
+        instead(Sweeper, "_end_strays"),
+        {"database_errors": 0.1, "transactions": 1},
+    ),
+    "left to a timeout": (instead(Sweeper, "_on_waits"), {}),
+    "a deadlock": (instead(Sweeper, "_wait_for_lanes"), {"connections_max": 1}),
+}
+
+
+@pytest.mark.parametrize("words", BUGS)
+def test_a_planted_bug_is_found(words: str) -> None:
+    bug, options = BUGS[words]
+    with bug:
+        run = next(one for one in runs(**options) if one.violation and words in one.violation[1])
+    assert simulator().run(run.seed, run.options).violation is None
+
+
+def test_a_transaction_ends_once_an_operator_has_resolved_its_lost_vote() -> None:
+    run = next(
+        one for one in runs(**DATABASE_RESTORED) if Situation.VOTE_LOST in one.reached.situations
+    )
+    assert run.violation is None
+    assert Situation.RESOLVED in run.reached.situations
