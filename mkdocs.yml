@@ -98,6 +98,7 @@ nav:
       - Scale:
           - how-to/postgres.md
           - how-to/failover.md
+          - how-to/operate-databases.md
           - how-to/cluster.md
           - how-to/kubernetes.md
           - how-to/load-test.md

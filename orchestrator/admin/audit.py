@@ -118,6 +118,8 @@ class AuditReport(msgspec.Struct):
         locks: the lock rows of all services.
         stale_locks: lock rows of transactions that ended recently. Inquiries will remove these
             rows.
+        differences: for each `DatabaseService`, all transactions on which its database and the log
+            disagree.
     """
 
     ok: bool = True
@@ -142,6 +144,7 @@ class AuditReport(msgspec.Struct):
     sleeping: int = 0
     locks: int = 0
     stale_locks: int = 0
+    differences: dict[str, list[str]] = {}
 
     def add(self, violation: Violation) -> None:
         self.ok = False
@@ -325,15 +328,14 @@ class _Audit:
             if stored is not None:
                 for text in broken_links(stored, linked.find, self._purged_below):
                     self.report.add(Violation(Check.STARTS, last, text))
-                for violation in (found for one in receipts for found in one.judge(stored)):
-                    self.report.add(violation)
+                for one in receipts:
+                    self._add_differences(one.service, one.judge(stored))
             self.judged += 1
             if self.judged % PROGRESS_EVERY == 0:
                 progress("transactions", self.judged, total)
         self._judge_unknown(below=None)
         for one in receipts:
-            for violation in one.finish():
-                self.report.add(violation)
+            self._add_differences(one.service, one.finish())
             self.report.left_out += one.left_out()
         progress("transactions", self.judged, total)
 
@@ -376,6 +378,11 @@ class _Audit:
         report.committed, report.aborted = first.committed, first.aborted
         report.left_out += self._left_out()
         return report
+
+    def _add_differences(self, service: str, violations: Iterator[Violation]) -> None:
+        for violation in violations:
+            self.report.add(violation)
+            self.report.differences.setdefault(service, []).append(violation.transaction)
 
     def _left_out(self) -> Iterator[str]:
         if count := self.report.open:

@@ -40,7 +40,7 @@ class ReceiptAudit:
     def __init__(
         self, service: str, database: DatabaseSnapshot, earlier: LogReader, later: LogReader
     ) -> None:
-        self._service, self._database = service, database
+        self.service, self._database = service, database
         self._earlier, self._later = earlier, later
         self._subject = f"the database of {service}"
         self._head = next(database.receipts, None)
@@ -52,7 +52,7 @@ class ReceiptAudit:
     def judge(self, stored: StoredTransaction) -> Iterator[Violation]:
         transaction, decided = stored.begun.transaction, stored.decided
         receipt = self._take(transaction)
-        if decided and self._service in decided.sealed:
+        if decided and self.service in decided.sealed:
             if receipt is None or receipt.execution != decided.execution:
                 self._repeated.add(stored.begun.receipt_identity)
                 yield from self._judge_missing(decided)
@@ -74,7 +74,7 @@ class ReceiptAudit:
             ):
                 text = (
                     f"{self._subject} has committed it, but the log has no such transaction: "
-                    f"submit its key again, or run `raytx settle --accept-loss {self._service}`"
+                    f"submit its key again, or run `raytx settle --accept-loss {self.service}`"
                 )
                 yield Violation(Check.UNKNOWN_TRANSACTION, one.transaction, text)
         for transaction, _ in self._database.votes:
@@ -114,7 +114,7 @@ class ReceiptAudit:
         if before is None or before.decided is None or self._is_accepted(decided.at_ms):
             return
         records = (one.record for one in self._later.history(transaction))
-        seal = seal_name(self._service)
+        seal = seal_name(self.service)
         if any(isinstance(one, Resolved) and one.step == seal for one in records):
             self._excused += 1
             return

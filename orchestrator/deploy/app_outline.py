@@ -6,6 +6,7 @@ and operate on transactions. It has no models or handlers.
 
 from typing import NoReturn
 
+from raytx.actors.runtime.databases.actor import DatabaseActor
 from raytx.actors.service import Service
 from raytx.orchestrator.runtime.app import App, not_importable
 from raytx.orchestrator.runtime.participant import Participant
@@ -17,9 +18,10 @@ class AppOutline(App):
     database_names: set[str]
 
     def __init__(self, record: DeploymentRecord) -> None:
-        super().__init__([_ServiceOutline(name) for name in record.services], [])
-        object.__setattr__(self, "_saga_names", set(record.input_shapes))
         databases = record.definitions.databases if record.definitions else {}
+        kinds = dict.fromkeys(databases, _DatabaseOutline)
+        super().__init__([kinds.get(name, _ServiceOutline)(name) for name in record.services], [])
+        object.__setattr__(self, "_saga_names", set(record.input_shapes))
         object.__setattr__(self, "database_names", set(databases))
 
     @property
@@ -44,3 +46,8 @@ class _ServiceOutline(Service):
     @property
     def bound_queries(self) -> NoReturn:
         raise not_importable()
+
+
+class _DatabaseOutline(_ServiceOutline):
+    def actor_class(self) -> type:
+        return DatabaseActor

@@ -35,6 +35,7 @@ def test_commits_and_receipts_are_compared_in_both_directions(rig, ops):
     sql(rig.urls[0], f"UPDATE raytx_receipts SET txn = '{aborted}'")
     found = [(one.check, one.transaction) for one in ops.audit().examples]
     assert found == [("atomicity", aborted), ("atomicity", committed)]
+    assert ops.audit().differences == {"east": [aborted, committed]}
 
 
 def test_work_that_the_log_has_lost_is_reported_once_its_backup_has_started(rig, ops):

@@ -28,6 +28,15 @@ def test_an_undecided_flow_is_aborted_everywhere(rig, ops, postgres_url, is_shar
     assert ops.violations() == []
 
 
+def test_settling_does_not_disturb_a_busy_deployment(rig, ops):
+    handles = [rig.submit(transfer, 1, number % 10) for number in range(60)]
+    for handle in handles[::6]:
+        ops.command("settle")
+        handle.outcome(PATIENCE_S)
+    assert all(one.applied().answer(PATIENCE_S).committed for one in handles)
+    assert (rig.balances(), ops.violations()) == ([94, 106], [])
+
+
 def test_an_unavailable_or_wrong_database_keeps_no_other_one_locked(rig, ops):
     with ops.stalled("east", "west"):
         ops.kill()

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any, Final
 
 import psycopg
@@ -91,6 +91,11 @@ class DatabaseAccess:
 
     def finish(self, vote: Vote, *, commits: bool) -> bool:
         with self._errors():
+            for _ in range(_END_POLLS):
+                # The vote is busy while the running service finishes it too.
+                with suppress(psycopg.errors.ObjectNotInPrerequisiteState):
+                    return self._connection.finish(vote, commits=commits)
+                time.sleep(_END_POLL_S)
             return self._connection.finish(vote, commits=commits)
 
     def end_sessions(self) -> None:

@@ -109,7 +109,7 @@ class _HandoverOnRay(Handover[Checker]):
         self._launcher = launcher = Launcher(
             self._place,
             record,
-            AppOutline(record),
+            AppOutline(replace(record, definitions=self._outline.definitions)),
             self._deployment.launcher.head,
             self._outline.definitions,
             code=entries_of(self._place.path, self._code),
