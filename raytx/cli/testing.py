@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import signal
 import sys
 import time
 import warnings
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,7 +17,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.console import Console
 
-from raytx.cli.backup import interrupted_by_sigterm
 from raytx.cli.options import Json, option
 from raytx.cli.output import EXIT_BAD, print_plain
 from raytx.orchestrator.errors import config_error
@@ -126,8 +128,7 @@ def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False
         setup.schema,
         effort.variation,
     )
-    with interrupted_by_sigterm():
-        results = _run(plan)
+    results = _run(plan)
     if as_json:
         print_plain(json.dumps(to_json(plan, results)))
     else:
@@ -146,22 +147,49 @@ def _run(plan: CheckPlan) -> Results:
         heading += f"; {budget}; each seed also chooses the kinds of failures"
     err.print(heading, soft_wrap=True)
     began_s, printed_s = time.monotonic(), dict[str, float]()
-    with err.status("") as status:
+    with err.status("") as status, _interruptible() as stop_if_interrupted:
 
         def progress(saga: str, line: str) -> None:
+            stop_if_interrupted()
             now_s = time.monotonic()
             status.update(line)
             if not err.is_terminal and now_s - printed_s.get(saga, began_s) >= PROGRESS_S:
                 printed_s[saga] = now_s
                 err.print(line, soft_wrap=True)
 
+        return run_all(plan, progress)
+
+
+@contextmanager
+def _interruptible() -> Iterator[Callable[[], None]]:
+    """End the block with `KeyboardInterrupt` after Ctrl-C or SIGTERM, whatever its result.
+
+    raytx treats anything that is raised inside the app's code as a failure of that code, so the
+    first exception may become a finding. The yielded function raises it again.
+    """
+    received: list[int] = []
+
+    def interrupt(number: int, _frame: object) -> None:
+        received.append(number)
+        raise KeyboardInterrupt
+
+    def stop_if_interrupted() -> None:
+        if received:
+            raise KeyboardInterrupt
+
+    before = {one: signal.signal(one, interrupt) for one in (signal.SIGINT, signal.SIGTERM)}
+    try:
         try:
-            return run_all(plan, progress)
-        except KeyboardInterrupt:
-            # Simulated processes are abandoned in the middle of a step, which would make Python
-            # warn on exit.
-            warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
-            raise
+            yield stop_if_interrupted
+        finally:
+            for number, handler in before.items():
+                signal.signal(number, handler)
+            stop_if_interrupted()
+    except KeyboardInterrupt:
+        # Simulated processes are abandoned in the middle of a step, which would make Python warn
+        # on exit.
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+        raise
 
 
 def _database(text: str | None, *, on_disk: bool) -> DatabaseUrl | None:

@@ -1,15 +1,20 @@
 """Aimed faults, variations, and the search that chooses them."""
 
 import json
+import os
 import shlex
+import signal
 from dataclasses import replace
 from functools import partial
+from multiprocessing import parent_process
 from unittest.mock import patch
 
 import pytest
 from typer.testing import CliRunner
 
+from raytx import DefiniteError
 from raytx.cli.main import cli
+from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.rpc import batching
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule, search
@@ -86,6 +91,30 @@ def test_the_search_goes_on_and_keeps_one_run_of_each_violation() -> None:
 def test_the_number_of_workers_does_not_change_the_schedules() -> None:
     one, two = (searched(made_up, 2 * search.IN_PROCESS, workers) for workers in (1, 2))
     assert one.explored.traces == two.explored.traces
+
+
+def dies_in_a_worker(seed: int, variation: str) -> Run:
+    return os._exit(1) if parent_process() else made_up(seed, variation)
+
+
+def test_a_worker_that_dies_ends_the_search_with_advice() -> None:
+    with pytest.raises(DefiniteError, match="--workers 1"):
+        searched(dies_in_a_worker, 2 * search.IN_PROCESS, workers=2)
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_inside_a_flow_stops_the_test_without_a_report(number) -> None:
+    call, pending = FlowRun._call, [number]
+
+    async def interrupted(run):
+        if pending:
+            signal.raise_signal(pending.pop())
+        return await call(run)
+
+    command = "test simulation.generated:flow --only simulator --seeds 1"
+    with patch.object(FlowRun, "_call", interrupted):
+        result = CliRunner().invoke(cli, command.split())
+    assert (result.exit_code, result.stdout) == (130, "")
 
 
 def test_a_short_search_starts_no_processes() -> None:

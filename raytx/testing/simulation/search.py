@@ -1,6 +1,6 @@
 """Searches for violations: runs new schedules, and varies those that reached something rare.
 
-A variation repeats a schedule up to a moment, strikes there, and makes other choices from then on.
+A variation repeats a schedule up to a moment, may strike there, and then makes other choices.
 Which schedules run depends only on the first seed, not on the number or speed of the processes.
 """
 
@@ -12,15 +12,17 @@ import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
+from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from multiprocessing import get_context
+from multiprocessing import get_context, parent_process
+from threading import Thread
 from typing import NamedTuple
 
 from raytx.orchestrator.app_code.user_code import Tracebacks
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.testing.simulation.fault_options import with_fork
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.simulator import Explored
@@ -205,9 +207,7 @@ def run_searches(turns: Iterable[tuple[Search, int]], workers: int = 1) -> Itera
     with ExitStack() as stack:
         for search, count in turns:
             if pool is None and workers > 1 and started >= IN_PROCESS:
-                # The workers print to stderr, because stdout is reserved for the report.
-                pool = ProcessPoolExecutor(workers, get_context("spawn"), os.dup2, (2, 1))
-                stack.callback(pool.shutdown, cancel_futures=True)
+                pool = stack.enter_context(_worker_pool(workers))
             while not search.is_ready:
                 yield finish()
             job, started = partial(search.run, search.next_cases(count)), started + count
@@ -216,6 +216,35 @@ def run_searches(turns: Iterable[tuple[Search, int]], workers: int = 1) -> Itera
                 yield finish()
         while running:
             yield finish()
+
+
+@contextmanager
+def _worker_pool(workers: int) -> Iterator[ProcessPoolExecutor]:
+    pool = ProcessPoolExecutor(workers, get_context("spawn"), _start_worker)
+    try:
+        yield pool
+    except BrokenExecutor:
+        raise DefiniteError(
+            ErrorCode.SERVICE_ERROR,
+            "a worker process of the simulator has died, perhaps for lack of memory or because "
+            "the app's code crashed it: run the same schedules with --workers 1 to see the cause",
+        ) from None
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def _start_worker() -> None:
+    # The workers print to stderr, because stdout is reserved for the report.
+    os.dup2(2, 1)
+    Thread(target=_exit_with_parent, daemon=True).start()
+
+
+def _exit_with_parent() -> None:
+    """A pool's workers would wait for ever for a parent that was killed."""
+    parent = parent_process()
+    assert parent is not None
+    parent.join()
+    os._exit(1)
 
 
 def by_count(
