@@ -305,9 +305,14 @@ class _FlowRun:
         self.tx, self.number, self.plan = tx, number, plan_of("flow", number)
         self.results: list[Result] = []
         self.holds: list[str] = []
-        # The order in which the steps returned, which must be the same in every replay.
-        self.order: list[int] = []
+        # Each step's place in its branch and its index, in the order in which the steps returned.
+        self._returned: list[tuple[int, int]] = []
         self._indexes = count()
+
+    @property
+    def order(self) -> list[int]:
+        """The order in which the steps returned, which must be the same in every replay."""
+        return [index for _, index in self._returned]
 
     async def run(self, stages: Sequence[Stage]) -> None:
         for stage in stages:
@@ -330,8 +335,11 @@ class _FlowRun:
             # Without a gather, the steps before a failed step stay.
             self.results += await self._alone(branches[0], holds)
             return
+        first = len(self._returned)
         for results in await self.tx.gather(*branches, limit=stage.choice or None):
             self.results += results
+        if not stage.choice and (returned := self._returned[first:]) != sorted(returned):
+            raise ImpossibleStateError(f"a gather was not in lockstep: {returned}")
         self.holds += holds
 
     async def _alone(self, branch: Any, holds: list[str]) -> list[Result]:
@@ -352,7 +360,7 @@ class _FlowRun:
             timeout = timedelta(milliseconds=task.timeout_ms) if task.timeout_ms else None
             step = self.tx.step(f"{task.service}.run", request, name=name, timeout=timeout)
             results.append(await step)
-            self.order.append(index)
+            self._returned.append((len(results), index))
             holds += [name] * (task.service == "depot")
         return results
 

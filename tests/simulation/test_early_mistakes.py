@@ -2,10 +2,13 @@
 
 from unittest.mock import patch
 
+from raytx.actors.runtime import erasure
+from raytx.actors.runtime.locking import runner
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.client.connection import Connection
 from raytx.orchestrator.rpc.transport import RemoteOwners
-from simulation.planted import is_found
+from simulation.hunt import FOCUSED_ON_DISK_EVERY, run_case
+from simulation.planted import SEEDS_MAX, is_found
 
 
 def test_a_retention_that_gives_up_a_redoable_commit_is_found() -> None:
@@ -16,6 +19,17 @@ def test_a_definite_refusal_of_a_submit_that_was_sent_twice_is_found() -> None:
     never = property(lambda _: set(), lambda *_: None)
     bug = patch.object(Connection, "_in_doubt", never, create=True)
     assert is_found(bug, "a copy of its submit", lose=0.3, open_max=1, spread_ms=300)
+
+
+def test_a_step_that_is_trusted_on_a_void_vote_is_found() -> None:
+    bug = patch.object(runner, "_may_be_outdated", lambda *_: False)
+    assert is_found(bug, "has voided an earlier vote", transactions=8)
+
+
+def test_an_erasure_that_leaves_a_vote_in_memory_is_found() -> None:
+    with patch.object(erasure, "_advance", lambda *_: ""):
+        runs = map(run_case, range(0, 8 * SEEDS_MAX, FOCUSED_ON_DISK_EVERY))
+        assert any("in memory after" in run.violation[1] for run in runs if run.violation)
 
 
 def test_inquiries_that_never_look_up_the_owner_again_are_found() -> None:
