@@ -12,8 +12,10 @@ import types
 import typing
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
+from datetime import date
 from difflib import get_close_matches
 from itertools import islice
+from numbers import Number
 from secrets import token_hex
 from typing import Any, Optional, Protocol
 
@@ -46,6 +48,7 @@ _MISNAMED = re.compile(r"(prepare|commit|rollback|perform)_(.+)")
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _GENERATORS = (types.GeneratorType, types.AsyncGeneratorType)
 _STATE_AND_REQUEST = 2
+_VALUES = (str, bytes, Number, date, list, tuple, set, frozenset, BaseModel)
 _NAME_RULE = "name may contain only lower-case letters, digits and _"
 _BAD_NAME = f"is not a handler: an operation's {_NAME_RULE}"
 _HAS_YIELD = "contains a yield, but raytx does not iterate over handlers: use return instead"
@@ -408,6 +411,15 @@ def models_of(
             cls, method, one, _without(returned, others), _without(exact_returned, others)
         ),
     )
+
+
+def check_takes_state(cls: type, method: str) -> None:
+    """Reject a helper method, whose first argument is a value instead of the state."""
+    for member in _members(_annotations(cls, method)[0][0]):
+        kind = typing.get_origin(member) or member
+        if isinstance(kind, type) and issubclass(kind, _VALUES):
+            problem = f"must take the state first, not {name_of(member)}: {_write(method)}"
+            raise definition_error(cls, method, problem)
 
 
 def _without(annotation: Any, others: tuple[type, ...]) -> Any:

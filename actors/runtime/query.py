@@ -8,7 +8,13 @@ from typing import Any, cast
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.operation import Refused, check_state_method, models_of, names_after
+from raytx.actors.runtime.operation import (
+    Refused,
+    check_state_method,
+    check_takes_state,
+    models_of,
+    names_after,
+)
 from raytx.actors.runtime.plain_handlers import adapted, has_box
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.app_code.user_code import (
@@ -148,7 +154,11 @@ def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
     The result is cached, because `raytx test` starts a service thousands of times.
     """
     check_state_method(cls, f"query_{name}")
-    return models_of(cls, f"query_{name}", "answer", (Refused,))
+    models = models_of(cls, f"query_{name}", "answer", (Refused,))
+    if has_box(*models):
+        # Before queries had plain types, such a method could only be a helper.
+        check_takes_state(cls, f"query_{name}")
+    return models
 
 
 def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:

@@ -322,6 +322,9 @@ def unknown_answer(self: Any, state: State, request: Owned) -> State: ...
 def unknown_request(self: Any, state: State, request: State) -> Text: ...
 
 
+def helper(self: Any, countries: list[str], cents: int) -> int: ...
+
+
 def no_answer(self: Any, state: State, request: Owned): ...
 
 
@@ -335,6 +338,7 @@ def no_answer(self: Any, state: State, request: Owned): ...
         ("query_X", right, "lower-case letters"),
         ("query_x", unknown_answer, "one answer besides Refused with a type"),
         ("query_x", no_answer, "one answer besides Refused with a type"),
+        ("query_x", helper, "must take the state"),
         ("query_x", unknown_request, "its request with a type"),
     ],
 )
