@@ -327,9 +327,18 @@ def _start(
 ) -> Deployment:
     app_path, app, code = app_to_start(place, app_path, app)
     settings = settings or make_settings(**place.settings())
+    _announce("starting Ray" if address is None else f"joining Ray at {address}")
     record, supervisor = bring_up(
         place, app_path, settings, address=address, dashboard=False, embedded=True, code=code
     )
     # Reap the supervisor when it exits, so that it does not remain a zombie.
     threading.Thread(target=supervisor.wait, name="raytx-supervisor", daemon=True).start()
     return Deployment(place, record, app, owned=True)
+
+
+def _announce(action: str) -> None:
+    """Tell a person at a terminal why the program pauses. Logs and pipes get nothing."""
+    # A program may have closed or replaced its stderr.
+    with contextlib.suppress(AttributeError, OSError, ValueError):
+        if sys.stderr.isatty():
+            sys.stderr.write(f"raytx: {action}, which takes a few seconds\n")
