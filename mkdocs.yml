@@ -76,6 +76,7 @@ nav:
           - how-to/retry-and-poll.md
           - how-to/wait-for-approval.md
           - how-to/start-and-schedule.md
+          - how-to/recipes.md
           - how-to/declare-a-saga.md
           - how-to/http-service.md
           - how-to/own-databases.md
@@ -128,3 +129,4 @@ nav:
   - Contributing:
       - contributing/index.md
       - contributing/verification.md
+      - contributing/dependencies.md

@@ -22,7 +22,7 @@ EXAMPLES = {
 OUTPUTS = {
     run[1]: block.splitlines()[1:]
     for block in blocks("console")
-    if (run := re.match(r"\$ python (\w+)\.py\n", block))
+    if (run := re.match(r"\$ (?:pip .* && )?python (\w+)\.py(?: +#.*)?\n", block))
 }
 
 

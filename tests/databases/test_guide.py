@@ -1,27 +1,46 @@
 """The example in the guide prints what the guide shows, and passes `raytx test`."""
 
-import subprocess
-import sys
-
 from databases.banks import new_database
-from manual import EXAMPLES, ROOT, blocks
+from integration.user_programs import run
+from manual import ROOT, blocks, write_examples
 
 PAGE = (ROOT / "docs/how-to/own-databases.md").read_text()
 
 
-def test_the_example(server, tmp_path, monkeypatch):
-    def python(*words):
-        done = subprocess.run(
-            [sys.executable, *words], cwd=tmp_path, capture_output=True, text=True, check=False
-        )
-        assert done.returncode == 0, done.stdout + done.stderr
-        return done.stdout
+PROMOTE_TWICE = """
+from django.core.management import call_command
+from django_staff import Staff
+from pydantic import RootModel
+from raytx import App, Flow, connect
 
-    (tmp_path / "two_databases.py").write_text(EXAMPLES["two_databases"])
+async def promote(tx, name):
+    return await tx.step("staff.promote", name.root)
+
+call_command("migrate", verbosity=0)
+flow = Flow(name="promote", input=RootModel[str], run=promote, services=[Staff()])
+with connect("data", app=App(flow.services, [flow]), in_process=True) as client:
+    for _ in range(2):
+        outcome = client.submit(flow, flow.input("ann")).outcome()
+        print(outcome.code or outcome.value)
+"""
+
+
+def test_django_staff_with_the_site_settings(server, tmp_path, monkeypatch):
+    write_examples(tmp_path)
+    server.sql("CREATE DATABASE site")
+    monkeypatch.setenv("PGHOST", str(server.directory))
+    monkeypatch.setenv("PGUSER", "postgres")
+    assert run(tmp_path, "-c", PROMOTE_TWICE) == ["1", "ALREADY_STAFF"]
+
+
+def test_the_example(server, tmp_path, monkeypatch):
+    write_examples(tmp_path)
     for schema in blocks("sql", PAGE):
         (file := tmp_path / schema.split()[1]).write_text(schema)
         monkeypatch.setenv(f"RAYTX_{file.stem.upper()}_URL", new_database(server, schema))
-    run, test = blocks("console", PAGE)
-    assert python("two_databases.py") == run.partition("$ python two_databases.py\n")[2]
+    shown, test = blocks("console", PAGE)
+    assert (
+        run(tmp_path, "two_databases.py") == shown.partition("two_databases.py\n")[2].splitlines()
+    )
     words = test.replace("postgresql:///postgres", server.url).split()[2:]
-    assert "runs of the flow" in python("-m", "raytx.cli.main", *words)
+    assert "runs of the flow" in "".join(run(tmp_path, "-m", "raytx.cli.main", *words))
