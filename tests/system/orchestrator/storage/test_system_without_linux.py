@@ -50,9 +50,9 @@ from raytx import connect
 from trip import app
 
 def raytx(*arguments):
-    return [sys.executable, "-m", "raytx.cli.main", *arguments, "--data", "trip-data"]
+    return [sys.executable, "-m", "raytx.cli.main", *arguments, "--data", "agency-data"]
 
-with connect("trip-data", app=app, in_process=True) as client:
+with connect("agency-data", app=app, in_process=True) as client:
     transaction = client.lookup(key="ada").outcome().transaction
     for command in (["status"], ["list"], ["show", transaction], ["audit"], ["metrics"]):
         subprocess.run(raytx(*command), check=True)
