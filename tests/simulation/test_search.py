@@ -141,3 +141,12 @@ def test_a_malformed_variation_is_refused() -> None:
     result = CliRunner().invoke(cli, ["test", "simulation.trips:app", "--variation", "7"])
     assert result.exit_code == 2
     assert "variation: '7' is not of the form" in result.stderr
+
+
+def test_shrinking_does_not_turn_a_violation_into_another_of_the_same_guarantee(trips) -> None:
+    def findings(cluster):
+        return [(Guarantee.KEPT, "a rare bug" if len(cluster.submits) > 1 else "a common bug")]
+
+    with patch.object(schedule, "findings", findings):
+        small = trips.shrink(trips.run(0, Options(transactions=3)))
+    assert (small.violation[1], len(small.submits)) == ("a rare bug", 2)

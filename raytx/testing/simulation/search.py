@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import random
-import re
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -25,7 +24,7 @@ from raytx.orchestrator.app_code.user_code import Tracebacks
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.testing.simulation.fault_options import with_fork
 from raytx.testing.simulation.schedule import Run
-from raytx.testing.simulation.simulator import Explored
+from raytx.testing.simulation.simulator import Explored, kind_of_violation
 from raytx.testing.simulation.situations import Situation
 
 BATCH = 10
@@ -39,9 +38,6 @@ _NAMED = frozenset(Situation)
 _UNSEEN_BATCHES_MAX = 128
 # How long before its event a variation forks. An earlier fork may also change what led to it.
 _EARLIER_MS = (0, 0, 0, 0, 5, 50, 500, 5_000)
-# The parts of a violation's text that differ between schedules with the same cause.
-_DETAILS = re.compile(r"'[^']*'|[\[{(].*|\S*\d\S*")
-_WORDS_COMPARED = 8
 
 
 class Case(NamedTuple):
@@ -151,13 +147,7 @@ class Search:
         self._unlearned.append(batch.passed)
         self.failures += len(batch.failed)
         for run in batch.failed:
-            self.findings.setdefault(self._kind_of(run), run)
-
-    def _kind_of(self, run: Run) -> tuple[str, ...]:
-        assert run.violation is not None
-        guarantee, text = run.violation
-        words = re.findall(r"[\w-]+", _DETAILS.sub("", text.partition("\n")[0]))
-        return guarantee, *[one for one in words if one not in self._names][:_WORDS_COMPARED]
+            self.findings.setdefault(kind_of_violation(run, self._names), run)
 
     def _learn(self, examples: Sequence[_Example]) -> None:
         """Keep a few recent and short examples of each kind of event."""

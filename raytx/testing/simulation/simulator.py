@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
@@ -24,6 +25,9 @@ from raytx.testing.simulation.world import WALL_MS
 # Simpler schedules to try, each with its options and the draws that may happen.
 _Candidates = list[tuple[Options, list[Draw]]]
 _SHRINK_RUNS_MAX = 600
+# The parts of a violation's text that differ between schedules with the same cause.
+_DETAILS = re.compile(r"'[^']*'|[\[{(].*|\S*\d\S*")
+_WORDS_COMPARED = 8
 LINES_MAX = 400
 _ARRIVALS = frozenset(
     {
@@ -89,7 +93,8 @@ class Simulator:
     def shrink(self, run: Run) -> Run:
         """Return a run with the same violation and as few transactions and faults as possible."""
         assert run.violation is not None
-        guarantee, runs = run.violation[0], 0
+        names = self.workload.app.by_service
+        kind, runs = kind_of_violation(run, names), 0
         while True:
             before = run
             for simplify in (_without_transactions, _without_faults, _with_defaults):
@@ -99,12 +104,20 @@ class Simulator:
                     options, kept = candidates[index]
                     rng, runs = SeededRandom(run.seed, only=set(kept)), runs + 1
                     found = run_schedule(self.workload, self.books, rng, options)
-                    if found.violation is not None and found.violation[0] == guarantee:
+                    if found.violation is not None and kind_of_violation(found, names) == kind:
                         run = found
                     else:
                         index += 1
             if run is before:
                 return run
+
+
+def kind_of_violation(run: Run, names: Container[str]) -> tuple[str, ...]:
+    """Return the words that tell a violation from others, ignoring details and the given names."""
+    assert run.violation is not None
+    guarantee, text = run.violation
+    words = re.findall(r"[\w-]+", _DETAILS.sub("", text.partition("\n")[0]))
+    return guarantee, *[one for one in words if one not in names][:_WORDS_COMPARED]
 
 
 def _without_transactions(run: Run) -> _Candidates:
