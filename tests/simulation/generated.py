@@ -83,7 +83,9 @@ TROUBLES: Sequence[dict[str, Any]] = (
     {"cancel": 0.5, "late": 0.1, "late_ms": 4_000},
     {"slow_disk_ms": 400, "inline": 1.0},
     {"lose": 0.1, "double": 0.1, "open_max": 1},
-    {"deployments": 1, "reshard": True, "strikes": 0.04, "in_doubt_after_ms": 400},
+    *[{"deployments": 2, "reshard": True, "strikes": 0.01, "in_doubt_after_ms": 400}] * 2,
+    {"bad_release": "missing", "spread_ms": 500},
+    {"zombies": 2, "disk_full_ms": 800},
 )
 RUSHES = (4, 6, 8) * 16 + (12, 16) * 3 + (24, 64)
 
@@ -571,7 +573,7 @@ def is_focused(seed: int) -> bool:
 
 
 def _focused(rng: SeededRandom) -> Options:
-    """Draw a small race with uneven delays, small limits, and at most one kind of trouble."""
+    """Draw a small race with uneven delays, small limits, and at most one entry of `TROUBLES`."""
     first = rng.pick("focused block", FOCUSED[::BLOCK])
     has_locks = "locks" in _subjects(first)
     options = Options(

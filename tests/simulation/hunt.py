@@ -19,7 +19,7 @@ from raytx.testing.simulation.search import Case, Search, by_count, by_time, run
 from simulation import generated, generated_sql
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
-ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 8
+ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 16
 # These schedules also have services with databases of their own.
 SQL_EVERY = 4
 

@@ -73,7 +73,9 @@ class AimedCluster(SimulatedCluster):
     def start_missing(self, role: str) -> None:
         """Start some processes late, so that the others must do without them for seconds."""
         is_on = self.faulty and self.options.strikes and self.rng.is_chosen("slow starts", 0.5)
-        if is_on and role != "client" and self.rng.hits("slow start", 0.25):
+        # As with other events, the first start in a role is struck most often.
+        chance = 0.25 if role in self._numbers else 0.9
+        if is_on and role != "client" and self.rng.hits("slow start", chance):
             self.after(self._length_ms("start"), None, partial(super().start_missing, role))
         else:
             super().start_missing(role)
