@@ -1,7 +1,7 @@
 """Finds the prepared transactions that a stopped deployment has left in its services' databases."""
 
 from raytx.orchestrator.admin.deployed import deployed_app
-from raytx.orchestrator.deploy.open_votes import OpenVote, noted_votes
+from raytx.orchestrator.deploy.open_votes import noted_votes, open_votes
 from raytx.orchestrator.deploy.own_databases import OwnDatabases, deployed_databases
 from raytx.orchestrator.storage.place import Place
 
@@ -24,12 +24,3 @@ def locked_rows(place: Place) -> list[str]:
         if name not in found
     )
     return [*(one.describe() for votes in found.values() for one in votes), *unknown]
-
-
-def open_votes(databases: OwnDatabases) -> dict[str, list[OpenVote]]:
-    """Return each service's votes, the oldest first."""
-    found = databases.ask(lambda database: (database.name, database.votes()))
-    return {
-        service: [OpenVote(service, address, one.transaction, votes[one]) for one in votes]
-        for service, (address, votes) in found.items()
-    }

@@ -41,7 +41,7 @@ class LockWaiter(NamedTuple):
 
     @property
     def is_held_by_transaction(self) -> bool:
-        return is_id(self.holder)
+        return self.key != A_ROW or is_id(self.holder)
 
     def describe(self, now_ms: int) -> str:
         waited = format_duration(max(now_ms - self.since_ms, 0))

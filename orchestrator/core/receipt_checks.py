@@ -68,7 +68,9 @@ class ReceiptChecks:
         self.loss_ms = self._count = self._resend_ms = 0
         self.asked: dict[str, tuple[ReceiptCheck, str, Command]] = {}
         self._call, self._delivery, self._watermark_ms = call, delivery, watermark_ms
-        self._by_saga = {key: getattr(one, "databases", ()) for key, one in sagas.items()}
+        self._by_saga: dict[tuple[str, int], Collection[str]] = {
+            key: getattr(one, "databases", ()) for key, one in sagas.items()
+        }
         self._all = frozenset[str]().union(*self._by_saga.values())
 
     @property

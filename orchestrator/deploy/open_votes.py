@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raytx.orchestrator.deploy.gateway_client import ask
+from raytx.orchestrator.deploy.own_databases import OwnDatabases
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.gateway import ForwardedCall
 from raytx.orchestrator.rpc.transport import service_actor, shard_actor
@@ -71,6 +72,15 @@ def votes_in(reports: Mapping[str, Mapping[str, Any]]) -> list[OpenVote]:
         for service, report in reports.items()
         for vote in report["votes"]
     ]
+
+
+def open_votes(databases: OwnDatabases) -> dict[str, list[OpenVote]]:
+    """Return each service's votes, the oldest first."""
+    found = databases.ask(lambda database: (database.name, database.votes()))
+    return {
+        service: [OpenVote(service, address, one.transaction, votes[one]) for one in votes]
+        for service, (address, votes) in found.items()
+    }
 
 
 def note_votes(place: Place, transactions: Mapping[str, list[str]]) -> None:

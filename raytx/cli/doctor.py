@@ -12,6 +12,7 @@ from raytx.doctor.database import examine_database
 from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_own_databases
 from raytx.doctor.stored_data import examine_data
+from raytx.orchestrator.admin.deployed import deployed_app
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -46,7 +47,7 @@ def doctor(
     )
     findings += examine_database(data)
     findings += examine_data(place)
-    findings += examine_own_databases(place)
+    findings += examine_own_databases(place, deployed_app)
     if address:
         from raytx.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
 

@@ -1,11 +1,9 @@
 """Checks the database of each deployed `DatabaseService`."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from raytx.doctor import Diagnosis, Health
-from raytx.orchestrator.admin.deployed import deployed_app
-from raytx.orchestrator.admin.locked_rows import open_votes
-from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.deploy.open_votes import open_votes
 from raytx.orchestrator.deploy.own_databases import OwnDatabases, deployed_databases
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.runtime.app import App
@@ -15,14 +13,14 @@ from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 _MANUAL = "see docs/how-to/operate-databases.md"
 
 
-def examine_own_databases(place: Place) -> list[Diagnosis]:
+def examine_own_databases(place: Place, app_of: Callable[[Place], App | None]) -> list[Diagnosis]:
     try:
         if not deployed_databases(place):
             return []
     except RaytxError:
         # Another check reports an unreadable data location.
         return []
-    if (app := deployed_app(place)) is None:
+    if (app := app_of(place)) is None:
         do = "run `raytx settle --dry-run --app MODULE:NAME`"
         return [Diagnosis("own databases", Health.WARN, "the app cannot be imported here", do)]
     with OwnDatabases(place, app) as databases:
@@ -37,7 +35,7 @@ def _examine(app: App, databases: OwnDatabases) -> Iterator[Diagnosis]:
     for name, problem in databases.problems.items():
         yield Diagnosis(f"database {name}", Health.BAD, problem, _MANUAL)
     for name, database in databases.reached.items():
-        check, count = f"database {name}", plural(len(votes[name]), "prepared transaction")
+        check, count = f"database {name}", f"{len(votes[name])} prepared"
         old = [one for one in votes[name] if one.age_ms >= VOTE_AGE_MS_MAX]
         if old:
             yield Diagnosis(

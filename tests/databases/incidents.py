@@ -26,8 +26,8 @@ NOWHERE = "postgresql://shop@/shop?host=/nonexistent"
 
 
 async def purchase(tx):
-    await tx.step("cards.charge", "card")
     await tx.step("points.earn", 5)
+    await tx.step("cards.charge", "card")
     return await transfer(tx, 10)
 
 

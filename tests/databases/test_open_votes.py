@@ -63,7 +63,7 @@ def test_an_old_vote_is_named_everywhere(rig, ops, impatient, caplog, monkeypatc
         texts = [str(status["advice"]), ops.command("metrics", "--prometheus", as_json=False)]
         texts.append(ops.console("/"))
         rig.stop()
-    texts += [caplog.text, str(examine_own_databases(ops.place))]
+    texts += [caplog.text, str(examine_own_databases(ops.place, lambda _: rig.app))]
     texts += [
         ops.command("status", exit_code=3, as_json=False),
         str(ops.command("down", exit_code=1)),

@@ -31,8 +31,13 @@ def test_a_half_committed_order_cannot_be_cancelled_and_its_retry_runs_no_handle
 
 def test_an_order_that_no_database_has_committed_is_cancelled_once_all_have_said_so(rig, ops):
     ops.lose_decision("east", "west")
-    rig.west.url = lambda: NOWHERE
     ops.await_parking()
+    rig.west.url = NOWHERE
+    sql(
+        rig.urls[1],
+        "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity "
+        "WHERE datname = current_database() AND pid <> pg_backend_pid()",
+    )
     assert ops.operator.cancel(["order"], who="me")[0].code == "E_UNAVAILABLE"
     assert rig.prepared() == [1, 1]
     rig.west.url = rig.urls[1]
@@ -43,8 +48,8 @@ def test_an_order_that_no_database_has_committed_is_cancelled_once_all_have_said
 
 def test_an_order_that_cannot_repeat_its_requests_is_resolved_as_committed(rig, ops):
     async def purchase(tx):
-        await tx.step("cards.charge", "card")
         await tx.step("points.earn", 5)
+        await tx.step("cards.charge", "card")
         return await transfer(tx, 11)
 
     ops.lose_decision("west")
@@ -58,6 +63,7 @@ def test_an_order_that_cannot_repeat_its_requests_is_resolved_as_committed(rig, 
         assert (found.committed, found.results_missing, rig.balances()) == (True, True, [90, 110])
         rig.stop()
     assert "rollback card" not in rig.cards.calls
+    assert ops.audit().locks == 0
     assert (ops.violations(), ops.stored().state.name) == ([], "COMMITTED")
 
 

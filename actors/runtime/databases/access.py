@@ -1,7 +1,7 @@
 """Access to a service's own database from outside its actor, for commands such as `raytx audit`."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Final
 
@@ -84,10 +84,9 @@ class DatabaseAccess:
     def own_audit(self) -> ServiceAudit:
         with self._errors():
             connection = DatabaseConnection(self._service.connection_options(), self._store)
+        audit: Callable[..., ServiceAudit] = self._service.audit
         with closing(connection):
-            return Session(connection).read(
-                _TIMEOUTS, lambda db: self._service.audit(db, (), purged=True)
-            )
+            return Session(connection).read(_TIMEOUTS, lambda db: audit(db, (), purged=True))
 
     def finish(self, vote: Vote, *, commits: bool) -> bool:
         with self._errors():

@@ -36,6 +36,7 @@ class FakeService:
     """A participant that only describes itself."""
 
     is_serializable = False
+    has_own_database = False
 
     def __init__(self, name: str, operations: Mapping[str, bool]) -> None:
         self.name = name

@@ -29,6 +29,7 @@ NOW_MS = 1_000_000
 HELD_REFUSALS = {"steps": 412, "within_ms": 300_000, "key": "'tea'", "holder": "01ab"}
 LOCK_WAIT = {"transaction": "a", "step": "pay", "key": "ann", "holder": "b", "since_ms": 988_000}
 
+DATABASE = {"name": "shop", "problem": "", "votes": [{"transaction": "a", "age_ms": 10_000}]}
 FAILING = {"transaction": "a", "step": "mail", "service": "post", "attempts": 14, "code": "BOUNCED"}
 
 
@@ -244,6 +245,7 @@ def test_without_problems_there_is_no_advice() -> None:
             "2 parked at pay: E_X (KeyError)",
             "raytx list --parked",
         ),
+        ({"actors": [actor(database=DATABASE)]}, "bad", "prepared for 10 s in shop", "settle"),
         ({"paused": ["service payment"]}, "warn", "paused: service payment", "raytx resume"),
         ({"pins": [Pin("pay", 1, "ann", "a bug", 0)]}, "warn", "pay run version 1", "unpin pay"),
         (

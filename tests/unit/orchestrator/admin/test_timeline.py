@@ -48,6 +48,7 @@ class Shop:
     """A participant whose database cannot be read."""
 
     is_serializable = False
+    has_own_database = False
 
     def __init__(self, name: str, operations: Mapping[str, bool]) -> None:
         self.name = name
