@@ -2,7 +2,7 @@
 
 from raytx.orchestrator.admin.deployed import deployed_app
 from raytx.orchestrator.deploy.open_votes import noted_votes, open_votes
-from raytx.orchestrator.deploy.own_databases import OwnDatabases, deployed_databases
+from raytx.orchestrator.deploy.own_databases import ServiceDatabases, deployed_databases
 from raytx.orchestrator.storage.place import Place
 
 
@@ -15,7 +15,7 @@ def locked_rows(place: Place) -> list[str]:
         return []
     found, problems = {}, {}
     if (app := deployed_app(place)) is not None:
-        with OwnDatabases(place, app) as databases:
+        with ServiceDatabases(place, app) as databases:
             found, problems = open_votes(databases), databases.problems
     unknown = (
         f"{deployed[name]} may have prepared transactions, but "

@@ -10,7 +10,7 @@ from raytx.orchestrator.admin import loss_advice
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.forget import all_matches
 from raytx.orchestrator.admin.loss_advice import AdvisedCommand, Exposure, OpenCall
-from raytx.orchestrator.deploy.own_databases import OwnDatabases
+from raytx.orchestrator.deploy.own_databases import ServiceDatabases
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Loss, Place
@@ -70,7 +70,7 @@ def reconciliation(place: Place, app: App | None, now_ms: int) -> Reconciliation
         )
         problems = []
         if app is not None and (parked or sleeping):
-            with OwnDatabases(place, app) as databases:
+            with ServiceDatabases(place, app) as databases:
                 parked = [_with_receipts(one, log, databases) for one in parked]
                 sleeping = [_with_receipts(one, log, databases) for one in sleeping]
             problems = list(databases.problems.values())
@@ -79,7 +79,7 @@ def reconciliation(place: Place, app: App | None, now_ms: int) -> Reconciliation
     return Reconciliation(losses, sorted(services), parked, sleeping, problems)
 
 
-def _with_receipts(work: DoubtfulWork, log: LogReader, databases: OwnDatabases) -> DoubtfulWork:
+def _with_receipts(work: DoubtfulWork, log: LogReader, databases: ServiceDatabases) -> DoubtfulWork:
     stored = log.stored(work.transaction) if databases.reached and not work.step else None
     if not (stored and (committed := databases.committed_in(stored.begun, log.watermark_ms))):
         return work

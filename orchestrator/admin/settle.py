@@ -22,7 +22,11 @@ from raytx.orchestrator.core.parking import parked_code
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.leftovers import clean_up, refuse_surviving_actors
 from raytx.orchestrator.deploy.open_votes import note_votes
-from raytx.orchestrator.deploy.own_databases import OwnDatabases, deployed_databases, open_database
+from raytx.orchestrator.deploy.own_databases import (
+    ServiceDatabases,
+    deployed_databases,
+    open_database,
+)
 from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import (
     ErrorCode,
@@ -101,7 +105,10 @@ def settle(
     """
     is_running = place.running() is not None
     takes_over = not (is_running or dry_run)
-    with _taken_over(place) if takes_over else nullcontext(), OwnDatabases(place, app) as databases:
+    with (
+        _taken_over(place) if takes_over else nullcontext(),
+        ServiceDatabases(place, app) as databases,
+    ):
         _drop_strangers(place, app, databases)
         if takes_over:
             databases.ask(lambda database: database.end_sessions())
@@ -146,7 +153,7 @@ def _taken_over(place: Place) -> Iterator[None]:
         yield
 
 
-def _drop_strangers(place: Place, app: App, databases: OwnDatabases) -> None:
+def _drop_strangers(place: Place, app: App, databases: ServiceDatabases) -> None:
     """Do not take a database without votes for the one that the deployment has used."""
     strangers = databases.ask(lambda database: "" if database.is_known() else database.name)
     for name, address in deployed_databases(place).items():
@@ -160,7 +167,7 @@ def _drop_strangers(place: Place, app: App, databases: OwnDatabases) -> None:
 
 
 def _plan(
-    place: Place, databases: OwnDatabases, chosen: Mapping[str, Fate], *, is_running: bool
+    place: Place, databases: ServiceDatabases, chosen: Mapping[str, Fate], *, is_running: bool
 ) -> tuple[list[SettledVote], list[Record]]:
     found = databases.ask(lambda database: (database.name, database.votes()))
     # The log is read after the votes, so it knows their transactions unless it has lost them.
@@ -180,7 +187,7 @@ def _plan(
 
 class _Judge:
     def __init__(
-        self, place: Place, log: LogReader, databases: OwnDatabases, *, is_running: bool
+        self, place: Place, log: LogReader, databases: ServiceDatabases, *, is_running: bool
     ) -> None:
         self._log, self._databases, self._is_running = log, databases, is_running
         self._is_backup = is_unstarted_backup(place)
@@ -281,7 +288,7 @@ def _append(store: LogStore, record: Record) -> None:
         raise InvariantViolation(f"{record.transaction} has changed in the log during a settlement")
 
 
-def _finish(databases: OwnDatabases, one: SettledVote) -> SettledVote:
+def _finish(databases: ServiceDatabases, one: SettledVote) -> SettledVote:
     database = databases.reached.get(one.service)
     if database is not None and one.fate in (Fate.COMMIT, Fate.ROLL_BACK):
         with databases.trying(one.service):

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raytx.orchestrator.deploy.gateway_client import ask
-from raytx.orchestrator.deploy.own_databases import OwnDatabases
+from raytx.orchestrator.deploy.own_databases import ServiceDatabases
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.gateway import ForwardedCall
 from raytx.orchestrator.rpc.transport import service_actor, shard_actor
@@ -74,7 +74,7 @@ def votes_in(reports: Mapping[str, Mapping[str, Any]]) -> list[OpenVote]:
     ]
 
 
-def open_votes(databases: OwnDatabases) -> dict[str, list[OpenVote]]:
+def open_votes(databases: ServiceDatabases) -> dict[str, list[OpenVote]]:
     """Return each service's votes, the oldest first."""
     found = databases.ask(lambda database: (database.name, database.votes()))
     return {

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-class OwnDatabases(ExitStack):
+class ServiceDatabases(ExitStack):
     """Connections to all databases of an app, so that one failure does not affect the others.
 
     Attributes:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 from raytx.doctor import Diagnosis, Health
 from raytx.orchestrator.deploy.open_votes import open_votes
-from raytx.orchestrator.deploy.own_databases import OwnDatabases, deployed_databases
+from raytx.orchestrator.deploy.own_databases import ServiceDatabases, deployed_databases
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
@@ -23,11 +23,11 @@ def examine_own_databases(place: Place, app_of: Callable[[Place], App | None]) -
     if (app := app_of(place)) is None:
         do = "run `raytx settle --dry-run --app MODULE:NAME`"
         return [Diagnosis("own databases", Health.WARN, "the app cannot be imported here", do)]
-    with OwnDatabases(place, app) as databases:
+    with ServiceDatabases(place, app) as databases:
         return list(_examine(app, databases))
 
 
-def _examine(app: App, databases: OwnDatabases) -> Iterator[Diagnosis]:
+def _examine(app: App, databases: ServiceDatabases) -> Iterator[Diagnosis]:
     votes, lost = open_votes(databases), databases.ask(lambda database: database.has_lost())
     for name in list(databases.reached):
         with databases.trying(name):
