@@ -75,6 +75,8 @@ SUBJECTS = (
     *[("locks", "holds")] * 2,
     ("holds", "waits"),
 )
+# A deploy takes a second or two, so the load and the faults must last longer than that.
+_LASTING = {"phase_ms": 3_000, "spread_ms": 2_000, "in_doubt_after_ms": 100}
 # Many focused schedules have none of these, because a restart cures most deadlocks.
 TROUBLES: Sequence[dict[str, Any]] = (
     *[{}] * 7,
@@ -83,8 +85,8 @@ TROUBLES: Sequence[dict[str, Any]] = (
     {"cancel": 0.5, "late": 0.1, "late_ms": 4_000},
     {"slow_disk_ms": 400, "inline": 1.0},
     {"lose": 0.1, "double": 0.1, "open_max": 1},
-    *[{"deployments": 2, "reshard": True, "strikes": 0.01, "in_doubt_after_ms": 400}] * 2,
-    {"bad_release": "missing", "spread_ms": 500},
+    *[{"deployments": 2, "reshard": True, "strikes": 0.01, **_LASTING}] * 2,
+    {"bad_release": "missing", "lose": 0.1, **_LASTING},
     {"zombies": 2, "disk_full_ms": 800},
 )
 RUSHES = (4, 6, 8) * 16 + (12, 16) * 3 + (24, 64)
