@@ -13,6 +13,7 @@ from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 
 
@@ -51,6 +52,9 @@ class ServiceProcess(Process):
         from raytx.actors.runtime.databases import lane, threads  # noqa: PLC0415 - psycopg is an extra
 
         return threads.ThreadedDatabase(lane.Shared(service, store, operations), watchdog, failed)
+
+    def losses(self, spec: ParticipantSpec) -> list[Loss]:
+        return place_at(spec.data_dir).losses()
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
         """Load the quarantine from the previous process's crash marks.

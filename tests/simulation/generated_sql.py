@@ -112,6 +112,17 @@ class SqlWorkload(generated.GeneratedWorkload):
 
     def draw(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
+        if not rng.between("nothing fails", 0, 7):
+            # Only these schedules can show that deadlocks end without a timeout.
+            return Options(
+                transactions=max(CROWDS),
+                first_example=options.first_example,
+                shards=options.shards,
+                delay_ms=10,
+                phase_ms=500,
+                ticks=False,
+                connections_max=rng.pick("connections", (1, 2, 0, 0)),
+            )
         if not rng.between("only databases fail", 0, 3):
             kept = ("shards", "first_example", "ticks", "retention_ms", "overtime_ms", "signal")
             options = Options(

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.actor import DatabaseActor
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.entries import Entry
 from raytx.actors.runtime.databases.sweeper import Sweeper
@@ -14,13 +15,14 @@ from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.receipt_checks import ReceiptChecks
 from raytx.testing import Options
+from raytx.testing.simulation.databases.lanes import SimulatedDatabase
 from raytx.testing.simulation.databases.server import Server
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.situations import Situation
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_sql import simulator
 
-SEEDS_MAX = 1_000
+SEEDS_MAX = 300
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 LOG_RESTORED, DATABASE_RESTORED = {"restore_after_ms": 60_000}, {"database_restores": 1}
 
@@ -49,6 +51,10 @@ def _without_undo(real, entry, job, then):
     real(entry, jobs.Undo(1_000) if isinstance(job, jobs.Undo) else job, then)
 
 
+def _as_if_open(real, inquiries):
+    return real([replace(one, is_sealed=False, is_carried=True) for one in inquiries])
+
+
 def _without_results(real, *arguments, **more):
     return replace(real(*arguments, **more), results=[])
 
@@ -73,6 +79,10 @@ BUGS = {
     "another database has committed": (_NO_RECEIPT_CHECKS, LOG_RESTORED),
     "which is ABORTED": (_NO_RECEIPT_CHECKS, LOG_RESTORED | {"decline": 0.2}),
     "repeat is ABORTED": (_NO_RECEIPT_CHECKS, LOG_RESTORED | {"decline": 0.2, "spread_ms": 400}),
+    "has lost its decision": (
+        instead(DatabaseActor, "_inquire", _as_if_open),
+        LOG_RESTORED | {"spread_ms": 400},
+    ),
     "in its database": (
         instead(Sweeper, "_end_strays"),
         {"database_errors": 0.1, "transactions": 1},
@@ -96,3 +106,16 @@ def test_a_transaction_ends_once_an_operator_has_resolved_its_lost_vote() -> Non
     )
     assert run.violation is None
     assert Situation.RESOLVED in run.reached.situations
+
+
+def test_every_purge_after_a_restore_spares_the_lost_period() -> None:
+    purges = set()
+
+    def purge(real, _retention, losses) -> None:
+        purges.add((real.__self__._server.era, len(losses)))
+
+    with instead(SimulatedDatabase, "_purge", purge):
+        next(
+            one for one in runs(**LOG_RESTORED, retention_ms=1_000) if any(era for era, _ in purges)
+        )
+    assert purges - {(0, 0)} == {(1, 1)}

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -19,6 +20,8 @@ from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
+from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled
 from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, Reply, Status, first_ticket
@@ -57,7 +60,18 @@ class DatabaseActor(ServiceActor):
             service, store, self._runner.operations, self._watchdog, self._failed
         )
         self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._database.close())
+        self._spawn(self._learn_losses())
         await self._has_result.wait()
+
+    async def _learn_losses(self) -> None:
+        def read() -> list[Loss] | None:
+            with suppress(OSError, RaytxError):
+                return self._process.losses(self._spec)
+            return None
+
+        while self._sweeper.losses is None:
+            self._sweeper.losses = await self._writer.result(read)
+            await asyncio.sleep(SWEEP_MS / 1_000)
 
     def _queries(self) -> Mapping[str, Query]:
         return queries_of(self._service, self._database)

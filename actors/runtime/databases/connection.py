@@ -19,6 +19,7 @@ from psycopg.errors import error_from_result
 from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.connection import connect
 from raytx.orchestrator.storage.postgres.url import split_url
 from raytx.orchestrator.wire.ids import oldest_id
@@ -36,6 +37,8 @@ RECEIPTS_TABLE: Final = """CREATE TABLE IF NOT EXISTS raytx_receipts (
     UNIQUE (store, number, txn)
 )"""
 PURGED_MAX: Final = 5_000
+# How far the clocks of the server and the deployment may differ.
+CLOCK_SKEW_MS: Final = 60_000
 # `pg_blocking_pids` gives 0 for a prepared transaction, which is then found by its id.
 _WAITS: Final = """
 SELECT w.pid, w.application_name, blocker, h.application_name, CASE WHEN blocker = 0 THEN (
@@ -146,14 +149,20 @@ class DatabaseConnection:
         same = f"identity = {literal(old.identity)} AND number = {old.number:d}"
         return f"DELETE FROM {self._own} AND {same}; {insert}"
 
-    def purge(self, retention: Retention) -> None:
+    def purge(self, retention: Retention, losses: Iterable[Loss]) -> None:
+        spared = "".join(
+            f"AND NOT (txn < '{oldest_id(one.kept_ms + CLOCK_SKEW_MS)}' AND "
+            "extract(epoch FROM sealed_at) * 1000 "
+            f"BETWEEN {one.kept_ms - CLOCK_SKEW_MS:d} AND {one.at_ms + CLOCK_SKEW_MS:d}) "
+            for one in losses
+        )
         exempt = ", ".join(map(literal, retention.exempt))
         self.rows(
             "DELETE FROM raytx_receipts WHERE ctid = ANY(ARRAY("
             f"SELECT ctid FROM {self._own} AND txn < '{oldest_id(retention.watermark_ms)}' "
             f"AND sealed_at < to_timestamp({retention.watermark_ms / 1_000}) "
             f"AND txn <> ALL(ARRAY[{exempt}]::text[]) AND number < ({self._top}) "
-            f"LIMIT {PURGED_MAX} FOR UPDATE SKIP LOCKED))"
+            f"{spared}LIMIT {PURGED_MAX} FOR UPDATE SKIP LOCKED))"
         )
 
     def session_name(self, ticket: int) -> str:

@@ -4,11 +4,12 @@ A *lane* is one connection, which runs its jobs in order. Each open transaction 
 itself. Any job may give a `Failure` instead of the result that its docstring names.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple, Protocol
 
 from raytx.actors.runtime.store import Retention
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import Command
 
 # These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
@@ -157,9 +158,15 @@ class Interrupt(NamedTuple):
 
 
 class Purge(NamedTuple):
-    """Delete some expired receipts, but never the one with the highest number."""
+    """Delete some expired receipts, but never the one with the highest number.
+
+    A flow that sleeps in a restored log may need its receipt long after the retention period. A
+    receipt therefore stays if its transaction began before one of the log's `losses`, and was
+    sealed in the lost period.
+    """
 
     retention: Retention
+    losses: Sequence[Loss] = ()
 
 
 Job = Begin | Run | Undo | Seal | End | FindReceipt | Survey | FindWaits | Interrupt | Purge

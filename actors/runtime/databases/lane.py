@@ -152,8 +152,8 @@ class Lane:
                 return connection.waits()
             case jobs.Interrupt(interrupted, ends):
                 connection.interrupt(interrupted, ends=ends)
-            case jobs.Purge(retention):
-                connection.purge(retention)
+            case jobs.Purge(retention, losses):
+                connection.purge(retention, losses)
         return None
 
     def _run(self, command: Command) -> Answer | Failure:

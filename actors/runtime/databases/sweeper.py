@@ -16,6 +16,7 @@ from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.entries import Entry
 from raytx.actors.runtime.databases.jobs import Blocker, Failure, Vote, Waits
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,
@@ -41,6 +42,8 @@ class Sweeper:
         # The tickets of the sessions that had no entry at the last sweep.
         self._strays: set[int] = set()
         self._first_ticket = core.next_ticket
+        # The log's losses. No receipt is purged until they are known.
+        self.losses: list[Loss] | None = None
         # The messages without any reply, by their `id`, and when they arrived.
         self._silent: dict[int, tuple[Work, int]] = {}
 
@@ -154,8 +157,8 @@ class Sweeper:
         core.limit_lanes(found.votes_max)
         self._note_votes(found.votes, known)
         self._end_strays(found.tickets)
-        if core.retention.watermark_ms:
-            self._watch(jobs.Purge(core.retention), lambda _: None)
+        if core.retention.watermark_ms and self.losses is not None:
+            self._watch(jobs.Purge(core.retention, self.losses), lambda _: None)
 
     def _note_votes(self, found: dict[Vote, int], known: set[Vote]) -> None:
         """Adopt the database's list of votes, and ask about those that have no entry."""

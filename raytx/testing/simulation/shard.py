@@ -16,6 +16,7 @@ from raytx.orchestrator.app_code.time_limit import TimeLimit, TookTooLongError
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
@@ -230,6 +231,9 @@ class SimulatedShard(SimulatedProcess):
         for record in records:
             if isinstance(record, Parked) and not record.is_wait:
                 self.cluster.parked.add((record.transaction, record.step))
+                if record.code == ErrorCode.FAILOVER:
+                    # A receipt has stopped the abort, and an operator's retry renews the deadline.
+                    self._overdue.discard(record.transaction)
             elif (
                 isinstance(record, Decided)
                 and record.decision is Decision.COMMIT

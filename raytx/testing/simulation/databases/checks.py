@@ -49,12 +49,14 @@ class DatabaseChecks:
             if earlier.steps and (other == vote.transaction or not has_expired):
                 yield Guarantee.EXACTLY_ONCE, f"commits twice: {earlier.vote}, then {vote}"
 
-    def _rolled_back(self, _server: Server, prepared: Prepared) -> Findings:
+    def _rolled_back(self, server: Server, prepared: Prepared) -> Findings:
         vote, servers = prepared.vote, self._cluster.databases.values()
         if self._is_decided(vote):
             yield Guarantee.ATOMIC, f"rolls back the committed {vote}"
         elif any(vote in one.ever_committed for one in servers):
             yield Guarantee.ATOMIC, f"rolls back what another database has committed: {vote}"
+        elif not (self._is_known(vote.transaction) or vote in server.settled):
+            yield Guarantee.DECIDED, f"rolls back {vote}, although the log has lost its decision"
 
     def _is_known(self, transaction: str) -> bool:
         cluster, log = self._cluster, self._cluster.served_log()

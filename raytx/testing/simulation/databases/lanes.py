@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -14,6 +14,8 @@ from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import ErrorCode, RaytxError
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.testing.simulation.databases.server import Blocked, OpenTransaction, RowWait, Savepoint
 from raytx.testing.simulation.process import SimulatedProcess
 from raytx.testing.simulation.situations import Situation
@@ -199,7 +201,7 @@ class SimulatedDatabase:
             case jobs.Interrupt():
                 self._interrupt(job)
             case jobs.Purge():
-                self._purge(job.retention)
+                self._purge(*job)
         return None
 
     def _finish(self, end: jobs.End) -> jobs.Ended:
@@ -218,13 +220,15 @@ class SimulatedDatabase:
             elif one.wait:
                 one.wait.cancel()
 
-    def _purge(self, retention: Retention) -> None:
+    def _purge(self, retention: Retention, losses: Sequence[Loss]) -> None:
         contents = self._server.contents
         for receipt, _, sealed_ms, _ in contents.commits:
+            began_ms = began_ms_of(receipt.transaction)
             if (
                 contents.receipts.get(receipt.identity) is receipt
                 and sealed_ms < retention.watermark_ms
                 and retention.has_expired(receipt.transaction)
+                and not any(began_ms <= one.kept_ms <= sealed_ms <= one.at_ms for one in losses)
                 and receipt.number < contents.top
                 and not self._server.holder_of(f"receipt {receipt.identity}")
             ):

@@ -20,7 +20,11 @@ _APP_FAULTS = (ErrorCode.FINGERPRINT, ErrorCode.SERVICE_ERROR)
 
 def attend_databases(cluster: SimulatedCluster) -> None:
     """Deal with lost commits, unknown votes and flows that cannot go on, until the run ends."""
-    cluster.after(LOOK_EVERY_MS, None, lambda: attend_databases(cluster))
+    cluster.after(LOOK_EVERY_MS, None, lambda: _look(cluster))
+
+
+def _look(cluster: SimulatedCluster) -> None:
+    attend_databases(cluster)
     log = cluster.served_log()
     if log is None or cluster.client is None or not cluster.log.owns_store:
         return
@@ -54,6 +58,7 @@ def _settle_unknown(cluster: SimulatedCluster, server: Server, log: LogContents)
             cluster.note("operator", f"settles {vote} in {server.name}")
             cluster.reach(Situation.VOTE_UNKNOWN)
             commits = any(vote in one.ever_committed for one in cluster.databases.values())
+            server.settled.add(vote)
             server.finish(vote, commits=commits)
 
 

@@ -115,6 +115,7 @@ class Server:
     Attributes:
         era: the number of times that the deployment's log has been restored.
         lost: the votes and commits that restores of this database have discarded.
+        settled: the votes that an operator has finished.
         ever_committed: the receipt's number for every commit, including the lost ones.
         observers: told of each "prepare", "commit" and "rollback" of a vote.
     """
@@ -124,6 +125,7 @@ class Server:
         self.open: list[OpenTransaction] = []
         self.down_until_ms = self.era = 0
         self.lost: set[Vote] = set()
+        self.settled: set[Vote] = set()
         self.ever_committed: dict[Vote, int] = {}
         self.observers: list[Callable[[Server, str, Prepared], None]] = []
 

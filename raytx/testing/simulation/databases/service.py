@@ -13,9 +13,19 @@ from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.service_kinds import operations_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
-from raytx.orchestrator.wire.messages import A_CONNECTION, RECEIPT, Command, Kind, Reply, Status
+from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.wire.messages import (
+    A_CONNECTION,
+    RECEIPT,
+    Command,
+    Inquiry,
+    Kind,
+    Reply,
+    Status,
+)
 from raytx.testing.simulation.databases.lanes import SimulatedDatabase
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.place import SimulatedPlace
 from raytx.testing.simulation.service import SimulatedService
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.situations import Situation
@@ -51,6 +61,10 @@ class SimulatedDatabaseService(SimulatedService):
         self._database = SimulatedDatabase(self, operations, service.lock_timeout_ms)
         return self._database
 
+    def losses(self, _spec: ParticipantSpec) -> list[Loss]:
+        stores = self.cluster.stores
+        return SimulatedPlace(stores).losses() if stores.notes else []
+
     def died(self) -> None:
         if self._database is not None:
             self._database.close()
@@ -58,6 +72,14 @@ class SimulatedDatabaseService(SimulatedService):
     def _check_begun(self, prepare: Command) -> None:
         if prepare.operation != RECEIPT:
             super()._check_begun(prepare)
+
+    def _check_lets_sleep(self, inquiries: list[Inquiry]) -> None:
+        """A vote from a wake that the log has lost stays until the flow wakes again."""
+        server = self.cluster.databases[self.role]
+        lost = {vote for vote, one in server.contents.votes.items() if one.era < server.era}
+        super()._check_lets_sleep(
+            [one for one in inquiries if Vote(one.transaction, one.execution) not in lost]
+        )
 
     def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
         """Every message names its execution, so this service may answer a replaced shard."""

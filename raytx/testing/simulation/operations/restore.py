@@ -297,11 +297,10 @@ def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
 
 def _resubmit_committed(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
     """Let callers repeat the orders that a service's database has, but the log has lost."""
-    known = cluster.stores.read_log().transactions.keys() | cluster.ended.keys()
     servers = cluster.databases.values()
     committed = {vote.transaction for server in servers for vote in server.ever_committed}
-    for txn in sorted(committed - known):
-        if (begun := lost.ended[txn].begun).origin is None:
+    for begun in (lost.ended[txn].begun for txn in sorted(committed - cluster.ended.keys())):
+        if begun.origin is None and not cluster.stores.read_log().by_key(begun.key):
             cluster.plan(0, partial(cluster.resubmit, begun))
 
 
