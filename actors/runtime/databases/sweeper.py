@@ -115,9 +115,9 @@ class Sweeper:
     def _wait_for_lanes(self, queued: list[Entry]) -> None:
         holders = list(self._core.by_lane.values())
         oldest = min(queued, key=_age)
-        for holder in filter(self._core.is_live, holders):
+        for holder in holders:
             if self._core.now_ms - holder.began_ms >= TICK_MS:
-                self._ask_about(holder, is_contested=True, wound=_age(oldest) < _age(holder))
+                self._contest(holder, wound=_age(oldest) < _age(holder))
         lock = LockWait(A_CONNECTION, holders[0].transaction)
         for entry in queued:
             # The holders change often, and the shard hears of that only when it asks again.
@@ -145,6 +145,13 @@ class Sweeper:
                 if other.ticket not in waits or entry.ticket in ahead:
                     wounds[other] = wounds.get(other) or _age(entry) < _age(other)
         for holder, wound in wounds.items():
+            self._contest(holder, wound=wound)
+
+    def _contest(self, holder: Entry, *, wound: bool) -> None:
+        """Tell a holder's shard that others are waiting, unless the holder will soon be done."""
+        core = self._core
+        is_slow = core.now_ms - core.votes.get(holder.vote, holder.began_ms) >= REPORT_AFTER_MS
+        if core.is_live(holder) and (is_slow or (wound and holder.vote not in core.votes)):
             self._ask_about(holder, is_contested=True, wound=wound)
 
     def _on_survey(self, mark: int, known: set[Vote], found: jobs.Surveyed | Failure) -> None:

@@ -31,14 +31,16 @@ def test_a_step_behind_many_quick_ones_is_reported():
 
 @pytest.mark.parametrize("lanes", [1, 2])
 @pytest.mark.parametrize(("holder", "waiter"), [(OLD, YOUNG), (YOUNG, OLD)])
-def test_only_an_older_waiter_wounds_the_holder_of_its_row_or_connection(lanes, holder, waiter):
+@pytest.mark.parametrize("ms", [100, 300])
+def test_an_older_waiter_wounds_at_once_and_a_younger_one_asks_later(lanes, holder, waiter, ms):
     rig = DatabaseCoreRig(lanes)
     rig.step(holder)
     (rig.send if lanes == 1 else rig.begin)(waiter)
-    rig.tick(100)
+    rig.tick(ms)
     if lanes == 2:
         rig.answer(jobs.FindWaits, {TICKET + 1: [TICKET]})
-    assert [(one.transaction, one.wound) for one in rig.inquiries] == [(holder, waiter == OLD)]
+    expected = [(holder, waiter == OLD)] if waiter == OLD or ms == 300 else []
+    assert [(one.transaction, one.wound) for one in rig.inquiries] == expected
 
 
 def test_open_and_prepared_transactions_are_asked_about_but_never_rolled_back():
