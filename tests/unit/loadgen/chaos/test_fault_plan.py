@@ -55,7 +55,14 @@ def test_each_planned_fault_has_the_parameters_of_its_kind():
         assert (len(step.actors) == 1) == (step.kind in ONE_ACTOR | DATABASE_KINDS)
         assert (len(step.actors) > 1) == (step.kind is FaultKind.TOGETHER)
         assert (step.hold_ms > 0) == (
-            step.kind in (FaultKind.STOP, FaultKind.SLOW_DISK, FaultKind.FULL_DISK, *SERVER_KINDS)
+            step.kind
+            in (
+                FaultKind.STOP,
+                FaultKind.SLOW_DISK,
+                FaultKind.FULL_DISK,
+                FaultKind.DATABASE,
+                *SERVER_KINDS,
+            )
         )
         assert (step.at > 0) == (step.kind in (FaultKind.STRACE, FaultKind.DISK_ERROR))
         assert bool(step.calls) == (step.kind in DISK_KINDS)
