@@ -53,12 +53,10 @@ class Decisions:
                 txn.begun, partial(self._on_checked, txn, decided), is_patient=True
             )
             return
-        execution, chains = txn.execution, self._executions.chains
-        if execution is None or not execution.is_concluding:
-            self._call.append(decided)
-            return
-        self._call.append(chains.guarded(execution, decided))
-        chains.pass_tickets(execution, decided)
+        if txn.decision_may_be_lost and txn.databases.difference(decided.sealed):
+            self._receipts.check(txn.begun, partial(self._on_commit_checked, txn, decided))
+        else:
+            self._append(txn, decided)
 
     def decide_cancelled(self, txn: Transaction) -> None:
         self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
@@ -139,6 +137,29 @@ class Decisions:
             self._parking.park(txn, code, message, progress)
         else:
             self.decide_abort(txn, code, message, progress)
+
+    def _append(self, txn: Transaction, decided: Decided) -> None:
+        execution, chains = txn.execution, self._executions.chains
+        if execution is None or not execution.is_concluding:
+            self._call.append(decided)
+            return
+        self._call.append(chains.guarded(execution, decided))
+        chains.pass_tickets(execution, decided)
+
+    def _on_commit_checked(self, txn: Transaction, commit: Decided, check: ReceiptCheck) -> None:
+        """Store a retry's commit, unless it has bypassed a database that committed the lost run."""
+        if not self._open.has(txn) or txn.deciding is not commit:
+            return
+        problem = check.problem
+        if bypassed := set(check.committed).difference(commit.sealed):
+            problem = (
+                f"it left out the database of {min(bypassed)!r}, which has committed this order"
+            )
+        if problem:
+            txn.forbid_abort()
+            self._parking.park_lost_decision(txn, f"; the retry did not commit, because {problem}")
+        else:
+            self._append(txn, commit)
 
     def _on_checked(self, txn: Transaction, abort: Decided, check: ReceiptCheck) -> None:
         """Store an abort, unless a database has committed the order."""

@@ -127,3 +127,21 @@ def test_receipts_expire_and_an_expired_key_is_a_new_order(rig, ops, monkeypatch
     assert outcome(rig).value == [120, 80]
     until(lambda: sql(rig.urls[0], RECEIPTS) == 1)
     assert ops.violations() == []
+
+
+def test_a_retry_cannot_commit_without_a_database_that_has_committed_the_order(rig, ops):
+    async def falling_back(tx):
+        await tx.step("points.earn", 5)
+        await tx.step("cards.charge", "card")
+        await tx.step("west.add", (0, 10))
+
+    ops.lose_decision("west")
+    ops.await_parking()
+    rig.functions["purchase"] = falling_back
+    ops.operator.retry(["order"], who="me")
+    until(lambda: (now := ops.stored()).decided or "'east'" in str(now.parked))
+    assert ops.stored().decided is None
+    until(lambda: rig.prepared() == [0, 0])
+    rig.functions["purchase"] = purchase
+    ops.operator.retry(["order"], who="me")
+    assert (outcome(rig).value, rig.balances()) == ([110, 90], [90, 110])
