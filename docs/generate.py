@@ -18,10 +18,15 @@ from raytx.actors.runtime import query_server
 from raytx.actors.runtime.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.cli.main import cli
 from raytx.orchestrator.client import query_sender
-from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
+from raytx.orchestrator.core.states import (
+    RUN_TRANSITIONS,
+    STEP_TRANSITIONS,
+    TRANSITIONS,
+    StateEvent,
+)
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, INPUT_BYTES_MAX
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.errors import CATALOGUE, PARKED_REMEDY
+from raytx.orchestrator.errors import CATALOGUE, PARKED_REMEDY, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
 from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, UNAUTHENTICATED_MAX
@@ -34,7 +39,7 @@ from raytx.orchestrator.wire.records import TransactionState
 from raytx.testing.simulation.failure_catalogue import ROWS, Made
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from pydantic import BaseModel
 
@@ -43,6 +48,22 @@ REFERENCE: Final = ROOT / "docs/reference"
 PROTOCOL: Final = ROOT / "docs/explanation/protocol.md"
 PYTHON: Final = REFERENCE / "python.md"
 FAILURES: Final = ROOT / "tests" / "chaos" / "README.md"
+# Every error code, without its prefix, under the reader who is most likely to meet it.
+CODES_BY_READER: Final = {
+    "For callers": """
+        INVALID_INPUT INVALID_KEY TOO_LARGE UNKNOWN_SAGA KEY_CONFLICT OVERLOADED DRAINING PAUSED
+        UNAVAILABLE UNREACHABLE PENDING TIMEOUT SERVICE_UNAVAILABLE CANCELLED UNKNOWN TOO_LATE
+        UNKNOWN_EVENT EVENT_CONFLICT RESULTS_MISSING POSITION_EXPIRED POSITION_LOST UNAUTHORIZED
+        FORBIDDEN""",
+    "For authors of flows and services": """
+        TOO_LITTLE HELD WAIT_TIMEOUT SERVICE_ERROR FLOW_FAILED REPLAY FINGERPRINT BUILDER_FAILED
+        KEY_ABORTED SAGA_DEFINITION SERVICE_DEFINITION""",
+    "For operators": """
+        CONFIG DATA_DIR DATA_DIR_IN_USE DISK_FULL STORE_REFUSED FAILOVER QUARANTINED SCHEDULE_HELD
+        NOT_RESOLVABLE STILL_OPEN VIOLATION EXPIRED TRACE_ROW""",
+    "Codes that raytx handles itself": "FENCED NOT_READY LATE_PREPARE SUSPECT ABANDONED",
+}
+ADVANCED_SETTINGS: Final = ("repeats_", "breaker_")
 _REMARK: Final = re.compile(r"; exit \d.*|\. The deployment need not be running")
 _MARKED: Final = r"(<!-- generated: {name} -->\n).*?(<!-- end: {name} -->)"
 
@@ -54,6 +75,12 @@ def transaction_table() -> str:
         for state in TransactionState
     ]
     return _table(("State", *(event.value for event in StateEvent)), rows)
+
+
+def transitions_table(transitions: Mapping[Any, Any]) -> str:
+    """A state machine, with one row for each legal transition."""
+    rows = [(state.name, event.value, after.name) for (state, event), after in transitions.items()]
+    return _table(("From", "Event", "To"), rows)
 
 
 def ledger_table() -> str:
@@ -80,8 +107,8 @@ def commands_table() -> str:
     return _table(("Command", "Purpose"), rows)
 
 
-def fields_table(model: type[BaseModel]) -> str:
-    """Every field of a model of settings."""
+def fields_table(model: type[BaseModel], *, advanced: bool = False) -> str:
+    """The everyday fields of a model of settings, or the advanced ones."""
     rows = [
         (
             f"`{name}`",
@@ -89,6 +116,7 @@ def fields_table(model: type[BaseModel]) -> str:
             str(field.description),
         )
         for name, field in model.model_fields.items()
+        if name.startswith(ADVANCED_SETTINGS) == advanced
     ]
     return _table(("Name", "Default", "Meaning"), rows)
 
@@ -108,16 +136,10 @@ def limits_table() -> str:
             ("encoded input", f"{INPUT_BYTES_MAX // 1024**2} MiB", "`E_TOO_LARGE`"),
             ("open transactions per shard (`open_transactions_max`)", open_max, "`E_OVERLOADED`"),
             ("pending requests per client", f"shards x {open_max}", "`E_OVERLOADED`"),
-            (
-                "pending queries per service; per client",
-                f"{query_server.WAITING_MAX:,}; {query_sender.WAITING_MAX:,}",
-                "`E_OVERLOADED`",
-            ),
-            (
-                "query time; answer size",
-                f"{query_server.QUERY_S_MAX:g} s; {RESULT_BYTES_MAX // 1024**2} MiB",
-                "`E_SERVICE_ERROR`; `E_TOO_LARGE`",
-            ),
+            ("pending queries per service", f"{query_server.WAITING_MAX:,}", "`E_OVERLOADED`"),
+            ("pending queries per client", f"{query_sender.WAITING_MAX:,}", "`E_OVERLOADED`"),
+            ("CPU time of a query", f"{query_server.QUERY_S_MAX:g} s", "`E_SERVICE_ERROR`"),
+            ("size of a query's answer", f"{RESULT_BYTES_MAX // 1024**2} MiB", "`E_TOO_LARGE`"),
             ("pending lookups per shard", f"{WAITING_MAX:,}", "clients retry"),
             (
                 "unauthenticated connections per actor",
@@ -125,11 +147,15 @@ def limits_table() -> str:
                 "the connection is closed",
             ),
             (
-                "first frame of a connection",
+                "first message on a connection to an actor",
                 f"{HANDSHAKE_BYTES_MAX} bytes",
                 "the connection is closed",
             ),
-            ("later frames", f"{FRAME_BYTES_MAX // 1024**2} MiB", "sent through Ray"),
+            (
+                "later messages on that connection",
+                f"{FRAME_BYTES_MAX // 1024**2} MiB",
+                "sent through Ray",
+            ),
             ("shards", "64", "`E_CONFIG`"),
         ],
     )
@@ -137,15 +163,14 @@ def limits_table() -> str:
 
 def errors_table() -> str:
     """Every raytx error code, each under its own linkable heading."""
-    return "".join(
-        f"\n## {title}\n"
-        + "".join(
-            f"\n### {code.value}\n\n{_sentence(entry.meaning)} {_sentence(entry.remedy)}\n"
-            for code, entry in CATALOGUE.items()
-            if entry.definite is definite
-        )
-        for title, definite in (("Definite errors", True), ("Indefinite errors", False))
-    )
+    text = ""
+    for reader, names in CODES_BY_READER.items():
+        text += f"\n## {reader}\n"
+        for name in names.split():
+            entry = CATALOGUE[ErrorCode(f"E_{name}")]
+            text += f"\n### E_{name}\n\n{_sentence(entry.meaning)} {_sentence(entry.remedy)}"
+            text += "\n" if entry.definite else " This error is **indefinite**.\n"
+    return text
 
 
 def parked_table() -> str:
@@ -218,6 +243,7 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "cli.md": {"commands": commands_table},
     REFERENCE / "settings.md": {
         "settings": lambda: fields_table(Settings),
+        "advanced": lambda: fields_table(Settings, advanced=True),
         "faults": lambda: fields_table(FaultSettings),
     },
     REFERENCE / "limits.md": {"limits": limits_table},
@@ -228,7 +254,12 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
         section: partial(summaries, names)
         for section, names in _names_by_section(PYTHON.read_text()).items()
     },
-    PROTOCOL: {"transaction": transaction_table, "ledger": ledger_table},
+    PROTOCOL: {
+        "transaction": transaction_table,
+        "ledger": ledger_table,
+        "run states": partial(transitions_table, RUN_TRANSITIONS),
+        "phases": partial(transitions_table, STEP_TRANSITIONS),
+    },
     FAILURES: {"failures": failures_table},
 }
 

@@ -246,9 +246,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy="fix the cause that `raytx status` shows; the step is retried automatically",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
-        "a transaction's deadline or a step's timeout passed, or a step of a decided transaction "
-        "has "
-        "waited for a day",
+        "a transaction's deadline or a step's timeout passed, a transaction kept its locks for "
+        "60 s, or a step of a decided transaction has waited for a day",
         "find the slow step with `raytx show`",
         aborted_remedy="submit with a new key, and consider a longer `deadline_ms`",
         parked_remedy="`raytx show ID` says what the step is waiting for; it is retried "
@@ -286,8 +285,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.FAILOVER: CatalogueEntry(
-        "the transaction, tick or step has external effects, and is parked because it may have run "
-        "or been cancelled in the commits that a failover or restore lost",
+        "a failover or restore lost commits, so this work may already have called an external "
+        "system or been cancelled. raytx has parked it, as it does with undecided transactions, "
+        "repeated ticks of a schedule, and unfinished steps that follow a decision",
         "wait for an operator's decision",
         parked_remedy="it may have been served or cancelled before a failover or restore: run "
         "`raytx reconcile`, which names the right command for each item. A cancel can void a "
@@ -307,10 +307,11 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "another process has taken over from the sender", "no action is needed", definite=False
     ),
     ErrorCode.LATE_PREPARE: CatalogueEntry(
-        "a prepare arrived after its own rollback", "no action is needed"
+        "a step reached its service after its own rollback, so it was not run",
+        "no action is needed",
     ),
     ErrorCode.EXPIRED: CatalogueEntry(
-        "a prepare or perform is older than the retention watermark, and was not run",
+        "a step was not run, because its transaction is older than the retention period",
         "check the machines' clocks and `retention_ms`",
         aborted_remedy=f"check the machines' clocks and `retention_ms`, {_NEW_KEY}",
         parked_remedy="the service no longer knows whether it ran this step: check, finish the "
@@ -318,13 +319,15 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "by hand if necessary, then run `raytx resolve ID STEP`",
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
-        "a retried prepare has a different request than the original",
-        "make the step's request builder deterministic",
+        "a step was sent again with a different request. Either the code that builds the request "
+        "is not deterministic, or earlier steps ran again, as after a crash, and read other values",
+        "build the request only from values that are the same in every run",
         parked_remedy="a step was prepared with values that have changed since: restore them and "
         "run `raytx retry ID`, or give the work up with `raytx cancel ID`",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
-        "the message contradicts the ledger, so nothing was changed and the step is parked",
+        "a message contradicts the service's record of the step, so nothing was changed and the "
+        "step is parked",
         "run `raytx audit`, and investigate",
         parked_remedy="log and ledger contradict each other: stop the deployment, run `raytx "
         "audit`, "

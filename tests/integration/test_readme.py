@@ -110,12 +110,7 @@ def test_the_recipes_for_a_new_flow_version_and_an_operator_script_run(tmp_path:
                 assert outcome.committed
                 return set(outcome.results)
 
-            assert client.submit("top_up", ann | {"amount_minor": 750}).outcome().committed
-            (correction,) = re.findall(r"echo '(.*ticket-4711.*)' [|] raytx submit", TEXT)
-            (tmp_path / "correction.json").write_text(correction)
-            run(tmp_path, *RAYTX, "submit", "correction.json", "--data", "orders")
-            balance = client.query("wallets", "balance", {"owner": "ann"}).answer()
-            assert balance == {"available_minor": 1_000}
+            assert client.submit("top_up", ann | {"amount_minor": 1_000}).outcome().committed
             withdraw("old")
             rejection = reload(first.replace(debit, debit * 2), fails=True)
             assert re.search(r"(?s)E_CONFIG.*approvals\.py, line \d+", rejection), rejection

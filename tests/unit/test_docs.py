@@ -56,6 +56,10 @@ def test_every_error_code_and_refusal_is_in_the_catalogue() -> None:
     assert set(REFUSALS) == set(RefusalCode)
 
 
+def test_every_error_code_is_listed_for_one_reader(generator: ModuleType) -> None:
+    assert sorted(re.findall(r"### (\w+)", generator.errors_table())) == sorted(ErrorCode)
+
+
 def test_catalogue_entries_are_not_empty() -> None:
     for code, entry in CATALOGUE.items():
         assert entry.meaning, code
