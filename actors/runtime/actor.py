@@ -162,9 +162,7 @@ class ServiceActor(Actor):
         if batch.epochs:
             self._announced = self._announced | batch.epochs
         peer = f"{batch.sender}/{batch.incarnation}"
-        retention = self._retention.joined(batch.watermark_ms, batch.exempt)
-        if retention is not self._retention and self._may_purge_by(batch):
-            self._retention = retention
+        self._note_retention(batch)
         commands = (
             batch.commands if self._faults is None else self._faults.filter_commands(batch.commands)
         )
@@ -405,6 +403,11 @@ class ServiceActor(Actor):
             self._report_unavailable(failure, self._spec.name)
         return store
 
+    def _note_retention(self, batch: CommandBatch) -> None:
+        retention = self._retention.joined(batch.watermark_ms, batch.exempt)
+        if retention is not self._retention and self._may_purge_by(batch):
+            self._retention = retention
+
     def _may_purge_by(self, batch: CommandBatch) -> bool:
         """Whether the sender's watermark can be trusted for purging ledger rows.
 
@@ -611,6 +614,8 @@ class ServiceActor(Actor):
         """Queue the commits and rollbacks that the shards sent in reply to inquiries."""
         for batch in answers:
             if decided := [one for one in batch.commands if one.kind in (Kind.COMMIT, _ROLLBACK)]:
+                # A flow that has woken is exempt again, and its finished rows must not be purged.
+                self._note_retention(batch)
                 self._stamps.note(batch)
                 self._enqueue([Work(command, "") for command in decided])
 

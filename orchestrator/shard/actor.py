@@ -221,6 +221,8 @@ class Shard(Actor):
                 "",
                 "",
                 commands,
+                self._core.watermark_ms,
+                self._exempt,
                 stamp=self._stamp,
                 history=self._history,
                 asleep=asleep,

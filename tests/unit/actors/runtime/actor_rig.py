@@ -96,6 +96,7 @@ class Owner:
         self.refusal = ""
         self.silent = 0
         self.decisions: dict[str, Kind] = {}
+        self.retention = ()
         self.asked: list[str] = []
         self.answered = asyncio.Event()
 
@@ -119,7 +120,7 @@ class Owner:
             Command(i.transaction, i.step, self.decisions[i.transaction], 1, i.epoch, "hold")
             for i in known
         ]
-        return [CommandBatch(1, "", "", commands)]
+        return [CommandBatch(1, "", "", commands, *self.retention)]
 
 
 class OneLoop(ServiceProcess):

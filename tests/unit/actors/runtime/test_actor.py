@@ -219,6 +219,18 @@ async def test_a_service_asks_about_a_step_in_doubt_until_it_gets_a_decision(rig
     assert rows == ["COMMITTED", "ROLLED_BACK"]
 
 
+async def test_a_woken_sleeper_keeps_the_row_that_an_inquiry_has_committed(rig_of):
+    rig = rig_of(in_doubt_after_ms=100)
+    await rig.one(message(P))
+    await rig.one(message(R, 9_000), watermark_ms=5_000)
+    rig.owner.decisions, rig.owner.retention = {txn(1): C}, (5_000, [txn(1)])
+    await until(lambda: len(rig.host._in_doubt) == 0)
+    await rig.host.close()
+    again = rig_of()
+    await again.one(message(R, 9_001), watermark_ms=5_000)
+    assert (await again.one(message(C), watermark_ms=5_000, exempt=[txn(1)])).status is Status.ACK
+
+
 async def test_a_service_asks_about_steps_in_doubt_after_a_restart(rig_of):
     rig = rig_of()
     await rig.one(message(P))
