@@ -278,7 +278,9 @@ class Executions:
                 txn.move_step(progress, StepEvent.SUSPEND)
 
     def _reset_step(self, txn: Transaction, progress: StepProgress) -> None:
-        if progress.error_code and not progress.has_voted:
+        # A lock wait clears the code, and each attempt of an SQL step may have to wait and rerun.
+        has_failed = progress.error_code or (txn.databases and progress.error_message)
+        if has_failed and not progress.has_voted:
             execution_of(txn).note_failure(progress)
         progress.stop_timers()
         txn.driver.reset_locking_step(txn, progress)

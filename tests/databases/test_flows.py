@@ -170,6 +170,18 @@ def test_a_flow_can_catch_the_violation_of_a_deferred_foreign_key(rig):
     assert rig.balances() == [99, 101]
 
 
+def test_a_step_keeps_counting_its_failures_across_lock_waits_and_reruns(rig):
+    wait_in_turn = "SELECT pg_advisory_xact_lock(nextval('entries_id_seq') % 2)"
+
+    async def order(tx):
+        await tx.step("east.run", [wait_in_turn, "UPDATE accounts SET balance = NULL"])
+
+    rig.east.lock_timeout_ms = 300
+    with psycopg.connect(rig.urls[0]) as other:
+        other.execute("SELECT pg_advisory_lock(0)")
+        assert rig.run(order).code == "E_SERVICE_ERROR"
+
+
 def test_no_step_sees_the_session_of_an_earlier_one(rig):
     dirty = ["SET search_path = ''", "PREPARE mine AS SELECT 1", "SELECT pg_advisory_lock(7)"]
 

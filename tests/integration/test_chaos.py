@@ -62,6 +62,14 @@ def test_a_chaos_run_injects_faults_heals_and_checks_the_deployment(tmp_path):
     assert raytx("status", "--data", tmp_path / "data").returncode == 3
 
 
+def test_two_databases_agree_after_crashes_and_ended_connections(postgres_installed):
+    faults = "--faults", "database,connections", "--concurrency", 8, "--shards", 1
+    ended = raytx("chaos", "--workload", "databases", "--minutes", 0.2, *faults, "--json")
+    told = json.loads(ended.stdout)
+    assert ended.returncode == 0, told["failures"]
+    assert told["counted"]["list_transactions"] > 0
+
+
 def test_faults_are_injected_while_a_load_runs(head, tmp_path):
     with running(tmp_path / "data", "raytx.actors.shop:app"):
         ended = raytx(
