@@ -53,7 +53,7 @@ class ServiceProcess(Process):
 
         return threads.ThreadedDatabase(lane.Shared(service, store, operations), watchdog, failed)
 
-    def losses(self, spec: ParticipantSpec) -> list[Loss]:
+    def log_losses(self, spec: ParticipantSpec) -> list[Loss]:
         return place_at(spec.data_dir).losses()
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:

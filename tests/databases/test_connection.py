@@ -10,7 +10,7 @@ import pytest
 from databases.banks import new_database
 from raytx.actors.runtime.databases.connection import DatabaseConnection, options_of
 from raytx.actors.runtime.databases.jobs import Receipt, Seal, Vote
-from raytx.actors.runtime.databases.session import Session
+from raytx.actors.runtime.databases.session import AppSession
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
@@ -32,8 +32,8 @@ def connections(server):
         yield [stack.enter_context(closing(one)) for one in opened]
 
 
-def begin(connection: DatabaseConnection) -> Session:
-    session = Session(connection)
+def begin(connection: DatabaseConnection) -> AppSession:
+    session = AppSession(connection)
     session.begin(7, "order", TIMEOUTS, "")
     return session
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.actor import DatabaseActor
 from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.actors.runtime.databases.entries import Entry
+from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.progress import FlowProgress
@@ -42,7 +42,7 @@ def instead(owner: type, name: str, wrong=lambda *_, **__: None):
 def _always(*, commits: bool):
     def end_of(real, txn, execution, **_):
         end = real(txn, execution, commits=False)
-        return jobs.End(txn, commit=max(end.rollbacks, default=0)) if commits else end
+        return jobs.Finish(txn, commit=max(end.rollbacks, default=0)) if commits else end
 
     return instead(DatabaseCore, "_end_of", end_of)
 
@@ -75,7 +75,7 @@ BUGS = {
     "Begun is not durable": (instead(FlowDriver, "will_freeze"), {"slow_disk_ms": 400}),
     "has never committed": (_acknowledging(is_missing=False), DATABASE_RESTORED),
     "neither the prepared": (_acknowledging(is_missing=True), {}),
-    "commits twice": (instead(Entry, "replay"), LOG_RESTORED),
+    "commits twice": (instead(SqlEntry, "replay"), LOG_RESTORED),
     "another database has committed": (_NO_RECEIPT_CHECKS, LOG_RESTORED),
     "which is ABORTED": (_NO_RECEIPT_CHECKS, LOG_RESTORED | {"decline": 0.2}),
     "repeat is ABORTED": (_NO_RECEIPT_CHECKS, LOG_RESTORED | {"decline": 0.2, "spread_ms": 400}),

@@ -9,7 +9,7 @@ import psycopg
 
 from raytx.actors.runtime.databases.connection import DatabaseConnection, literal, name_of
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
-from raytx.actors.runtime.databases.session import Session
+from raytx.actors.runtime.databases.session import AppSession
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.runtime.participant import ServiceAudit
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
@@ -86,7 +86,7 @@ class DatabaseAccess:
             connection = DatabaseConnection(self._service.connection_options(), self._store)
         audit: Callable[..., ServiceAudit] = self._service.audit
         with closing(connection):
-            return Session(connection).read(_TIMEOUTS, lambda db: audit(db, (), purged=True))
+            return AppSession(connection).read(_TIMEOUTS, lambda db: audit(db, (), purged=True))
 
     def finish(self, vote: Vote, *, commits: bool) -> bool:
         with self._errors():

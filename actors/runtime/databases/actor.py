@@ -66,7 +66,7 @@ class DatabaseActor(ServiceActor):
     async def _learn_losses(self) -> None:
         def read() -> list[Loss] | None:
             with suppress(OSError, RaytxError):
-                return self._process.losses(self._spec)
+                return self._process.log_losses(self._spec)
             return None
 
         while self._sweeper.losses is None:

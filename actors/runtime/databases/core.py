@@ -18,8 +18,8 @@ import msgspec
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.entries import Entry
-from raytx.actors.runtime.databases.jobs import Answer, Cause, Failure, Receipt, Vote
+from raytx.actors.runtime.databases.entries import SqlEntry
+from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Receipt, Vote
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import began_ms_of, begin_order
@@ -39,7 +39,7 @@ CONSTRAINT_ATTEMPTS: Final = 3
 _DONE: Final = Answer(NO_FIELDS)
 
 
-class Effects(NamedTuple):
+class DatabaseEffects(NamedTuple):
     """What the actor must do. Each job comes with its lane, and a function for its result."""
 
     jobs: list[tuple[int, jobs.Job, Callable[[Any], None]]]
@@ -60,23 +60,23 @@ class DatabaseCore:
 
     def __init__(self, service: str, lanes: int, first_ticket: int, mark: int) -> None:
         self.service, self.now_ms, self.retention = service, 0, Retention()
-        self.effects = Effects([], [], [])
-        self.entries: dict[str, Entry] = {}
+        self.effects = DatabaseEffects([], [], [])
+        self.entries: dict[str, SqlEntry] = {}
         self.votes: dict[Vote, int] = {}
         self.mark, self.has_lost = mark, False
         self.outage, self.knows_votes = "it has not answered yet", False
         self.reruns: list[Handled] = []
         # The entry on each lane that is in use. It may have been dropped.
-        self.by_lane: dict[int, Entry] = {}
+        self.by_lane: dict[int, SqlEntry] = {}
         self.next_ticket = self._number = first_ticket
         self._lanes_max = lanes
         self._free = list(reversed(range(lanes)))
-        self._queue: list[tuple[str, int, Entry]] = []
-        # The commits and rollbacks that wait for a running `End` of their transaction.
+        self._queue: list[tuple[str, int, SqlEntry]] = []
+        # The commits and rollbacks that wait for a running `Finish` of their transaction.
         self._ending: dict[str, list[Work]] = {}
 
-    def take_effects(self) -> Effects:
-        effects, self.effects = self.effects, Effects([], [], [])
+    def take_effects(self) -> DatabaseEffects:
+        effects, self.effects = self.effects, DatabaseEffects([], [], [])
         return effects
 
     def handle(self, work: Work) -> None:
@@ -90,7 +90,7 @@ class DatabaseCore:
         else:
             self._finish(work)
 
-    def is_live(self, entry: Entry) -> bool:
+    def is_live(self, entry: SqlEntry) -> bool:
         return self.entries.get(entry.transaction) is entry
 
     def note_top(self, top: int, mark_before: int) -> None:
@@ -113,7 +113,7 @@ class DatabaseCore:
             f"`raytx settle --accept-loss {self.service}`"
         )
 
-    def report(self, entry: Entry) -> None:
+    def report(self, entry: SqlEntry) -> None:
         """Tell the shard what the unanswered steps are waiting for."""
         entry.is_reported = True
         for position, work in entry.works.items():
@@ -126,13 +126,13 @@ class DatabaseCore:
         job: jobs.Job = jobs.FindReceipt(command.identity)
         if command.request:
             proven = msgspec.msgpack.decode(command.request, type=Vote)
-            job = jobs.End(proven.transaction, commit=proven.execution)
+            job = jobs.Finish(proven.transaction, commit=proven.execution)
         if self.outage and (problem := self.problem()):
             self._reply(work, Status.NOT_SERVING, *problem)
         else:
             self.effects.jobs.append((jobs.FINISH_LANE, job, partial(self._on_checked, work)))
 
-    def _on_checked(self, work: Work, found: Receipt | jobs.Ended | Failure | None) -> None:
+    def _on_checked(self, work: Work, found: Receipt | jobs.Finished | Failure | None) -> None:
         if isinstance(found, Failure):
             self._reply(work, Status.NOT_SERVING, found.code, found.message)
             return
@@ -162,14 +162,14 @@ class DatabaseCore:
         if (earlier := self.entries.get(command.transaction)) or end.rollbacks:
             self._end(earlier, end)
 
-    def _new_entry(self, command: Command) -> Entry:
-        entry = self.entries[command.transaction] = Entry(
+    def _new_entry(self, command: Command) -> SqlEntry:
+        entry = self.entries[command.transaction] = SqlEntry(
             command.transaction, command.execution, self.next_ticket, command.epoch, self.now_ms
         )
         self.next_ticket += 1
         return entry
 
-    def _add(self, entry: Entry, work: Work) -> None:
+    def _add(self, entry: SqlEntry, work: Work) -> None:
         position = work.command.position
         before = entry.works.get(position)
         if before is None or before.command.attempt <= work.command.attempt:
@@ -182,7 +182,7 @@ class DatabaseCore:
             self._tell(entry, work)
         self._advance(entry)
 
-    def _advance(self, entry: Entry) -> None:
+    def _advance(self, entry: SqlEntry) -> None:
         """Work through the entry's steps, until one has to wait for a lane or for the database."""
         while self.is_live(entry) and entry.busy_ms is None and (work := entry.next_work):
             command = work.command
@@ -209,11 +209,11 @@ class DatabaseCore:
                 begin = jobs.Begin(entry.ticket, entry.works[0].command.identity)
                 self._start(entry, begin, partial(self._on_began, self.mark))
 
-    def _on_began(self, mark_before: int, entry: Entry, began: jobs.Began) -> None:
+    def _on_began(self, mark_before: int, entry: SqlEntry, began: jobs.Began) -> None:
         self.note_top(began.top, mark_before)
         receipt = entry.receipt = began.receipt
         if problem := self.problem():
-            self._fail(entry, Failure(Cause.UNREACHABLE, *problem))
+            self._fail(entry, Failure(FailureCause.UNREACHABLE, *problem))
         # The key of a transaction below the watermark has expired, and may belong to a new order.
         elif receipt and (
             receipt.transaction == entry.transaction
@@ -221,7 +221,7 @@ class DatabaseCore:
         ):
             entry.replay(receipt)
 
-    def _undo(self, entry: Entry, names: list[str]) -> None:
+    def _undo(self, entry: SqlEntry, names: list[str]) -> None:
         if stays := entry.tangled_with(set(names)):
             message = (
                 f"step {stays!r} ran in the database of {self.service!r} after a step of a failed "
@@ -236,7 +236,7 @@ class DatabaseCore:
         else:
             self._answer(entry, None)
 
-    def _seal(self, entry: Entry, command: Command) -> None:
+    def _seal(self, entry: SqlEntry, command: Command) -> None:
         if entry.past is not None and not entry.repeats_past():
             self._refuse_second_commit(entry, "different steps")
             return
@@ -245,49 +245,54 @@ class DatabaseCore:
         self.votes.setdefault(entry.vote, self.now_ms)
         self._start(entry, jobs.Seal(receipt, entry.receipt), self._answer)
 
-    def _refuse_second_commit(self, entry: Entry, difference: str) -> None:
+    def _refuse_second_commit(self, entry: SqlEntry, difference: str) -> None:
         assert entry.receipt is not None
         message = (
             f"the database of {self.service!r} has already committed this order, as transaction "
             f"{entry.receipt.transaction} and with {difference}"
         )
-        self._fail(entry, Failure(Cause.MISFIT, ErrorCode.FAILOVER, message))
+        self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.FAILOVER, message))
 
-    def _start(self, entry: Entry, job: jobs.Job, then: Callable[[Entry, Any], None]) -> None:
+    def _start(self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None]) -> None:
         assert entry.lane is not None
         entry.busy_ms = self.now_ms
         self.effects.jobs.append((entry.lane, job, partial(self._on_result, entry, then)))
 
-    def _on_result(self, entry: Entry, then: Callable[[Entry, Any], None], result: Any) -> None:
+    def _on_result(
+        self, entry: SqlEntry, then: Callable[[SqlEntry, Any], None], result: Any
+    ) -> None:
         entry.busy_ms, entry.lock, entry.is_reported = None, None, False
         if self.is_live(entry):
             (self._fail if isinstance(result, Failure) else then)(entry, result)
             self._advance(entry)
 
-    def _answer(self, entry: Entry, answer: Answer | None) -> None:
+    def _answer(self, entry: SqlEntry, answer: Answer | None) -> None:
         self._tell(entry, entry.note_answer(answer or _DONE))
 
-    def _fail(self, entry: Entry, failure: Failure) -> None:
+    def _fail(self, entry: SqlEntry, failure: Failure) -> None:
         (cause, code, message), work = failure, entry.works[len(entry.answers)]
         command, is_seal = work.command, work.command.operation == SEAL
         is_final = command.attempt >= CONSTRAINT_ATTEMPTS and not command.may_park
-        if cause is Cause.CONSTRAINT and is_final:
+        if cause is FailureCause.CONSTRAINT and is_final:
             self._answer(entry, Answer(b"", str(code), message))
             return
         del entry.works[command.position]
         self.report(entry)
-        if cause is Cause.MISFIT:
+        if cause is FailureCause.MISFIT:
             self._reply(work, Status.NO, code, message, has_committed=entry.past is not None)
-        elif cause is Cause.CONFLICT or is_seal:
+        elif cause is FailureCause.CONFLICT or is_seal:
             # Unlike a retry, a rerun frees the votes in the other databases at once.
-            why = ("", "") if cause is Cause.CONFLICT else (code, message)
+            why = ("", "") if cause is FailureCause.CONFLICT else (code, message)
             self.reruns.append(Handled(work, ledger.answer(command, Status.DOUBTED, *why)))
         else:
-            status = Status.NOT_SERVING if cause is Cause.UNREACHABLE else Status.ERROR
+            status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
             self._reply(work, status, code, message)
-        is_usable = cause in (Cause.RAISED, Cause.CONSTRAINT, Cause.MISFIT) and not is_seal
+        is_usable = (
+            cause in (FailureCause.RAISED, FailureCause.CONSTRAINT, FailureCause.MISFIT)
+            and not is_seal
+        )
         if not (is_usable and entry.works):
-            self._end(entry, jobs.End(entry.transaction))
+            self._end(entry, jobs.Finish(entry.transaction))
 
     def _finish(self, work: Work) -> None:
         command = work.command
@@ -304,13 +309,15 @@ class DatabaseCore:
         else:
             self._end(None, end, work)
 
-    def _end_of(self, transaction: str, execution: int, *, commits: bool) -> jobs.End:
+    def _end_of(self, transaction: str, execution: int, *, commits: bool) -> jobs.Finish:
         known = (vote.execution for vote in self.votes if vote.transaction == transaction)
         if commits:
-            return jobs.End(transaction, tuple(one for one in known if one != execution), execution)
-        return jobs.End(transaction, tuple(one for one in known if one <= execution))
+            return jobs.Finish(
+                transaction, tuple(one for one in known if one != execution), execution
+            )
+        return jobs.Finish(transaction, tuple(one for one in known if one <= execution))
 
-    def _end(self, entry: Entry | None, end: jobs.End, work: Work | None = None) -> None:
+    def _end(self, entry: SqlEntry | None, end: jobs.Finish, work: Work | None = None) -> None:
         """Drop an entry and finish votes. On the entry's lane, this follows any running seal."""
         lane = jobs.FINISH_LANE
         if entry is not None:
@@ -330,14 +337,16 @@ class DatabaseCore:
             self.effects.jobs.append((jobs.WATCH_LANE, job, lambda _: None))
 
     def _on_ended(
-        self, lane: int, end: jobs.End, work: Work | None, result: jobs.Ended | Failure
+        self, lane: int, end: jobs.Finish, work: Work | None, result: jobs.Finished | Failure
     ) -> None:
         if self.by_lane.pop(lane, None):
             self._free.append(lane)
             self._grant_lanes()
         waiting = self._ending.pop(end.transaction, [])
         if isinstance(result, Failure):
-            status = Status.NOT_SERVING if result.cause is Cause.UNREACHABLE else Status.ERROR
+            status = (
+                Status.NOT_SERVING if result.cause is FailureCause.UNREACHABLE else Status.ERROR
+            )
             for one in filter(None, (work, *waiting)):
                 self._reply(one, status, result.code, result.message)
             return
@@ -361,7 +370,7 @@ class DatabaseCore:
         )
         self._reply(work, Status.VIOLATION, ErrorCode.VIOLATION, message)
 
-    def _tell(self, entry: Entry, work: Work) -> None:
+    def _tell(self, entry: SqlEntry, work: Work) -> None:
         self.effects.replies.append(Handled(work, entry.reply_to(work.command)))
 
     def _reply(self, work: Work, status: Status, *why: str, **more: Any) -> None:

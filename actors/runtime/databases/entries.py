@@ -27,7 +27,7 @@ _RECORDED = msgspec.msgpack.Decoder(dict[str, RecordedStep])
 
 
 @dataclass(eq=False, slots=True)
-class Entry:
+class SqlEntry:
     """One open transaction, from its first step until its vote is finished. Times are monotonic."""
 
     transaction: str

@@ -48,7 +48,7 @@ class Receipt(NamedTuple):
     steps: bytes
 
 
-class Cause(Enum):
+class FailureCause(Enum):
     """Why a job has failed. After the last three, an open transaction is unusable."""
 
     # The handler raised, or violated a constraint. Its step was undone.
@@ -64,7 +64,7 @@ class Cause(Enum):
 
 
 class Failure(NamedTuple):
-    cause: Cause
+    cause: FailureCause
     code: str
     message: str
 
@@ -102,10 +102,10 @@ class Seal(NamedTuple):
     replaces: Receipt | None
 
 
-class End(NamedTuple):
+class Finish(NamedTuple):
     """Roll back the lane's open transaction, and finish the votes of these executions.
 
-    Missing votes are skipped. The result is an `Ended`.
+    Missing votes are skipped. The result is a `Finished`.
     """
 
     transaction: str
@@ -113,7 +113,7 @@ class End(NamedTuple):
     commit: int = 0
 
 
-class Ended(NamedTuple):
+class Finished(NamedTuple):
     """`number` is that of the receipt of the execution to commit, or 0 if there is no receipt."""
 
     number: int
@@ -169,7 +169,7 @@ class Purge(NamedTuple):
     losses: Sequence[Loss] = ()
 
 
-Job = Begin | Run | Undo | Seal | End | FindReceipt | Survey | FindWaits | Interrupt | Purge
+Job = Begin | Run | Undo | Seal | Finish | FindReceipt | Survey | FindWaits | Interrupt | Purge
 
 
 class Database(Protocol):

@@ -19,9 +19,9 @@ from raytx.actors.runtime.batch import (
 )
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connection import DatabaseConnection, name_of
-from raytx.actors.runtime.databases.jobs import Answer, Cause, Failure, Vote
+from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.databases.requirements import without_votes
-from raytx.actors.runtime.databases.session import Session, deferred_constraints
+from raytx.actors.runtime.databases.session import AppSession, deferred_constraints
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, traceback_end
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
@@ -70,12 +70,12 @@ class _UnreachableError(Exception):
     """No connection could be opened. The argument says why."""
 
 
-class Lane:
+class PostgresLane:
     """One connection, which is opened when it is needed; used from one thread."""
 
     def __init__(self, shared: Shared) -> None:
         self._shared, self._service = shared, shared.service
-        self._session: Session | None = None
+        self._session: AppSession | None = None
         self._is_open = self._is_handling = False
 
     @property
@@ -90,20 +90,20 @@ class Lane:
         try:
             return self._do(job)
         except _UnreachableError as error:
-            return Failure(Cause.UNREACHABLE, ErrorCode.UNAVAILABLE, clipped(str(error)))
+            return Failure(FailureCause.UNREACHABLE, ErrorCode.UNAVAILABLE, clipped(str(error)))
         except (app.TransactionMisusedError, InvalidSavepointSpecification) as error:
             self.close()
             misuse = app.MUST_NOT_END if isinstance(error, psycopg.Error) else error
             message = f"a handler of service {self._service.name!r} {misuse}"
-            return Failure(Cause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
+            return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
         except (psycopg.Error, app.TransactionLostError) as error:
             self.close()
             text = app.text_of(error) if isinstance(error, psycopg.Error) else f"the step {error}"
             message = f"{self._shared.name}: {text.strip().splitlines()[0]}"
-            return Failure(Cause.LOST, ErrorCode.UNAVAILABLE, clipped(message))
+            return Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, clipped(message))
 
     def read(self, timeouts: app.Timeouts, query: Callable[..., T], *arguments: Any) -> T:
-        """See `Session.read`. Raises `TransactionLostError` if the database does not answer."""
+        """See `AppSession.read`. Raises `TransactionLostError` if the database does not answer."""
         if self._is_open:
             # A query's time limit has interrupted the previous call.
             self.close()
@@ -127,11 +127,11 @@ class Lane:
             return self._current().undo(job.position)
         if isinstance(job, jobs.Seal):
             return self._seal(job)
-        if isinstance(job, jobs.End):
+        if isinstance(job, jobs.Finish):
             return self._end(job)
         return self._connected(lambda session: self._do_alone(session, job))
 
-    def _do_alone(self, session: Session, job: jobs.Job) -> Any:
+    def _do_alone(self, session: AppSession, job: jobs.Job) -> Any:
         """Run a job that needs no open transaction, and so can be repeated on a new connection."""
         connection, service = session.connection, self._service
         match job:
@@ -173,7 +173,7 @@ class Lane:
             session.undo(command.position)
         return answer
 
-    def _answer(self, session: Session, command: Command) -> Answer:
+    def _answer(self, session: AppSession, command: Command) -> Answer:
         if (operation := self._shared.operations.get(command.operation)) is None:
             message = f"service {self._service.name!r} has no operation {command.operation!r}"
             raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
@@ -187,15 +187,19 @@ class Lane:
 
     def _failure_of(self, command: Command, error: BaseException) -> Failure:
         if isinstance(error, RefusedRequest):
-            return Failure(Cause.MISFIT, *error.args)
+            return Failure(FailureCause.MISFIT, *error.args)
         if isinstance(error, RaytxError):
-            return Failure(Cause.RAISED, error.code, clipped(redact(error.message)))
+            return Failure(FailureCause.RAISED, error.code, clipped(redact(error.message)))
         if app.is_conflict(error):
-            return Failure(Cause.CONFLICT, "", "")
+            return Failure(FailureCause.CONFLICT, "", "")
         if isinstance(error, psycopg.errors.QueryCanceled):
             # The service itself cancels the statements of flows that give way, so log nothing.
-            return Failure(Cause.RAISED, ErrorCode.SERVICE_ERROR, describe_failure(error))
-        cause = Cause.CONSTRAINT if isinstance(error, psycopg.IntegrityError) else Cause.RAISED
+            return Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, describe_failure(error))
+        cause = (
+            FailureCause.CONSTRAINT
+            if isinstance(error, psycopg.IntegrityError)
+            else FailureCause.RAISED
+        )
         return Failure(
             cause, ErrorCode.SERVICE_ERROR, log_failure(self._service.name, command, error)
         )
@@ -206,7 +210,7 @@ class Lane:
             callbacks = self._current().seal(seal)
         except psycopg.Error as error:
             if app.is_conflict(error) or error.diag.table_name == "raytx_receipts":
-                return Failure(Cause.CONFLICT, "", "")
+                return Failure(FailureCause.CONFLICT, "", "")
             if may_pass(error) or isinstance(error, InvalidSavepointSpecification):
                 raise
             advice = _UNPREPARABLE if isinstance(error, psycopg.NotSupportedError) else ""
@@ -214,7 +218,9 @@ class Lane:
                 f"the database of {self._service.name!r} refused to prepare the transaction: "
                 f"{app.text_of(error)}{advice}"
             )
-            return Failure(Cause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(redact(message)))
+            return Failure(
+                FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(redact(message))
+            )
         self._is_open = False
         self._shared.sealed[Vote(receipt.transaction, receipt.execution)] = (
             receipt.number,
@@ -222,13 +228,13 @@ class Lane:
         )
         return None
 
-    def _end(self, end: jobs.End) -> jobs.Ended:
+    def _end(self, end: jobs.Finish) -> jobs.Finished:
         if self._is_open:
             self._current().rollback()
             self._is_open = False
         for execution in end.rollbacks:
             self._finish(Vote(end.transaction, execution), commits=False)
-        return jobs.Ended(
+        return jobs.Finished(
             end.commit and self._finish(Vote(end.transaction, end.commit), commits=True)
         )
 
@@ -262,12 +268,12 @@ class Lane:
         finally:
             self._is_handling = False
 
-    def _current(self) -> Session:
+    def _current(self) -> AppSession:
         if self._session is None:
             raise app.TransactionLostError("lost its connection")
         return self._session
 
-    def _connected(self, work: Callable[[Session], T]) -> T:
+    def _connected(self, work: Callable[[AppSession], T]) -> T:
         """Do repeatable work, and use a new connection if the old one turns out to be broken."""
         if (session := self._session) is not None:
             try:
@@ -279,12 +285,12 @@ class Lane:
         self._session = self._connect()
         return work(self._session)
 
-    def _connect(self) -> Session:
+    def _connect(self) -> AppSession:
         shared = self._shared
         try:
             options = self._service.connection_options()
             shared.name = name_of(options)
-            return Session(DatabaseConnection(options, shared.store))
+            return AppSession(DatabaseConnection(options, shared.store))
         except DefiniteError as error:
             raise _UnreachableError(error.message) from None
         except psycopg.Error as error:

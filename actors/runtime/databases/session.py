@@ -41,7 +41,7 @@ def deferred_constraints(connection: DatabaseConnection) -> str:
     return connection.rows(_DEFERRED)[0][0]
 
 
-class Session:
+class AppSession:
     """A connection that runs one transaction of the app's code after another.
 
     Methods may raise `psycopg.Error` and `TransactionLostError`.

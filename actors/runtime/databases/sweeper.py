@@ -14,7 +14,7 @@ from raytx.actors.runtime.async_calls import REPORT_AFTER_MS
 from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.actors.runtime.databases.entries import Entry
+from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Blocker, Failure, Vote, Waits
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.ids import begin_order
@@ -112,7 +112,7 @@ class Sweeper:
             if self._core.now_ms - since_ms >= REPORT_AFTER_MS:
                 replies.append(Handled(work, ledger.answer(work.command, Status.WORKING)))
 
-    def _wait_for_lanes(self, queued: list[Entry]) -> None:
+    def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
         holders = list(self._core.by_lane.values())
         oldest = min(queued, key=_age)
         for holder in holders:
@@ -125,13 +125,13 @@ class Sweeper:
             if is_new:
                 self._core.report(entry)
 
-    def _on_waits(self, running: dict[Entry, int | None], waits: Waits | Failure) -> None:
+    def _on_waits(self, running: dict[SqlEntry, int | None], waits: Waits | Failure) -> None:
         self._is_finding_waits, core = False, self._core
         core.interrupt(tuple(one.ticket for one in running if not core.is_live(one)))
         if isinstance(waits, Failure):
             return
-        owners: dict[Blocker, Entry] = {one.ticket: one for one in core.by_lane.values()}
-        wounds: dict[Entry, bool] = {}
+        owners: dict[Blocker, SqlEntry] = {one.ticket: one for one in core.by_lane.values()}
+        wounds: dict[SqlEntry, bool] = {}
         for entry, since_ms in running.items():
             if not (core.is_live(entry) and entry.busy_ms == since_ms and waits.get(entry.ticket)):
                 continue
@@ -147,7 +147,7 @@ class Sweeper:
         for holder, wound in wounds.items():
             self._contest(holder, wound=wound)
 
-    def _contest(self, holder: Entry, *, wound: bool) -> None:
+    def _contest(self, holder: SqlEntry, *, wound: bool) -> None:
         """Tell a holder's shard that others are waiting, unless the holder will soon be done."""
         core = self._core
         is_slow = core.now_ms - core.votes.get(holder.vote, holder.began_ms) >= REPORT_AFTER_MS
@@ -190,7 +190,9 @@ class Sweeper:
         stale = (one for one in sorted(self._strays) if one < self._first_ticket or one in before)
         core.interrupt(tuple(stale), ends=True)
 
-    def _ask_about(self, entry: Entry, *, is_contested: bool = False, wound: bool = False) -> None:
+    def _ask_about(
+        self, entry: SqlEntry, *, is_contested: bool = False, wound: bool = False
+    ) -> None:
         # The answer would end earlier executions too, so their votes count as well.
         is_sealed = any(vote.transaction == entry.transaction for vote in self._core.votes)
         self._core.effects.inquiries.append(
@@ -206,14 +208,14 @@ class Sweeper:
             )
         )
 
-    def _has_waited(self, entry: Entry, least_ms: int) -> bool:
+    def _has_waited(self, entry: SqlEntry, least_ms: int) -> bool:
         return entry.busy_ms is not None and self._core.now_ms - entry.busy_ms >= least_ms
 
     def _watch(self, job: jobs.Job, then: Any) -> None:
         self._core.effects.jobs.append((jobs.WATCH_LANE, job, then))
 
 
-def _age(entry: Entry) -> str:
+def _age(entry: SqlEntry) -> str:
     return begin_order(entry.transaction)
 
 
@@ -225,7 +227,7 @@ def _blockers(waiter: Blocker, waits: Waits) -> Iterator[Blocker]:
         found += [other for other in waits.get(one, ()) if other not in found]
 
 
-def _name_of(holder: Entry | Blocker) -> str:
-    if isinstance(holder, Entry | Vote):
+def _name_of(holder: SqlEntry | Blocker) -> str:
+    if isinstance(holder, SqlEntry | Vote):
         return holder.transaction
     return holder if isinstance(holder, str) else "a session that is being closed"

@@ -9,7 +9,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from raytx.actors.runtime.databases.jobs import Job
-from raytx.actors.runtime.databases.lane import Lane, Shared
+from raytx.actors.runtime.databases.lane import PostgresLane, Shared
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
 
 _Queue = SimpleQueue[tuple[Job, Callable[[Any], None]] | None]
@@ -25,7 +25,7 @@ class ThreadedDatabase:
         self._loop = asyncio.get_running_loop()
         self._queues: dict[int, _Queue] = {}
         self._is_closed = False
-        self._reader, self._reading = Lane(shared), threading.Lock()
+        self._reader, self._reading = PostgresLane(shared), threading.Lock()
 
     @property
     def name(self) -> str:
@@ -36,7 +36,7 @@ class ThreadedDatabase:
             (self._queues.get(lane) or self._start(lane)).put((job, done))
 
     def read(self, *arguments: Any) -> Any:
-        """See `Lane.read`."""
+        """See `PostgresLane.read`."""
         with self._reading:
             try:
                 return self._reader.read(*arguments)
@@ -54,7 +54,7 @@ class ThreadedDatabase:
 
     def _start(self, number: int) -> _Queue:
         queue = self._queues[number] = _Queue()
-        lane, jobs = Lane(self._shared), ProgressCounter()
+        lane, jobs = PostgresLane(self._shared), ProgressCounter()
         name = f"database-{self._shared.service.name}-{number}"
         arguments = self._work, lane, queue, jobs
         thread = threading.Thread(target=copy_context().run, args=arguments, name=name, daemon=True)
@@ -66,7 +66,7 @@ class ThreadedDatabase:
         )
         return queue
 
-    def _work(self, lane: Lane, queue: _Queue, jobs: ProgressCounter) -> None:
+    def _work(self, lane: PostgresLane, queue: _Queue, jobs: ProgressCounter) -> None:
         while (queued := queue.get()) is not None and not self._is_closed:
             job, done = queued
             try:

@@ -17,7 +17,7 @@ from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.blocked_connections import allow, blocked_in_thread
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
-from raytx.actors.runtime.databases.lane import Lane, Shared
+from raytx.actors.runtime.databases.lane import PostgresLane, Shared
 from raytx.actors.runtime.databases.requirements import check_database
 from raytx.actors.runtime.databases.session import ON_COMMIT
 from raytx.actors.runtime.databases.sweeper import Sweeper
@@ -63,7 +63,7 @@ class DatabaseHarness:
             for name, one in service.bound.items()
         }
         shared = Shared(settings, options["dbname"], operations)
-        self._lanes: dict[int, Lane] = defaultdict(partial(Lane, shared))
+        self._lanes: dict[int, PostgresLane] = defaultdict(partial(PostgresLane, shared))
         self._core = DatabaseCore(service.name, 1, 1, 0)
         self._samples: dict[Sample, None] = {}
         self._accepted: set[str] = set()

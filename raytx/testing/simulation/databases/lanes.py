@@ -9,7 +9,7 @@ from typing import Any
 
 from raytx.actors.runtime.batch import UNASKED, encode_result, read_request
 from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.jobs import Answer, Cause, Failure, Vote
+from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.store import Retention
@@ -25,11 +25,11 @@ VOTES_MAX = 100
 # or its result is only slow.
 _FAULTS = ("before", "after", "late", "slow job", "slow result")
 _DELAYS_MS = (5, 80, 700, 2_500)
-_LOST = Failure(Cause.LOST, ErrorCode.UNAVAILABLE, SIMULATED_FAILURE)
-_DOWN = _LOST._replace(cause=Cause.UNREACHABLE)
-_RAISED = Failure(Cause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
-_VIOLATED = _RAISED._replace(cause=Cause.CONSTRAINT)
-_CONFLICT = Failure(Cause.CONFLICT, "", "")
+_LOST = Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, SIMULATED_FAILURE)
+_DOWN = _LOST._replace(cause=FailureCause.UNREACHABLE)
+_RAISED = Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
+_VIOLATED = _RAISED._replace(cause=FailureCause.CONSTRAINT)
+_CONFLICT = Failure(FailureCause.CONFLICT, "", "")
 Done = Callable[[Any], None]
 
 
@@ -184,7 +184,7 @@ class SimulatedDatabase:
             case jobs.Begin():
                 self._open[lane] = server.begin(job.ticket)
                 return jobs.Began(contents.receipts.get(job.identity), contents.top)
-            case jobs.End():
+            case jobs.Finish():
                 server.end(self._open.pop(lane, None))
                 return self._finish(job)
             case jobs.Survey():
@@ -204,13 +204,13 @@ class SimulatedDatabase:
                 self._purge(*job)
         return None
 
-    def _finish(self, end: jobs.End) -> jobs.Ended:
+    def _finish(self, end: jobs.Finish) -> jobs.Finished:
         for execution in end.rollbacks:
             self._server.finish(Vote(end.transaction, execution), commits=False)
         self._server.finish(vote := Vote(end.transaction, end.commit), commits=True)
         receipts = self._server.contents.receipts.values()
         numbers = (one.number for one in receipts if (one.transaction, one.execution) == vote)
-        return jobs.Ended(next(numbers, 0))
+        return jobs.Finished(next(numbers, 0))
 
     def _interrupt(self, job: jobs.Interrupt) -> None:
         for one in [one for one in self._server.open if one.name in job.tickets]:

@@ -61,7 +61,7 @@ class SimulatedDatabaseService(SimulatedService):
         self._database = SimulatedDatabase(self, operations, service.lock_timeout_ms)
         return self._database
 
-    def losses(self, _spec: ParticipantSpec) -> list[Loss]:
+    def log_losses(self, _spec: ParticipantSpec) -> list[Loss]:
         stores = self.cluster.stores
         return SimulatedPlace(stores).losses() if stores.notes else []
 

@@ -25,13 +25,13 @@ def test_a_failed_seal_leaves_a_predecessors_vote_of_the_same_name():
     rig = DatabaseCoreRig(votes=[jobs.Vote(OLD, 1)])
     rig.step(OLD)
     rig.send(OLD, operation=SEAL, position=1)
-    rig.answer(jobs.Seal, jobs.Failure(jobs.Cause.CONFLICT, "", ""))
-    assert rig.jobs == [jobs.End(OLD)]
+    rig.answer(jobs.Seal, jobs.Failure(jobs.FailureCause.CONFLICT, "", ""))
+    assert rig.jobs == [jobs.Finish(OLD)]
 
 
 @pytest.mark.parametrize(
     ("kind", "end"),
-    [(Kind.COMMIT, jobs.End(OLD, (1, 3), 2)), (Kind.ROLLBACK, jobs.End(OLD, (1, 2)))],
+    [(Kind.COMMIT, jobs.Finish(OLD, (1, 3), 2)), (Kind.ROLLBACK, jobs.Finish(OLD, (1, 2)))],
 )
 def test_a_decision_finishes_votes_by_their_execution_while_all_connections_are_busy(kind, end):
     rig = DatabaseCoreRig(1, votes=[jobs.Vote(OLD, one) for one in (1, 2, 3)])
@@ -48,14 +48,14 @@ def test_a_commit_needs_its_receipt_unless_it_was_resolved(number, resolved, sta
     rig = DatabaseCoreRig()
     rig.vote(OLD)
     rig.send(OLD, Kind.COMMIT, resolved=resolved)
-    rig.answer(jobs.End, jobs.Ended(number))
+    rig.answer(jobs.Finish, jobs.Finished(number))
     assert rig.replies[-1].status is status
 
 
 def test_no_handler_runs_until_a_loss_of_commits_is_accepted():
     rig = DatabaseCoreRig(mark=7, top=7)
     rig.begin(OLD)
-    assert (rig.replies[-1].code, rig.jobs) == ("E_STORE_REFUSED", [jobs.End(OLD)])
+    assert (rig.replies[-1].code, rig.jobs) == ("E_STORE_REFUSED", [jobs.Finish(OLD)])
     rig.sweep(top=7)
     rig.send(YOUNG)
     assert isinstance(rig.jobs[-1], jobs.Begin)
