@@ -87,6 +87,8 @@ class LockingVotes:
         """Run a flow again if a database has lost its open transaction; return True if so."""
         if reply.has_committed:
             txn.forbid_abort()
+        if reply.status is Status.WORKING and not reply.ticket:
+            execution.end_waits(reply.step)
         known = execution.tickets.get(progress.step.service, reply.ticket)
         if reply.status is not Status.DOUBTED and reply.ticket in (0, known):
             return False

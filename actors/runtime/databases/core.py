@@ -120,6 +120,12 @@ class DatabaseCore:
             if position >= len(entry.answers):
                 self._tell(entry, work)
 
+    def end_wait(self, entry: SqlEntry) -> None:
+        """Tell the shard that a step has its lock, so that a wound does not restart its flow."""
+        lock, entry.lock = entry.lock, None
+        if lock and (work := entry.next_work):
+            self._tell(entry, work)
+
     def _check_receipt(self, work: Work) -> None:
         """Look for an order's receipt, or commit the vote that another receipt has proven."""
         command = work.command
@@ -204,7 +210,8 @@ class DatabaseCore:
     def _grant_lanes(self) -> None:
         while self._queue and self._free and len(self.by_lane) < self._lanes_max:
             if self.is_live(entry := heappop(self._queue)[2]):
-                entry.lane, entry.lock = self._free.pop(), None
+                self.end_wait(entry)
+                entry.lane = self._free.pop()
                 self.by_lane[entry.lane] = entry
                 begin = jobs.Begin(entry.ticket, entry.works[0].command.identity)
                 self._start(entry, begin, partial(self._on_began, self.mark))

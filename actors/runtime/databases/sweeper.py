@@ -130,11 +130,15 @@ class Sweeper:
         core.interrupt(tuple(one.ticket for one in running if not core.is_live(one)))
         if isinstance(waits, Failure):
             return
-        owners: dict[Blocker, SqlEntry] = {one.ticket: one for one in core.by_lane.values()}
+        owners: dict[Blocker, SqlEntry] = {
+            one.ticket: one for one in filter(core.is_live, core.by_lane.values())
+        }
         wounds: dict[SqlEntry, bool] = {}
-        for entry, since_ms in running.items():
-            if not (core.is_live(entry) and entry.busy_ms == since_ms and waits.get(entry.ticket)):
-                continue
+        current = [one for one, ms in running.items() if core.is_live(one) and one.busy_ms == ms]
+        granted = [one for one in current if one.lock and not waits.get(one.ticket)]
+        for entry in granted:
+            core.end_wait(entry)
+        for entry in (one for one in current if waits.get(one.ticket)):
             ahead = list(_blockers(entry.ticket, waits))
             root = next((one for one in ahead if one not in waits), ahead[0])
             if entry.lock != (lock := LockWait(A_ROW, _name_of(owners.get(root, root)))):
@@ -145,7 +149,9 @@ class Sweeper:
                 if other.ticket not in waits or entry.ticket in ahead:
                     wounds[other] = wounds.get(other) or _age(entry) < _age(other)
         for holder, wound in wounds.items():
-            self._contest(holder, wound=wound)
+            # A wound must not overtake the news that its holder no longer waits.
+            if holder not in granted:
+                self._contest(holder, wound=wound)
 
     def _contest(self, holder: SqlEntry, *, wound: bool) -> None:
         """Tell a holder's shard that others are waiting, unless the holder will soon be done."""

@@ -43,6 +43,18 @@ def test_an_older_waiter_wounds_at_once_and_a_younger_one_asks_later(lanes, hold
     assert [(one.transaction, one.wound) for one in rig.inquiries] == expected
 
 
+def test_a_holder_that_got_its_row_says_so_before_it_is_wounded():
+    """Its shard would otherwise take it for part of a deadlock, and discard its work."""
+    rig = DatabaseCoreRig()
+    rig.begin(YOUNG)
+    rig.begin(OLD)
+    for waits in ({TICKET: ["other"], TICKET + 1: [TICKET]}, {TICKET + 1: [TICKET]}):
+        rig.tick(50)
+        rig.answer(jobs.FindWaits, waits)
+    assert [bool(one.lock) for one in rig.replies if one.transaction == YOUNG] == [True, False]
+    assert rig.inquiries == []
+
+
 def test_open_and_prepared_transactions_are_asked_about_but_never_rolled_back():
     rig = DatabaseCoreRig()
     rig.step(YOUNG)
