@@ -20,6 +20,7 @@ test-all:
 
 docs:
 	python docs/generate.py
+	python docs/python_reference.py
 	zensical build --clean --strict
 
 # The versions that CI installs; needs uv

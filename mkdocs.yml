@@ -29,38 +29,6 @@ markdown_extensions:
 
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            extensions: [dataclasses, docs/signatures.py]
-            heading_level: 3
-            show_root_heading: true
-            show_source: false
-            show_bases: false
-            show_overloads: false
-            separate_signature: true
-            show_signature_annotations: true
-            merge_init_into_class: true
-            members_order: source
-            docstring_section_style: list
-            inherited_members: [done, add_done_callback]
-            docstring_options:
-              returns_multiple_items: false
-              returns_named_value: false
-              # msgspec generates its constructors, so the parser cannot see their parameters
-              warn_unknown_params: false
-              warn_missing_types: false
-            filters:
-              - "!^_"
-              # Members that only raytx itself calls
-              - "!^(act|abandon|cancel_handle|leave_to_parent|number|encoded|of|build|pack|flow_control|service_limits)$"
-              - "!^(validate_input|encode_input|decode_input|business_key_of|opening_inputs)$"
-              - "!^(delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader)$"
-              - "!^(encode|read|event_named|encode_value|read_value|encode_again|sample|saga|serializable)$"
-              - "!^(connection_options|isolation_level|check_database|databases)$"
-              - "!^(external_operations|payload|draw|draw_saga|add)$"
-              - "!^(bound|local)(_|$)"
 
 nav:
   - Home: index.md

@@ -65,7 +65,9 @@ class Service:
     - `perform_x`, which runs after the commit and is never undone.
 
     These handlers are deterministic functions of the state and the request. Requests and results
-    are pydantic models. Reading a key from the state returns a copy, so assign to the key to change
+    may have any type that pydantic validates.
+
+    Reading a key from the state returns a copy, so assign to the key to change
     its value. A handler's writes are discarded if it raises or refuses. Do not modify the request,
     because commit and rollback may receive the same object.
 
@@ -212,9 +214,9 @@ class SerializableService(Service):
     """Base class of services whose transactions behave as if they ran one at a time.
 
     A subclass has a `name` and one method for each operation x: `transact_x(state, request)`, which
-    returns a result or `Refused`. Requests and results are pydantic models. There is no commit and
-    no rollback to write: raytx locks the keys that the handler reads and writes, buffers its
-    writes, and applies them if the transaction commits.
+    returns a result or `Refused`. Requests and results may have any type that pydantic validates.
+    There is no commit and no rollback to write: raytx locks the keys that the handler reads and
+    writes, buffers its writes, and applies them if the transaction commits.
 
     A handler must be a deterministic function of the state and the request, because it runs again
     after it has waited for a lock. A handler sees the committed state, and the writes of earlier

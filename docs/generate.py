@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import inspect
-import pkgutil
 import re
 import sys
 from collections import defaultdict
@@ -46,7 +44,6 @@ if TYPE_CHECKING:
 ROOT: Final = Path(__file__).resolve().parents[1]
 REFERENCE: Final = ROOT / "docs/reference"
 PROTOCOL: Final = ROOT / "docs/explanation/protocol.md"
-PYTHON: Final = REFERENCE / "python.md"
 FAILURES: Final = ROOT / "tests" / "chaos" / "README.md"
 # Every error code, without its prefix, under the reader who is most likely to meet it.
 CODES_BY_READER: Final = {
@@ -221,24 +218,6 @@ def failures_table() -> str:
     )
 
 
-def summaries(names: Iterable[str]) -> str:
-    """Each public name with the first paragraph of its docstring."""
-    lines = []
-    for name in names:
-        summary = str(inspect.getdoc(pkgutil.resolve_name(name))).partition("\n\n")[0]
-        lines.append(f"- `{name.removeprefix('raytx.')}`: {' '.join(summary.split())}\n")
-    return "\n" + "".join(lines)
-
-
-def _names_by_section(page: str) -> dict[str, list[str]]:
-    """The names that each section of the Python reference documents."""
-    _, *parts = re.split(r"^## (.+)$", page, flags=re.MULTILINE)
-    return {
-        title.lower(): re.findall(r"^::: (\S+)", text, re.MULTILINE)
-        for title, text in zip(parts[::2], parts[1::2], strict=True)
-    }
-
-
 TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "cli.md": {"commands": commands_table},
     REFERENCE / "settings.md": {
@@ -250,10 +229,6 @@ TABLES: Final[dict[Path, dict[str, Callable[[], str]]]] = {
     REFERENCE / "errors.md": {"errors": errors_table},
     REFERENCE.parent / "how-to" / "troubleshoot.md": {"parked": parked_table},
     REFERENCE / "telemetry.md": {"metrics": metrics_table, "events": events_table},
-    PYTHON: {
-        section: partial(summaries, names)
-        for section, names in _names_by_section(PYTHON.read_text()).items()
-    },
     PROTOCOL: {
         "transaction": transaction_table,
         "ledger": ledger_table,

@@ -70,7 +70,8 @@ _SIMILARITY_MIN = 0.8
 class Refused(NoResult):
     """A refusal for a business reason, which a handler returns instead of a result.
 
-    A prepare that refuses aborts the transaction; a perform that refuses parks its step.
+    A refusal aborts the transaction, unless its flow catches the `StepError`. If a `perform_`
+    handler refuses, its step is parked for an operator.
 
     Args:
         code: a stable identifier such as OUT_OF_STOCK, at most 64 characters. The code appears in

@@ -44,7 +44,7 @@ class Change:
 
     @property
     def position(self) -> str:
-        """The `after` that continues behind this change. Later changes have greater texts."""
+        """Pass this as `after` to continue with the next change. Positions sort in log order."""
         return str(self._commit.position)
 
     @property
@@ -146,7 +146,7 @@ class Changes:
 
     @property
     def position(self) -> str | None:
-        """The `after` that continues behind the changes returned so far; None before any read."""
+        """Pass this as `after` to resume where this iterator is now; None before any read."""
         position = self._position if self._commits else self._read_to
         return None if position is None else str(position)
 

@@ -224,8 +224,8 @@ class Client:
                 the default is OpenTelemetry's current span.
             wait_ms: how long the request may wait in this process while the deployment is
                 overloaded, up to 24 h. When this time is over, the handle fails with E_OVERLOADED.
-                With 0, the request does not wait. There is no limit on the number of waiting
-                requests that are held in memory.
+                With 0, it waits only for its turn in a burst of submits. There is no limit on the
+                number of waiting requests that are held in memory.
             at: when to run the first step, with a time zone and at most 400 days from now. The
                 transaction is stored at once, which `handle.accepted()` reports. Until then it
                 sleeps, and can be cancelled. A later submit of the key does not change the time.
@@ -465,9 +465,9 @@ class Client:
             A handle for the answers by label. Await the handle, or call its `answer()`. If a query
             refuses, its answer is the `Refused`. The handle raises the same errors as the handle of
             `query`. It also raises E_INVALID_INPUT for a service that cannot take part (a
-            `SqlService`, an `HttpService`, or a service whose prepares make external calls), and
-            E_OVERLOADED for a service with too many open holds. It raises E_TOO_LARGE if the
-            services are still answering when the timeout expires.
+            `DatabaseService`, a `SqlService`, an `HttpService`, or a service whose prepares make
+            external calls), and E_OVERLOADED for a service with too many open holds. It raises
+            E_TOO_LARGE if the services are still answering when the timeout expires.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.

@@ -102,13 +102,17 @@ _OPEN = "SELECT txn, deadline_ms, decided_ms, parked FROM transactions WHERE end
 class TransactionQuery(msgspec.Struct, frozen=True):
     """The filters of a search for transactions. A field that is None matches everything.
 
-    So does an empty field in a search, but an operator's action refuses it.
+    An empty string also matches everything in a search, but is an error in an operator's action.
 
     - `state`: "preparing", "committing", "committed", "aborting" or "aborted", or "open" for all
       that have not ended, including sleepers
     - `code`, `service`: the code and service of the transaction's abort, or of a parked step
     - `since_ms`, `until_ms`: inclusive bounds on the transaction's start, in Unix ms
     - `after`: the last transaction of the previous page; only older ones match
+    - `limit`: the most transactions to return, 50 by default
+    - `saga`: the name of a flow or saga
+    - `parked`, `sleeping`: True for only such transactions, or False to leave them out
+    - `business_key`: a business key
     - `key`: a business key or an idempotency key
     - `labels`: the values of labels by name, all of which a transaction must have
     """

@@ -200,7 +200,9 @@ class Scenario:
 
         Args:
             role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
-            when: one of `POINTS`. "at a stage" is the moment when the log has stored a flow's next
+            when: "before sending", "on receiving", "after handling", "before the write",
+                "between write and sync", "after the sync", "at a stage" or "at a wake".
+                "at a stage" is the moment when the log has stored a flow's next
                 compensating steps or its next wait. "at a wake" is the moment when the log has
                 stored the end of a wait.
             nth: which of the matching points to crash at, counted from 1.

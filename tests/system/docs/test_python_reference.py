@@ -16,7 +16,7 @@ import pytest
 import raytx
 import raytx.serve
 import raytx.testing
-from manual import ROOT
+from manual import ROOT, blocks
 from raytx import RetryPolicy, Step, orchestrator
 from raytx.actors import service
 
@@ -30,7 +30,6 @@ PUBLIC = {
 INTERNAL = {
     "raytx.Client": {"act", "abandon", "cancel_handle", "leave_to_parent"},
     "raytx.Handle": {"settle", "leave_to_parent"},
-    "raytx.QueryHandle": {"settle", "leave_to_parent"},
     "raytx.AnswerHandle": {"settle", "leave_to_parent"},
     "raytx.Waiting": {"encoded"},
     "raytx.Outcome": {"encoded", "encoded_value", "value_type"},
@@ -42,6 +41,7 @@ INTERNAL = {
     "raytx.Saga": {
         "operations",
         "validate_input",
+        "adapt_input",
         "encode_input",
         "decode_input",
         "business_key_of",
@@ -50,7 +50,7 @@ INTERNAL = {
         "sample",
     },
     "raytx.Step": {"build"},
-    "raytx.App": {"opening_inputs", "saga", "serializable"},
+    "raytx.App": {"opening_inputs", "saga", "serializable", "databases"},
     "raytx.Tx": set(),
     "raytx.Event": {"encode", "read"},
     "raytx.testing.Ended": set(),
@@ -79,7 +79,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture(scope="module")
 def sections(page: str) -> dict[str, set[str]]:
     """The words of each public name's section."""
-    _, *parts = re.split(r'<h3 id="(raytx\.[\w.]+)"', page)
+    _, *parts = re.split(r'<h3 id="\w+">(raytx\.[\w.]+)', page)
     return {
         name: set(re.findall(r"\w+", html.unescape(re.sub(r"(?s)<h2.*|<[^>]*>", " ", text))))
         for name, text in zip(parts[::2], parts[1::2], strict=True)
@@ -115,10 +115,8 @@ def test_the_navigation_lists_every_page() -> None:
     assert sorted(re.findall(r"\S+\.md", navigation)) == sorted(pages)
 
 
-def test_every_public_name_has_a_summary_in_the_markdown() -> None:
-    page = (ROOT / "docs/reference/python.md").read_text()
-    summarized = re.findall(r"^- `([\w.]+)`: \S.*\.$", page, re.MULTILINE)
-    assert sorted(f"raytx.{name}" for name in summarized) == sorted(PUBLIC)
+def test_the_markdown_matches_the_docstrings() -> None:
+    subprocess.run([sys.executable, ROOT / "docs/python_reference.py", "--check"], check=True)
 
 
 def test_every_public_name_has_a_section(sections: dict[str, set[str]]) -> None:
@@ -133,9 +131,12 @@ def test_every_member_is_in_its_section(sections: dict[str, set[str]], name: str
     assert public - sections[name] == set()
 
 
-def test_signatures_show_no_private_name_and_no_internal_constant(page: str) -> None:
-    blocks = re.findall(r'<div class="[^"]*doc-signature.*?</div>', page, re.DOTALL)
-    text = re.sub(r"\s+", " ", html.unescape(re.sub(r"<[^>]*>", "", "\n".join(blocks))))
+def test_a_query_handle_has_the_methods_of_an_answer_handle() -> None:
+    assert members(raytx.QueryHandle) == members(raytx.AnswerHandle)
+
+
+def test_signatures_show_no_private_name_and_no_internal_constant() -> None:
+    text = " ".join("".join(blocks("py")).split())
     assert "deadline_ms: int | timedelta = 30000" in text
     assert re.findall(r"\b_\w+", text) == []
     assert re.findall(r"\w+: [^=:]+ = [A-Z][A-Z_]+\b", text) == []
