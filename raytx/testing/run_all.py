@@ -228,7 +228,10 @@ def _check_database_options(plan: CheckPlan, app: App) -> None:
         )
         refuse_own_tables(app.services, remedy)
         for name in app.databases:
-            raise config_error(f"service {name!r} has tables in its own database, so {remedy}")
+            raise config_error(
+                f"service {name!r} has tables in its own database, so {remedy}. If the services "
+                "need different tables, name a folder with a SERVICE.sql for each"
+            )
     if plan.schema is not None and not (app.databases or _shared_schema(plan, app)):
         raise config_error(
             "--schema: the app has no SqlService or DatabaseService: omit the option"

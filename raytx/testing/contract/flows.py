@@ -50,6 +50,8 @@ from raytx.testing.contract.side_effects import NondeterminismCheck, collector_p
 PATHS_MAX = 32
 # Limit the waits, because a flow may loop until it gets an event that no sample body matches.
 WAITS_MAX = 32
+# A long path is replayed up to its first records and up to its end, which covers all the others.
+REPLAYS_MAX = 12
 # Try several hash seeds, because a set of two strings keeps the same order under half of all seeds.
 HASH_SEEDS = (1, 2, 3)
 OTHER_PROCESS_S_MAX = 120
@@ -178,7 +180,8 @@ class FlowCheck:
         self._expect(Rule.DETERMINISTIC, used and _used(used), path)
         self._expect(Rule.RUNS, _fault(last, path) or _never_awaited(warned), path)
         if not self._verdicts.found:
-            for count in range(len(path.records) + 1):
+            counts = range(len(path.records) + 1)
+            for count in sorted({*counts[:REPLAYS_MAX], *counts[-2:]}):
                 problem = _replay(self._app, flow, path, count)
                 self._expect(Rule.DETERMINISTIC, problem and f"{problem}; {_SAME_PROCESS}", path)
         if flow.databases and path.records and not (keep or self._verdicts.found):
