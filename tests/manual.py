@@ -14,6 +14,18 @@ def blocks(language: str, text: str = TEXT) -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
 
 
+def other_blocks(text: str = TEXT) -> list[str]:
+    """Every block except Python examples, signatures and diagrams."""
+    found = re.findall(r"(?ms)^( *```\w*)\n(.*?)^ *```$", text)
+    return [block for fence, block in found if fence not in {"```python", "```py", "```mermaid"}]
+
+
+def block_with(fragment: str, text: str = TEXT) -> str:
+    found = [block for block in other_blocks(text) if fragment in block]
+    assert len(found) == 1, f"{len(found)} blocks of the manual contain {fragment!r}"
+    return found[0]
+
+
 # The examples by module name, which is taken from the comment in their first line.
 EXAMPLES = {
     named[1]: source for source in blocks("python") if (named := re.match(r"# (\w+)\.py\n", source))

@@ -1,0 +1,86 @@
+"""Runs the commands of the manual's console blocks, as a reader would type them."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from manual import block_with, write_examples
+
+WAIT_S_MAX = 300
+
+
+class Shell(ExitStack):
+    """A shell session in a folder that has the manual's examples."""
+
+    def __init__(self, folder: Path) -> None:
+        super().__init__()
+        write_examples(folder)
+        self.folder = folder
+        self.environment = {
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith(("RAY_", "PYTHONPATH")) and not name.lower().endswith("_proxy")
+        } | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+        # The port on which the next background command will listen.
+        self.port = 0
+
+    def new_port(self) -> str:
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            self.port = free.getsockname()[1]
+        return str(self.port)
+
+    def follow(self, fragment: str, replacements: dict[str, str] | None = None) -> str:
+        """Run the block that contains a fragment, except for `pip`, and return its output."""
+        block = block_with(fragment).replace("\\\n", "")
+        for shown, used in (replacements or {}).items():
+            assert shown in block
+            block = block.replace(shown, used)
+        commands = re.findall(r"(?m)^ *\$ (.*)", block) or block.splitlines()
+        return "".join(self.run(one) for one in commands if not one.startswith("pip "))
+
+    def run(self, command: str) -> str:
+        if command.startswith("export "):
+            name = command.split()[1].partition("=")[0]
+            self.environment[name] = self.run(f"({command}; printenv {name})").strip()
+            return ""
+        if command.endswith("&"):
+            self._serve(command.removesuffix("&"))
+            return ""
+        ended = subprocess.run(
+            ["sh", "-c", command],
+            cwd=self.folder,
+            env=self.environment,
+            capture_output=True,
+            text=True,
+            timeout=WAIT_S_MAX,
+            check=False,
+        )
+        assert ended.returncode == 0, f"{command}\n{ended.stdout}{ended.stderr}"
+        return ended.stdout
+
+    def stop_later(self, data: str) -> None:
+        """Stop a deployment at the end of the session, even if the test fails."""
+        command = ["raytx", "down", "--data", data]
+        self.callback(subprocess.run, command, cwd=self.folder, env=self.environment, check=False)
+
+    def _serve(self, command: str) -> None:
+        server = self.enter_context(
+            subprocess.Popen(
+                ["sh", "-c", f"exec env {command}"], cwd=self.folder, env=self.environment
+            )
+        )
+        self.callback(server.terminate)
+        deadline = time.monotonic() + WAIT_S_MAX
+        while server.poll() is None and time.monotonic() < deadline:
+            with socket.socket() as probe:
+                if probe.connect_ex(("127.0.0.1", self.port)) == 0:
+                    return
+            time.sleep(0.05)
+        raise AssertionError(f"{command} does not listen")

@@ -1,0 +1,124 @@
+"""The commands in the guides succeed, with local paths, ports and hosts and with shorter runs."""
+
+import json
+import shutil
+
+import pytest
+
+from manual import EXAMPLES, ROOT, block_with, patched
+from manual_shell import Shell
+from raytx import connect
+from raytx.testing.postgres_server import PostgresServer
+
+pytestmark = pytest.mark.slow
+
+# The operators' guides mention withdrawals and a parked shipment, so this app has both.
+ORDERS_APP = """
+import approvals
+from pydantic import BaseModel
+from raytx import App, Flow, Refused, Service, Tx
+
+class Shipping(Service):
+    name = "shipping"
+
+    def perform_ship(self, state, request: str) -> str | Refused:
+        return Refused("NO_CARRIER")
+
+class Order(BaseModel):
+    order_id: str
+
+async def place(tx: Tx, order: Order) -> None:
+    tx.after_commit("shipping.ship", order.order_id)
+
+order = Flow(name="place_order", input=Order, run=place, services=[Shipping()])
+app = App([*order.services, *approvals.app.services], [order, *approvals.app.sagas])
+"""
+
+
+@pytest.fixture
+def shell(tmp_path):
+    with Shell(tmp_path) as session:
+        yield session
+
+
+def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
+    (tmp_path / "trips.py").write_text(ORDERS_APP)
+    shell.stop_later("orders")
+    assert "2 shards" in shell.follow("--shards 2")
+    shell.follow("tracing=spans:provider")
+    assert list(tmp_path.glob("orders/spans-*.json"))
+
+    (tmp_path / "order.json").write_text(block_with('"deadline_ms": 5000'))
+    shell.run("raytx submit order.json --data orders")
+    shell.run("until raytx list --parked --json --data orders | grep order-77; do :; done")
+    assert "NO_CARRIER" in shell.follow("what is stuck?")
+    shell.follow("carrier is back")
+    shell.follow("--grafana")
+    assert json.loads((tmp_path / "raytx.json").read_text())["panels"]
+
+    upgrade = (ROOT / "docs/how-to/upgrade.md").read_text()
+    (tmp_path / "approvals.py").write_text(patched(EXAMPLES["approvals"], upgrade))
+    shell.follow("raytx reload --data")
+    shell.follow("raytx pin")
+    shell.follow("raytx unpin")
+
+    shell.follow("raytx backup", {"/backups/": ""})
+    shell.run("raytx down --data orders")
+    shell.stop_later("orders-restored")
+    shell.follow("cp -a", {"/backups/": "", "/srv/shop/": ""})
+    assert "4711" in shell.run("raytx acts --json --data orders-restored")
+
+
+def test_the_shop_is_served_watched_and_loaded(tmp_path):
+    shop = connect(tmp_path / "shop-data", app="raytx.actors.shop:app", in_process=True)
+    with shop, Shell(tmp_path) as shell:
+        port = shell.new_port()
+        assert '"status":"COMMITTED"' in shell.follow(
+            "$ curl", {"8400": port, "&": f"--port {port} &"}
+        )
+        shell.follow("raytx console", {"orders --open": f"shop-data --port {shell.new_port()} &"})
+        shell.follow(
+            "--report report.html", {"D --duration 10 --warm-up 2": "shop-data --orders 20"}
+        )
+        assert json.loads((tmp_path / "result.json").read_text())["committed"] == 20
+        shell.follow(
+            "--webhook",
+            {
+                "https://shop.example": f"http://127.0.0.1:{port}",
+                "/returns": f"/returns --port {shell.new_port()} &",
+            },
+        )
+
+
+def test_a_rehearsal_moves_to_postgresql(postgres_installed, shell):
+    server = shell.enter_context(PostgresServer())
+    for statement in block_with("CREATE ROLE").splitlines():
+        server.sql(statement)
+    url = f"postgresql://shop@/orders?host={server.directory}"
+    shell.stop_later("orders")
+    shell.stop_later(url)
+    shell.follow("--data rehearsal", {"rehearsal": "orders"})
+    shell.follow("raytx copy --move", {"postgresql://shop@db/orders": url})
+    shell.run(f"raytx down --data {url}")
+    local = {"postgresql://shop@db.example.org/orders": url, "doctor": "doctor --no-ray"}
+    assert "payment" in shell.follow("raytx doctor &&", local)
+
+
+@pytest.mark.skipif(shutil.which("node") is None, reason="needs Node")
+def test_points_are_redeemed_at_the_node_participant(shell, tmp_path):
+    port = shell.new_port()
+    (tmp_path / "points.py").write_text(EXAMPLES["points"].replace("8700", port))
+    shell.stop_later("points")
+    shell.follow("loyalty.mjs", {"8700": port, "docs/": f"{ROOT}/docs/"})
+    assert "ann" in (tmp_path / "points.ledger").read_text()
+
+
+def test_the_tutorials_app_passes_raytx_test(shell):
+    assert "simulator" in shell.follow("single crashes", {"200": "5 --pairs 0"})
+
+
+def test_the_warehouse_passes_raytx_test(postgres_installed, shell, tmp_path):
+    server = shell.enter_context(PostgresServer(fsync="off"))
+    (tmp_path / "stock.sql").write_text(block_with("-- stock.sql"))
+    local = {"postgresql://shop@localhost/shop": f"{server.url} --only simulator --seeds 5"}
+    assert "simulator" in shell.follow("warehouse:sale", local)

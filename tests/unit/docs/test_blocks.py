@@ -1,0 +1,86 @@
+"""Every block of the manual has a test that runs it, or a reason why none does.
+
+Python examples have their own list, in tests/system/docs/test_examples.py. Here, a block is
+identified by a fragment of its text.
+"""
+
+from manual import ROOT, TEXT, block_with, other_blocks
+
+RUN_BY = {
+    "system/docs/test_console_blocks.py": [
+        "--shards 2",
+        "tracing=spans:provider",
+        '"deadline_ms": 5000',
+        "what is stuck?",
+        "carrier is back",
+        "--grafana",
+        "raytx reload --data",
+        "raytx pin",
+        "raytx unpin",
+        "raytx backup",
+        "cp -a",
+        "$ curl",
+        "raytx console",
+        "--report report.html",
+        "--webhook",
+        "CREATE ROLE",
+        "--data rehearsal",
+        "raytx copy --move",
+        "raytx doctor &&",
+        "loyalty.mjs",
+        "single crashes",
+        "-- stock.sql",
+        "warehouse:sale",
+    ],
+    "integration/test_readme.py": [
+        "python travel.py",
+        "up --data trip-data",
+        "show trip-grace",
+        "query north seats",
+        "--data trip-load",
+        "python order.py",
+        "python freeze.py",
+        "withdraw_with_fee",
+    ],
+    "smoke/test_readme.py": ["python trip.py"],
+    "smoke/test_demo.py": ["raytx demo\n", "raytx demo  "],
+    "system/docs/test_examples.py": ["+from datetime", "use tx.now"],
+    "system/docs/test_http_page.py": ["POST / HTTP"],
+    "system/docs/test_recipes.py": ["case-4711", "sales_report.py"],
+    "stored_data/test_manual.py": ["export monday --data orders", "raytx forget", "[desk]"],
+    "databases/test_guide.py": [
+        "-- shelves.sql",
+        "-- purses.sql",
+        "python two_databases.py",
+        "two_databases:flow",
+    ],
+    "integration/test_sql_service_on_ray.py": ["python sell.py"],
+    "unit/orchestrator/telemetry/test_metrics_shipped.py": ["scrape_configs"],
+}
+NOT_RUN = {
+    "needs a Ray cluster of several machines": [
+        "export RAY_AUTH_MODE",
+        "ray start --head",
+        "this supervisor stands by",
+        "--resources",
+    ],
+    "needs Kubernetes or Docker": ["FROM python", "-- raytx status", "kubectl scale"],
+    "needs a PostgreSQL primary with a standby": ["target_session_attrs=standby"],
+    "runs twenty failovers, which takes minutes": ["--failovers 10"],
+    "installs and runs this test suite": ["pre-commit install"],
+    "shows output, not commands": ["lost 412 decisions", '"transaction.committed"'],
+}
+
+
+def unlisted(text: str) -> list[str]:
+    listed = {block_with(one, text) for group in (RUN_BY | NOT_RUN).values() for one in group}
+    return [block for block in other_blocks(text) if block not in listed]
+
+
+def test_every_block_has_a_test_or_a_reason() -> None:
+    assert unlisted(TEXT) == []
+    assert [test for test in RUN_BY if not (ROOT / "tests" / test).is_file()] == []
+
+
+def test_a_new_block_is_noticed_even_inside_a_list() -> None:
+    assert unlisted(f"{TEXT}\n  ```console\n  $ raytx fly\n  ```\n") == ["  $ raytx fly\n"]
