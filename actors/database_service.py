@@ -64,6 +64,9 @@ class DatabaseService(Service):
         super().__init__()
         check_timeouts(self)
         check_limit(self, "connections_max", CONNECTIONS_MAX)
+        if not isfunction(type(self).isolation_level):
+            problem = "is not a setting: set default_transaction_isolation for the service's role"
+            raise definition_error(type(self), "isolation_level", problem)
 
     def audit(
         self,

@@ -98,6 +98,21 @@ def test_signals_and_inner_blocks_belong_to_the_step(shop):
     assert shop.balances(1) == [101, 101]
 
 
+class LazyBank(DjangoBank):
+    def transact_reset(self, db, balance: int) -> dict[str, list[int]]:
+        accounts().update(balance=balance)
+        balances = accounts().values_list("balance", flat=True)
+        return {"query": balances[:1], "iterator": balances[:1].iterator()}
+
+
+def test_a_returned_queryset_sees_the_changes_of_its_step(shop):
+    async def order(tx):
+        return await tx.step("east.reset", 5, prepare_retry=ONCE)
+
+    shop.east = LazyBank("east")
+    assert shop.run(order).value == {"query": [5], "iterator": [5]}
+
+
 def swallow_error():
     with suppress(IntegrityError):
         accounts().create(id=0, balance=0)

@@ -11,6 +11,7 @@ import psycopg
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections
 from django.db.backends.signals import connection_created
+from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError, atomic
 from psycopg import pq
 from psycopg.adapt import AdaptersMap
@@ -21,6 +22,7 @@ from raytx.actors.runtime.sql_methods import methods_with_connection
 from raytx.orchestrator.errors import config_error
 
 _LIBPQ_OPTIONS: Final = {one.keyword.decode() for one in pq.Conninfo.get_defaults()}
+_LAZY: Final = (QuerySet, RawQuerySet, Iterator)
 _IS_LENT: Final = ContextVar("raytx_django", default=False)
 
 
@@ -57,7 +59,7 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
             return method(service, db, *arguments, **options)
         try:
             with _lent(service, db) as wrapper, atomic(service.alias, savepoint=False):
-                result = method(service, db, *arguments, **options)
+                result = _evaluated(method(service, db, *arguments, **options))
                 if not isinstance(result, Refused):
                     _keep(wrapper)
                 return result
@@ -68,6 +70,17 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
             raise cause.with_traceback(error.__traceback__) from None
 
     return call
+
+
+def _evaluated(result: Any) -> Any:
+    """Run a result's lazy queries, which would otherwise run outside the step's transaction."""
+    if type(result) is dict:
+        return {key: _evaluated(value) for key, value in result.items()}
+    if type(result) is tuple:
+        return tuple(map(_evaluated, result))
+    if type(result) is list or isinstance(result, _LAZY):
+        return list(map(_evaluated, result))
+    return result
 
 
 def _keep(wrapper: Any) -> None:
@@ -113,7 +126,6 @@ def _attach(wrapper: Any, db: psycopg.Connection[Any]) -> None:
     vars(db).update(
         _adapters=AdaptersMap(options["context"]), cursor_factory=options["cursor_factory"]
     )
-    db.prepare_threshold = db.prepare_threshold and options.get("prepare_threshold")
     role = wrapper.settings_dict["OPTIONS"].get("assume_role")
     for name, value in (("TimeZone", wrapper.timezone_name), ("role", role)):
         if value and db.info.parameter_status(name) != value:

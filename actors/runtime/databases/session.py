@@ -7,6 +7,7 @@ neither commit nor write outside the transaction.
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
+from traceback import clear_frames
 from typing import Any, Final, TypeVar
 
 import psycopg
@@ -54,8 +55,8 @@ class AppSession:
         )
         # A pooler announces a made-up process id. Other programs may inherit its sessions.
         self._is_pooled, self._isolation = int(pid) != driver.info.backend_pid, isolation
-        if self._is_pooled:
-            driver.prepare_threshold = None
+        # A prepared statement would fail behind a pooler, and after a migration of its table.
+        driver.prepare_threshold = None
         self._settings = ""
         # The callbacks of each step that has a savepoint, by position.
         self._steps: dict[int, list[Callable[[], object]]] = {}
@@ -134,7 +135,11 @@ class AppSession:
             if self._is_pooled:
                 # After a handler's own ROLLBACK, psycopg then begins a transaction that never ends.
                 vars(driver)["_autocommit"] = False
-            return function(driver, *arguments)
+            try:
+                return function(driver, *arguments)
+            except BaseException as error:
+                _drop_locals(error)
+                raise
 
     def _opening(self, mode: str) -> str:
         begin = f"BEGIN {mode}" if self._is_pooled else app.BEGIN.format(mode=mode)
@@ -149,6 +154,13 @@ class AppSession:
             # Behind a pooler, another session may run this.
             with suppress(psycopg.errors.InvalidSqlStatementName):
                 self.connection.rows(remaining)
+
+
+def _drop_locals(error: BaseException | None) -> None:
+    """Close a failed handler's generators now, or they would close their cursors in later steps."""
+    while error is not None:
+        clear_frames(error.__traceback__)
+        error = error.__context__
 
 
 def _local(timeouts: app.Timeouts) -> str:

@@ -6,13 +6,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, Literal
 
-from raytx.actors.runtime.databases.jobs import Job
+from raytx.actors.runtime.databases.jobs import Failure, FailureCause, Finish, Job
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.orchestrator.storage.postgres.app_transaction import TransactionLostError
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
 
-_Queue = SimpleQueue[tuple[Job, Callable[[Any], None]] | None]
+# Instead of a job, "spare" closes an idle lane's connection, and None ends its thread.
+_Queue = SimpleQueue[tuple[Job, Callable[[Any], None]] | Literal["spare"] | None]
 
 
 class ThreadedDatabase:
@@ -40,6 +42,9 @@ class ThreadedDatabase:
         with self._reading:
             try:
                 return self._reader.read(*arguments)
+            except TransactionLostError:
+                self._make_room()
+                raise
             finally:
                 if self._is_closed:
                     self._reader.close()
@@ -51,6 +56,12 @@ class ThreadedDatabase:
         if self._reading.acquire(blocking=False):
             self._reader.close()
             self._reading.release()
+
+    def _make_room(self) -> None:
+        """Close the idle lanes' connections, because the server may have none to spare."""
+        for number, queue in self._queues.copy().items():
+            if number >= 0:
+                queue.put("spare")
 
     def _start(self, number: int) -> _Queue:
         queue = self._queues[number] = _Queue()
@@ -67,7 +78,12 @@ class ThreadedDatabase:
         return queue
 
     def _work(self, lane: PostgresLane, queue: _Queue, jobs: ProgressCounter) -> None:
+        job = None
         while (queued := queue.get()) is not None and not self._is_closed:
+            if queued == "spare":
+                if isinstance(job, Finish):
+                    lane.close()
+                continue
             job, done = queued
             try:
                 with jobs:
@@ -80,5 +96,7 @@ class ThreadedDatabase:
         lane.close()
 
     def _deliver(self, done: Callable[[Any], None], result: Any) -> None:
+        if isinstance(result, Failure) and result.cause is FailureCause.UNREACHABLE:
+            self._make_room()
         if not self._is_closed:
             done(result)
