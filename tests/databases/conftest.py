@@ -1,4 +1,8 @@
+from contextlib import suppress
+
+import psycopg
 import pytest
+from psycopg.conninfo import conninfo_to_dict
 
 from databases.banks import BanksRig
 from databases.incidents import Incidents
@@ -16,6 +20,11 @@ def server(postgres_installed):
 def rig(server, tmp_path):
     with BanksRig(server, tmp_path / "data") as banks:
         yield banks
+    # Deleting all of these files at the end, once they have reached the disk, can take minutes.
+    for url in banks.urls:
+        # A database stays if its test has left a prepared transaction.
+        with suppress(psycopg.Error):
+            server.sql(f"DROP DATABASE {conninfo_to_dict(url)['dbname']} (FORCE)")
 
 
 @pytest.fixture
