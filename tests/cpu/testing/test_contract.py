@@ -28,7 +28,8 @@ from unit.testing import wrong_services as wrong
 SAMPLES = {"take": [{"quantity": quantity} for quantity in (1, 6, 11, -1)]}
 SMALL = {"take": [{"quantity": quantity} for quantity in (1, 2, 3)]}
 
-SERVICE_RULES = set(Rule) - {Rule.DETERMINISTIC, Rule.RUNS}
+FLOW_RULES = {Rule.DETERMINISTIC, Rule.RUNS, Rule.PREPARES, Rule.RERUNS}
+SERVICE_RULES = set(Rule) - FLOW_RULES
 
 
 def check(service, **more):

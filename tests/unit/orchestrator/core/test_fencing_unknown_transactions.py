@@ -32,7 +32,7 @@ def owner_of_partition_7(log: EmptyLog) -> Shard:
     shard._state, shard._log = "serving", log
     shard._core = Coordinator({}, open_max=1)
     shard._core.take_partitions({7: 1}, [], 1_000)
-    shard._unknown = UnknownTransactions()
+    shard._unknown, shard._exempt = UnknownTransactions(), []
     shard._stamp, shard._history, shard._process, shard._settings = 0, "", Process(), Settings()
     shard._now_ms, shard._check_owner = lambda: 1_000, lambda _partition: None
     return shard
