@@ -114,6 +114,10 @@ class _Choices:
         # that lead to that option.
         self.alternatives: list[tuple[Hashable, tuple[int, ...]]] = []
 
+    @property
+    def is_default(self) -> bool:
+        return not self._given
+
     def choose(self, about: Hashable, options: Sequence[Any]) -> Any:
         is_given = len(self._made) < len(self._given)
         # A nondeterministic function may offer different options than on the previous run.
@@ -134,6 +138,8 @@ class FlowCheck:
         self._paths: list[Path] = []
         self._notes: dict[str, None] = {}
         self._repeats = RepeatedCalls()
+        # The events of each `tx.receive` whose loop did not end on the first of them.
+        self._endless: set[tuple[str, ...]] = set()
 
     def transact(self, payload: bytes) -> Next:
         """Run one transaction without refusals, answering each wait with its first sample body."""
@@ -148,8 +154,12 @@ class FlowCheck:
         tried: set[Hashable] = set()
         self._repeats = RepeatedCalls()
         for _ in range(PATHS_MAX):
-            choices = _Choices(waiting.popleft())
+            choices, endless = _Choices(waiting.popleft()), len(self._endless)
             self._run(payload, choices, keep=False)
+            if len(self._endless) > endless:
+                # The options have a new order, so the choices that were recorded mean nothing.
+                waiting, tried = deque([()]), set()
+                continue
             for about, given in choices.alternatives:
                 (waiting.append if about in tried else waiting.appendleft)(given)
                 tried.add(about)
@@ -228,6 +238,9 @@ class FlowCheck:
                 answers = [self._answer(run, step, path, choices) for step in move.steps]
                 move = watched(partial(run.answer, answers, now_ms))
             elif sum(isinstance(record, Woken) for record in path.records) == WAITS_MAX:
+                wait = move.record.wait
+                if wait is not None and len(wait.events) > 1 and choices.is_default:
+                    self._endless.add(tuple(wait.events))
                 break
             else:
                 now_ms = self._wake(move.record, path, choices)
@@ -269,7 +282,7 @@ class FlowCheck:
         """Add the records that end a wait, and return the time of the wake."""
         wait, transaction = stage.wait, stage.transaction
         assert wait is not None
-        event, body = self._event(wait, choices) if wait.event else ("", None)
+        event, body = self._event(wait, path, choices) if wait.event else ("", None)
         if body is not None:
             item = sample_item(wait, stage.number)
             path.records.append(Signalled(transaction, event, item, body, "", BEGAN_MS))
@@ -279,12 +292,19 @@ class FlowCheck:
         path.story.append(f"event {event}: {ended}" if event else f"timer: {ended}")
         return at_ms
 
-    def _event(self, wait: FlowWait, choices: _Choices) -> tuple[str, bytes | None]:
-        """Choose the name and body of the event that ends a wait; a timeout has no body."""
-        by_event = self._flow.by_event
-        options = [(name, body) for name in wait.events for body in bodies_of(by_event[name])]
+    def _event(self, wait: FlowWait, path: Path, choices: _Choices) -> tuple[str, bytes | None]:
+        """Choose the name and body of the event that ends a wait; a timeout has no body.
+
+        The default is the first event. If that keeps the flow in a loop, as "add" does in a basket
+        that ends on "check out", the default is the event that the path has received least often.
+        """
+        by_event, names = self._flow.by_event, tuple(wait.events)
+        if names in self._endless:
+            received = [one.event for one in path.records if isinstance(one, Signalled)]
+            names = tuple(sorted(names, key=received.count))
+        options = [(name, body) for name in names for body in bodies_of(by_event[name])]
         timeout = " or ".join(wait.events), None
-        chosen: tuple[str, bytes | None] = choices.choose(wait.events, [*options, timeout])
+        chosen: tuple[str, bytes | None] = choices.choose(names, [*options, timeout])
         return chosen
 
     def _unreached_events(self) -> Iterator[str]:

@@ -217,6 +217,22 @@ def test_code_that_no_example_reaches_causes_a_note_and_not_a_failure() -> None:
     assert "another process cannot import the app" in flow.notes[1]
 
 
+def test_a_loop_that_ends_on_its_last_event_is_run_to_its_end() -> None:
+    add, remove, close = (Event(name, None) for name in ("add", "remove", "close"))
+    closed = []
+
+    async def edit(tx: Tx, parcel: Parcel) -> None:
+        events = []
+        while (got := await tx.receive(add, remove, close)).event != "close":
+            events.append(got.event)
+        closed.append(events)
+
+    (report,) = check_app(app_of(edit, events=[add, remove, close]), examples=1)
+    assert report.ok
+    # The last run is the one that the check commits.
+    assert closed[-1] == ["add", "remove"]
+
+
 def test_a_serializable_service_must_be_deterministic_and_stateless() -> None:
     class Wrong(Register):
         calls = 0
