@@ -52,6 +52,7 @@ RUN_ELSEWHERE = {
         "theatre",
         "theatre_app",
         "my_bookings",
+        "basket",
         "waiting_list",
         "sales_report",
     },

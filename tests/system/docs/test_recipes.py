@@ -49,6 +49,25 @@ def test_a_correction_my_bookings_and_the_sales_report(app):
         assert shell(report).splitlines()[-1] == report.splitlines()[-1]
 
 
+def test_a_basket_holds_what_is_added_and_frees_what_is_removed(app):
+    with connect("theatre-data", app="theatre_app:app", in_process=True) as client:
+        client.submit("add_seats", {"show": "gala", "seats": 2, "reason": ""}).outcome()
+        basket = client.submit("basket", {"customer": "ann"}, key="basket")
+        basket.waiting().answer()
+
+        def click(event: str, item: str) -> list[str]:
+            client.signal(event, "gala", key="basket", item=item).answer()
+            return list(basket.waiting().answer().results)
+
+        assert click("added", "1") == ["take"]
+        assert click("added", "2") == click("added", "3") == ["take", "take.2"]
+        assert client.submit("booking", ticket("bob")).outcome().code == "E_TOO_LITTLE"
+        assert click("removed", "4") == ["take", "take.2", "add"]
+        assert client.submit("booking", ticket("bob")).waiting().answer()
+        client.signal("confirmed", None, key="basket").answer()
+        assert basket.outcome().value == ["gala"]
+
+
 @pytest.mark.parametrize("accepts", [True, False])
 def test_the_waiting_list_offers_a_seat_to_each_customer_in_turn(app, accepts):
     scenario = given(app).submitted("add_seats", {"show": "gala", "seats": 1, "reason": ""})
