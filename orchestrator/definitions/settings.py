@@ -89,7 +89,7 @@ class Settings(_Strict):
         default=4_096,
         ge=1,
         le=1_000_000,
-        description="open transactions per shard; beyond that, submits get `E_OVERLOADED`",
+        description="open transactions per shard; beyond that, submits wait or get `E_OVERLOADED`",
     )
     in_doubt_after_ms: int = Field(
         default=5_000,
