@@ -110,7 +110,8 @@ def test_deadlocks_across_databases_need_no_lock_timeout(rig, connections):
 
 
 def test_a_flow_runs_again_until_another_program_releases_its_row(rig):
-    rig.east.lock_timeout_ms = 20
+    # Without a statement timeout, only the lock timeout can end the wait.
+    rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 20, 0
     with psycopg.connect(rig.urls[0]) as other:
         other.execute("UPDATE accounts SET balance = 50")
         handle = rig.submit(transfer, 5)
