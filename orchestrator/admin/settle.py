@@ -99,8 +99,9 @@ def settle(
     """Finish every vote whose fate is certain, or `chosen` by its transaction's id.
 
     Raises:
-        DefiniteError: E_INVALID_INPUT if a choice contradicts the evidence; E_DATA_DIR_IN_USE if
-            the deployment is starting or stopping. No vote has been finished.
+        DefiniteError: E_INVALID_INPUT if a choice contradicts the evidence, or a rollback is chosen
+            while a database cannot be asked for a receipt; E_DATA_DIR_IN_USE if the deployment is
+            starting or stopping. No vote has been finished.
         IndefiniteError: E_UNREACHABLE if the log cannot be read or written.
     """
     is_running = place.running() is not None
@@ -176,7 +177,7 @@ def _plan(
         distinct = {vote for _, votes in found.values() for vote in votes}
         rulings = {vote: judge.rule(vote) for vote in sorted(distinct)}
     for transaction, fate in chosen.items():
-        rulings |= _chosen(transaction, fate, rulings)
+        rulings |= _chosen(transaction, fate, rulings, databases.problems)
     planned = [
         SettledVote(service, address, *vote, age_ms, rulings[vote].fate, rulings[vote].reason)
         for service, (address, votes) in found.items()
@@ -206,11 +207,11 @@ class _Judge:
             return _Ruling(Fate.ROLL_BACK, f"the log has {what}")
         if any(self._databases.ask(lambda database: database.has_committed(vote)).values()):
             return _Ruling(Fate.COMMIT, "another database has committed it", _parking(stored))
+        receipts = _unasked(self._databases.problems) or "no receipt was found"
         if stored is None:
-            return _Ruling(Fate.IN_DOUBT, "the log does not know it, and no receipt was found")
+            return _Ruling(Fate.IN_DOUBT, f"the log does not know it, and {receipts}")
         if self._may_be_lost(stored, vote):
-            why = "the log may have lost its decision, and no receipt was found"
-            return _Ruling(Fate.IN_DOUBT, why)
+            return _Ruling(Fate.IN_DOUBT, f"the log may have lost its decision, and {receipts}")
         return self._rule_undecided(stored)
 
     def _may_be_lost(self, stored: StoredTransaction, vote: Vote) -> bool:
@@ -247,7 +248,14 @@ def _parking(stored: StoredTransaction | None) -> Parked | None:
     )
 
 
-def _chosen(transaction: str, fate: Fate, rulings: Mapping[Vote, _Ruling]) -> dict[Vote, _Ruling]:
+def _unasked(problems: Mapping[str, str]) -> str:
+    """Name a database that could not be searched for a receipt, if there is one."""
+    return f"the database of {min(problems)!r} may have committed it" if problems else ""
+
+
+def _chosen(
+    transaction: str, fate: Fate, rulings: Mapping[Vote, _Ruling], problems: Mapping[str, str]
+) -> dict[Vote, _Ruling]:
     """Apply an operator's choice. Only the latest execution of a transaction can commit."""
     own = sorted(vote for vote in rulings if vote.transaction == transaction)
     if not own:
@@ -257,6 +265,13 @@ def _chosen(transaction: str, fate: Fate, rulings: Mapping[Vote, _Ruling]) -> di
         )
     if (latest := rulings[own[-1]]).fate not in (fate, Fate.IN_DOUBT):
         raise invalid_input(f"cannot {fate} {transaction}: {latest.reason}")
+    if fate is Fate.ROLL_BACK and latest.fate is Fate.IN_DOUBT and problems:
+        service = min(problems)
+        raise invalid_input(
+            f"cannot {fate} {transaction}: {_unasked(problems)}, but {problems[service]}. Settle "
+            "again when it answers. If it is gone for good, give the service a new URL and run "
+            f"`raytx settle --accept-loss {service}` first"
+        )
     return {
         vote: _Ruling(fate if vote == own[-1] else Fate.ROLL_BACK, "chosen by the operator")
         for vote in own

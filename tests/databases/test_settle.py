@@ -121,3 +121,24 @@ def test_a_vote_that_was_rolled_back_by_hand_parks_its_seal_until_it_is_resolved
     until(lambda: ops.stored().ended_ms)
     assert rig.submit(purchase, key="order").outcome(PATIENCE_S).committed
     assert ops.violations() == []
+
+
+def test_no_vote_is_rolled_back_while_a_database_that_may_have_its_receipt_is_down(rig, ops):
+    transaction = ops.lose_decision("west")
+    rig.east.url = NOWHERE
+    refusal = ops.command("settle", "--roll-back", transaction, exit_code=2, as_json=False)
+    assert "'east' may have committed it" in refusal
+    assert "no receipt was found" not in ops.command("settle", exit_code=1, as_json=False)
+    rig.east.url = rig.urls[0]
+    ops.command("settle")
+    assert rig.balances() == [90, 110]
+
+
+def test_a_vote_can_be_rolled_back_once_the_loss_of_the_other_database_is_accepted(rig, ops):
+    transaction = ops.lose_decision("west")
+    rig.east.url = new_database(rig.server)
+    refusal = ops.command("settle", "--roll-back", transaction, exit_code=2, as_json=False)
+    assert "--accept-loss east" in refusal
+    ops.command("settle", "--accept-loss", "east", exit_code=1)
+    ops.command("settle", "--roll-back", transaction)
+    assert rig.prepared() == [0, 0]
