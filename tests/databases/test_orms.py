@@ -3,6 +3,7 @@
 from contextlib import suppress
 from functools import cache
 
+import psycopg
 import pytest
 from django.db import IntegrityError, close_old_connections, connections, models, transaction
 from django.db.models.signals import post_save
@@ -12,7 +13,9 @@ from sqlalchemy.orm import Session
 
 from databases.banks import PATIENCE_S, sql, transfer
 from django_setup import model_of
+from postgres.owners import until
 from raytx import DatabaseService, DefiniteError, DjangoService, Refused, RetryPolicy, StepError
+from raytx.actors.runtime.databases.connection import DatabaseConnection
 
 ONCE = RetryPolicy(attempts_max=1)
 
@@ -83,6 +86,29 @@ def test_on_commit_runs_after_the_commit_and_only_for_the_steps_that_stay(shop):
     shop.east.also = register
     assert [shop.run(order, last).code for last in (-500, 2)] == ["NO_FUNDS", ""]
     assert seen == [(1, 103), (2, 103)]
+
+
+def test_a_callback_that_waits_for_a_prepared_row_does_not_block_that_commit(shop, monkeypatch):
+    finish, failed = DatabaseConnection.finish, set()
+
+    def finish_when_up(connection, vote, *, commits):
+        if len(failed) < 2:
+            failed.add(vote)
+            raise psycopg.OperationalError("the server is restarting")
+        return finish(connection, vote, commits=commits)
+
+    def credit(account):
+        connections["east"].cursor().execute("SET lock_timeout = '10s'")
+        accounts().filter(id=account).update(balance=models.F("balance") + 10)
+
+    async def order(tx, account):
+        await tx.step("east.add", (account, account))
+
+    monkeypatch.setattr(DatabaseConnection, "finish", finish_when_up)
+    shop.east.also = lambda own: transaction.on_commit(lambda: credit(1 - own), "east")
+    handles = [shop.submit(order, account).applied() for account in (0, 1)]
+    assert all(one.answer(PATIENCE_S).committed for one in handles)
+    until(lambda: sql(shop.urls[0], "SELECT sum(balance) FROM accounts") == 1_021)
 
 
 def test_signals_and_inner_blocks_belong_to_the_step(shop):

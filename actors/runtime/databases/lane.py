@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Mapping
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol, TypeVar
 
@@ -71,10 +73,13 @@ class _UnreachableError(Exception):
 
 
 class PostgresLane:
-    """One connection, which is opened when it is needed; used from one thread."""
+    """One connection, which is opened when it is needed; used from one thread.
 
-    def __init__(self, shared: Shared) -> None:
-        self._shared, self._service = shared, shared.service
+    `is_common` says that the lane finishes the votes of all flows, so it must not wait for the app.
+    """
+
+    def __init__(self, shared: Shared, *, is_common: bool = False) -> None:
+        self._shared, self._service, self._is_common = shared, shared.service, is_common
         self._session: AppSession | None = None
         self._is_open = self._is_handling = False
 
@@ -246,12 +251,25 @@ class PostgresLane:
             return 0
         if not (existed and number):
             number = self._connected(lambda session: session.connection.number_of(vote))
-        for callback in callbacks if number else ():
-            self._call_after_commit(vote, callback)
+        if number and callbacks:
+            self._start_callbacks(vote, callbacks)
         return number
 
-    def _call_after_commit(self, vote: Vote, callback: Callable[[], object]) -> None:
+    def _start_callbacks(self, vote: Vote, callbacks: list[Callable[[], object]]) -> None:
+        def call_all() -> None:
+            for callback in callbacks:
+                self._call_after_commit(vote, callback)
+
+        if self._is_common:
+            # A callback may wait for a row of the next vote in this lane's queue.
+            name = f"database-{self._service.name}-callbacks"
+            threading.Thread(None, copy_context().run, name, (call_all,), daemon=True).start()
+            return
         self._is_handling = True
+        call_all()
+        self._is_handling = False
+
+    def _call_after_commit(self, vote: Vote, callback: Callable[[], object]) -> None:
         try:
             with app.without_values():
                 fresh_context().run(callback)
@@ -265,8 +283,6 @@ class PostgresLane:
                 message=f"an on_commit callback raised {describe_failure(error)}",
                 traceback=traceback_end(error),
             )
-        finally:
-            self._is_handling = False
 
     def _current(self) -> AppSession:
         if self._session is None:

@@ -8,7 +8,7 @@ from contextvars import copy_context
 from queue import SimpleQueue
 from typing import Any, Literal
 
-from raytx.actors.runtime.databases.jobs import Failure, FailureCause, Finish, Job
+from raytx.actors.runtime.databases.jobs import FINISH_LANE, Failure, FailureCause, Finish, Job
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
 from raytx.orchestrator.storage.postgres.app_transaction import TransactionLostError
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
@@ -65,7 +65,7 @@ class ThreadedDatabase:
 
     def _start(self, number: int) -> _Queue:
         queue = self._queues[number] = _Queue()
-        lane, jobs = PostgresLane(self._shared), ProgressCounter()
+        lane, jobs = PostgresLane(self._shared, is_common=number == FINISH_LANE), ProgressCounter()
         name = f"database-{self._shared.service.name}-{number}"
         arguments = self._work, lane, queue, jobs
         thread = threading.Thread(target=copy_context().run, args=arguments, name=name, daemon=True)
