@@ -15,6 +15,7 @@ from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.receipt_checks import ReceiptChecks
 from raytx.testing import Options
+from raytx.testing.simulation.client import SimulatedClient
 from raytx.testing.simulation.databases.lanes import SimulatedDatabase
 from raytx.testing.simulation.databases.server import Server
 from raytx.testing.simulation.schedule import Run
@@ -119,3 +120,25 @@ def test_every_purge_after_a_restore_spares_the_lost_period() -> None:
             one for one in runs(**LOG_RESTORED, retention_ms=1_000) if any(era for era, _ in purges)
         )
     assert purges - {(0, 0)} == {(1, 1)}
+
+
+def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order() -> None:
+    """That order may be parked, so the caller may be waiting for the operator."""
+    follow, act, following, acts = SimulatedClient._follow, SimulatedClient.act, [], []
+
+    async def followed(client, handle):
+        following.append(client)
+        await follow(client, handle)
+        following.remove(client)
+
+    def acted(client, *arguments):
+        is_resubmitted = hasattr(client.cluster, "resubmit") and client in following
+        acts.append(is_resubmitted)
+        act(client, *arguments)
+
+    with patch.multiple(SimulatedClient, _follow=followed, act=acted):
+        for run in runs(lookup=1.0, spread_ms=400, slow_disk_ms=400, **LOG_RESTORED):
+            assert run.violation is None
+            if any(acts):
+                return
+    pytest.fail("the operator never acted beside such a caller")

@@ -51,8 +51,8 @@ _PASSING = (
 class SimulatedClient(SimulatedProcess):
     """One process with several callers."""
 
-    # Callers that have no answer yet.
-    waiting = 0
+    # Callers that have no answer yet, and those among them that follow a submit's progress.
+    waiting = following = 0
 
     def boot(self) -> None:
         # By request number, how many more copies of a submit were sent than were answered.
@@ -202,6 +202,7 @@ class SimulatedClient(SimulatedProcess):
             await handle.waiting()
             await handle.applied()
             cluster.check_applied(transaction)
+        self.following -= 1
 
     def _begin(self, make: Callable[[int], Request]) -> None:
         self.waiting += 1
@@ -222,6 +223,7 @@ class SimulatedClient(SimulatedProcess):
             and cluster.calm is None
             and cluster.rng.hits("follow", cluster.options.lookup / 2)
         ):
+            self.following += 1
             self._start(self._follow(handle))
         # Run the callback on the loop, because a handle swallows the errors of its callbacks.
         handle.add_done_callback(lambda done: self.loop.call_soon(self._settled, make, done, known))
