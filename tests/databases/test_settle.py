@@ -1,11 +1,15 @@
 """`raytx settle` frees every row, and the next start agrees with what it did."""
 
+from datetime import timedelta
+
 import psycopg
 import pytest
 
 from databases.banks import PATIENCE_S, new_database, sql, transfer
 from databases.incidents import NOWHERE, purchase
 from postgres.owners import until
+from raytx.orchestrator.core.executions import EXECUTIONS_PER_WAKE
+from raytx.orchestrator.wire.messages import first_execution
 
 
 def fates(result):
@@ -81,6 +85,28 @@ def test_a_lost_decision_without_a_receipt_needs_a_choice(rig, ops):
     ops.command("settle", "--commit", transaction)
     assert rig.balances() == [90, 110]
     assert ops.operator.cancel(["order"], who="me")[0].code == "E_TOO_LATE"
+
+
+def test_the_vote_of_a_restored_sleeper_needs_a_choice(rig, ops):
+    async def later(tx):
+        await tx.sleep(timedelta(days=1))
+        await transfer(tx, 10)
+
+    rig.run(transfer, 1)
+    rig.submit(later, key="order").waiting().answer(PATIENCE_S)
+    ops.back_up()
+    ops.restore()
+    transaction = ops.stored().begun.transaction
+    store = sql(rig.urls[0], "SELECT store FROM raytx_receipts")
+    gid = f"raytx:{store}:{transaction}:{first_execution(1) + EXECUTIONS_PER_WAKE}"
+    with psycopg.connect(rig.urls[0], autocommit=True) as lost_run:
+        lost_run.execute(f"BEGIN; UPDATE accounts SET balance = 0; PREPARE TRANSACTION '{gid}'")
+    assert rig.client
+    assert fates(ops.command("settle", exit_code=1)) == [("east", "in doubt", False)]
+    ops.command("settle", "--roll-back", transaction)
+    assert rig.prepared() == [0, 0]
+    assert rig.run(transfer, 1).value == [102, 98]
+    assert ops.stored().sleeper
 
 
 def test_an_unknown_vote_can_be_rolled_back_while_the_deployment_runs(rig, ops):

@@ -28,8 +28,8 @@ SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
 LOG_RESTORED, DATABASE_RESTORED = {"restore_after_ms": 60_000}, {"database_restores": 1}
 
 
-def runs(**options) -> Iterator[Run]:
-    for seed in range(SEEDS_MAX):
+def runs(seeds=range(SEEDS_MAX), **options) -> Iterator[Run]:
+    for seed in seeds:
         chosen = Options(first_example=FOCUSED.start + BLOCK * seed, **SMALL | options)
         yield simulator().run(seed, chosen)
 
@@ -142,3 +142,14 @@ def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order
             if any(acts):
                 return
     pytest.fail("the operator never acted beside such a caller")
+
+
+def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_flows() -> None:
+    """The flow's lost run may have committed, so the services keep the vote while it sleeps."""
+    options = {"signal": 0.6, "spread_ms": 100, "delay_ms": 100} | LOG_RESTORED
+    # The first seed only shortens the search.
+    for run in runs(range(471, 3_000), **options):
+        assert run.violation is None, run.seed
+        if any(what == "operator" and "sleeper" in text for _, what, text in run.trace):
+            return
+    pytest.fail("no such vote has blocked a flow")

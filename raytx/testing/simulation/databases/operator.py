@@ -19,7 +19,7 @@ _APP_FAULTS = (ErrorCode.FINGERPRINT, ErrorCode.SERVICE_ERROR)
 
 
 def attend_databases(cluster: SimulatedCluster) -> None:
-    """Deal with lost commits, unknown votes and flows that cannot go on, until the run ends."""
+    """Deal with lost commits, votes in doubt and flows that cannot go on, until the run ends."""
     cluster.after(LOOK_EVERY_MS, None, lambda: _look(cluster))
 
 
@@ -30,7 +30,7 @@ def _look(cluster: SimulatedCluster) -> None:
         return
     for server in cluster.databases.values():
         _accept_loss(cluster, server)
-        _settle_unknown(cluster, server, log)
+        _settle_in_doubt(cluster, server, log)
     for txn, stored in log.held().items():
         for one in stored.parked:
             if one.code == ErrorCode.VIOLATION:
@@ -49,17 +49,21 @@ def _accept_loss(cluster: SimulatedCluster, server: Server) -> None:
         server.contents.receipts[""] = Receipt("", "", 0, service.core.mark, b"")
 
 
-def _settle_unknown(cluster: SimulatedCluster, server: Server, log: LogContents) -> None:
+def _settle_in_doubt(cluster: SimulatedCluster, server: Server, log: LogContents) -> None:
+    blockers = [one for ahead in server.waits().values() for one in ahead]
     for vote, prepared in list(server.contents.votes.items()):
-        is_lost = prepared.era < server.era
-        if vote.transaction not in log.transactions and (
-            is_lost or vote.transaction in cluster.ended
-        ):
+        is_lost, stored = prepared.era < server.era, log.transactions.get(vote.transaction)
+        if stored is None and (is_lost or vote.transaction in cluster.ended):
             cluster.note("operator", f"settles {vote} in {server.name}")
             cluster.reach(Situation.VOTE_UNKNOWN)
-            commits = any(vote in one.ever_committed for one in cluster.databases.values())
-            server.settled.add(vote)
-            server.finish(vote, commits=commits)
+        # A sleeper's vote that blocks nobody is left until the flow wakes, which tests more.
+        elif stored is not None and stored.sleeper and is_lost and vote in blockers:
+            cluster.note("operator", f"settles the sleeper's {vote} in {server.name}")
+        else:
+            continue
+        commits = any(vote in one.ever_committed for one in cluster.databases.values())
+        server.settled.add(vote)
+        server.finish(vote, commits=commits)
 
 
 def _act(cluster: SimulatedCluster, kind: ActKind, transaction: str, step: str) -> None:
