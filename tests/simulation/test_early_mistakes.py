@@ -1,12 +1,15 @@
 """Mistakes that the simulator reports before further faults turn them into harm."""
 
+import threading
 from unittest.mock import patch
 
 from raytx.actors.runtime import erasure
 from raytx.actors.runtime.locking import runner
+from raytx.actors.runtime.locking.locks import LockTable
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.client.connection import Connection
 from raytx.orchestrator.rpc.transport import RemoteOwners
+from raytx.testing.simulation.erasures import Erasures
 from simulation.hunt import FOCUSED_ON_DISK_EVERY, run_case
 from simulation.planted import SEEDS_MAX, is_found
 
@@ -38,3 +41,13 @@ def test_inquiries_that_never_look_up_the_owner_again_are_found() -> None:
 
     bug = patch.object(RemoteOwners, "_known_shard_of", first_shard)
     assert is_found(bug, "keeps asking a shard", shards=3, transactions=6)
+
+
+def test_a_backup_inherits_the_erasures_but_not_the_requests_for_them() -> None:
+    """A request refers to the running tasks of the cluster that is backed up."""
+    erasures, request = Erasures(), threading.Lock()
+    erasures.asked(request, LockTable(lambda _: None), ["order"])
+    erasures.promised.add("order")
+    inherited = erasures.copy()
+    erasures.promised.add("later")
+    assert inherited.promised == {"order"}

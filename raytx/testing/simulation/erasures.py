@@ -24,6 +24,13 @@ class Erasures:
         # For each request, the votes of its transactions that the service had.
         self._votes: dict[Hashable, list[LockRow]] = {}
 
+    def copy(self) -> Erasures:
+        """Return what a restored cluster inherits, which leaves out the requests under way."""
+        other = Erasures()
+        other.rows = {txn: rows.copy() for txn, rows in self.rows.items()}
+        other.promised = self.promised.copy()
+        return other
+
     def asked(self, call: Hashable, locks: LockTable, transactions: Iterable[str]) -> bool:
         """Note that a service is asked to erase transactions; return whether it has their votes."""
         votes = [one for txn in transactions for one in locks.rows_of(txn).values()]

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -114,7 +113,7 @@ class BackupAndRestore:
         if cluster.migrations:
             app = with_flaw(first, self._workload.migrated(cluster.migrations))
         history = {name: getattr(cluster, name).copy() for name in _HISTORY}
-        history |= {"outside": cluster.outside.copy(), "erasures": deepcopy(cluster.erasures)}
+        history |= {"outside": cluster.outside.copy(), "erasures": cluster.erasures.copy()}
         state = InitialState(app, cluster.stores.save(), dict(cluster.decisions))
         records, moments = cluster.stores.whole_log(), moments_from_now(cluster, self._requests)
         self._backup = _Backup(
