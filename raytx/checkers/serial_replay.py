@@ -520,10 +520,12 @@ class _Attempt:
         stages = logged.stages[:count]
         if logged.parts and not self._states.keys() <= self._app.serializable:
             raise _StopError("compensating steps are not replayed in a flow with several parts")
+        # A part may end on the way to a `receive` whose event its shard has not seen yet.
+        known = _known_events(logged) if self._ends_part else None
         while True:
             # Hide the events that arrived only while the flow slept in its next `receive`.
             waits = (one.wait for one in logged.stages[len(stages) :] if one.wait)
-            events = logged.events[: next((one.seen for one in waits if one.any_of), None)]
+            events = logged.events[: next((one.seen for one in waits if one.any_of), known)]
             # After a wait, replay only the stages that this attempt produced, so that every step
             # passes through `_call`.
             records = FlowRecords(stages, logged.wakes, events)
@@ -748,6 +750,12 @@ def _service(app: App, name: str) -> Service:
     service = app.by_service[name]
     assert isinstance(service, Service)
     return service
+
+
+def _known_events(records: FlowRecords) -> int:
+    """Return how many events a flow's shard has certainly seen."""
+    taken, events = records.taken(), enumerate(records.events, 1)
+    return max((count for count, one in events if (one.event, one.item) in taken), default=0)
 
 
 def _identity(stage: Staged) -> object:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from datetime import timedelta
+
 import pytest
 from pydantic import BaseModel
 
@@ -9,6 +12,7 @@ from raytx import (
     Abort,
     App,
     DatabaseService,
+    Event,
     Flow,
     Refused,
     Saga,
@@ -19,15 +23,20 @@ from raytx import (
     Tx,
 )
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
+from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS
 from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
     Decision,
     FlowEnd,
+    FlowRecords,
     LoggedStep,
+    Signalled,
     StepAnswer,
 )
 
@@ -261,3 +270,36 @@ def test_the_answers_of_sql_steps_come_from_the_log(total, found):
     log = Log().begin("t", "double").append(decided)
     replayed = replay_serially(App(flow.services, [flow]), lambda: log.records, lambda _: ())
     assert (kinds(replayed), bool(replayed.stopped)) == (found, bool(found))
+
+
+@pytest.mark.parametrize(("total", "found"), [(1, []), (2, [("result", "t")])])
+def test_a_part_may_end_although_the_log_has_an_event_that_its_shard_has_not_seen(total, found):
+    news = Event("news", Number)
+
+    async def branch(tx: Tx) -> None:
+        await tx.step("counter.add", Number(n=1), name="a")
+        await tx.step("dice.roll", Number(), name="b")
+        raise Abort("AGAIN")
+
+    async def order(tx: Tx, _: Number) -> None:
+        with suppress(Abort):
+            await tx.gather(branch(tx))
+        await tx.receive(news, timeout=timedelta(days=1))
+        await tx.step("dice.roll", Number(), name="c")
+
+    flow = Flow(name="double", input=Number, run=order, services=APP.services, events=[news])
+    app, log = App(flow.services, [flow]), Log().begin("t", "double")
+    log.append(Signalled("t", "news", "", encode_plain({}), "", 0))
+    begun, result = log.records[0].record, encode_plain({"n": total})
+    run = FlowRun(flow, begun, Number(), FlowRecords(), app.by_saga, limit=thread_limit())
+    move = run.start(0)
+    while not (move.record and move.record.part):
+        results = {
+            one.name: NO_FIELDS if one.operation in BUILT_IN else result for one in move.steps
+        }
+        move = run.answer([StepAnswer(*one) for one in results.items()], 0)
+    run.close()
+    assert run.stages[-1].only_abandons
+    for stage in run.stages:
+        log.append(stage)
+    assert kinds(replay_serially(app, lambda: log.records, lambda _: ())) == found
