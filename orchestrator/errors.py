@@ -286,8 +286,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.FAILOVER: CatalogueEntry(
         "a failover or restore lost commits, so this work may already have called an external "
-        "system or been cancelled. raytx has parked it, as it does with undecided transactions, "
-        "repeated ticks of a schedule, and unfinished steps that follow a decision",
+        "system or been cancelled. raytx has therefore parked it. The work may be an undecided "
+        "transaction, a repeated tick of a schedule, or an unfinished step after a decision",
         "wait for an operator's decision",
         parked_remedy="it may have been served or cancelled before a failover or restore: run "
         "`raytx reconcile`, which names the right command for each item. A cancel can void a "

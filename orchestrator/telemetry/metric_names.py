@@ -62,9 +62,9 @@ _SHARD = (
         "phase",
     ),
     _counter(
-        "retries", "Replies that cause a retry: not yet, or a transient error", "service", "code"
+        "retries", "Replies that cause a retry: NotYet, or a transient error", "service", "code"
     ),
-    _counter("timeouts", "Attempts that timed out, other than after a not-yet reply", "service"),
+    _counter("timeouts", "Attempts that timed out, other than after a NotYet reply", "service"),
     _counter("parkings", "Steps that were parked", "service", "code"),
     _counter("fenced", "Rejections of a shard's stale epoch"),
     _counter("service_lost", "Service outages seen by a shard", "service"),
@@ -72,7 +72,7 @@ _SHARD = (
     _gauge("waiting", "Steps waiting for a service's reply", "service"),
     _counter("lock_waits", "Steps that had to wait for a lock", "service"),
     _counter("lock_restarts", "Times that a transaction ran its locking steps again", "saga"),
-    _counter("chained", "Decisions that were logged with or right after one that they rest on"),
+    _counter("chained", "Commits that depended on a commit that was not durable yet"),
     _counter("wakes", "Flows that woke from a wait"),
     _gauge("outstanding", "Queued or unanswered messages to a service", "service"),
     _gauge("append_queue", "Records waiting for a shard's next append"),
@@ -133,7 +133,11 @@ _SERVICE = (
     _gauge("lock_waiters", "Steps waiting for a lock", "service"),
     _gauge("locked_keys", "Keys that are locked", "service"),
     _histogram("lock_wait_ms", "Time that a step waited for locks", "service"),
-    _counter("lock_reruns", "Reruns of a transaction's steps after a change ahead", "service"),
+    _counter(
+        "lock_reruns",
+        "Reruns of a transaction's steps because the pending writes that they used were dropped",
+        "service",
+    ),
     _counter("wounds", "Requests for a younger holder to release its locks", "service"),
 )
 _STORED = (
