@@ -275,7 +275,7 @@ class RemoteOwners:
             by_partition.setdefault(partition_of(inquiry.transaction), []).append(inquiry)
         silent: list[IndefiniteError] = []
         owners = await _answered(
-            {partition: shard_of(partition) for partition in by_partition}, silent
+            {partition: partial(shard_of, partition) for partition in by_partition}, silent
         )
         by_shard: dict[int, list[Inquiry]] = {}
         for partition, shard in owners.items():
@@ -283,7 +283,8 @@ class RemoteOwners:
             if shard >= 0:
                 by_shard.setdefault(shard, []).extend(by_partition[partition])
         answers = await _answered(
-            {shard: self._inquire(shard, batch) for shard, batch in by_shard.items()}, silent
+            {shard: partial(self._inquire, shard, batch) for shard, batch in by_shard.items()},
+            silent,
         )
         # Look up the owner again next time if this shard was silent or disowned a partition. After
         # resharding, the service would otherwise hear of the new owner only from its first command.
@@ -322,7 +323,9 @@ async def call_until_answered(call: Callable[[], Awaitable[T]], pause_s: float =
             await asyncio.sleep(pause_s)
 
 
-async def _answered(calls: Mapping[K, Awaitable[T]], silent: list[IndefiniteError]) -> dict[K, T]:
+async def _answered(
+    calls: Mapping[K, Callable[[], Awaitable[T]]], silent: list[IndefiniteError]
+) -> dict[K, T]:
     """Wait for all calls at once; return the answers by key, and add the errors to `silent`."""
     found = await asyncio.gather(*map(_attempt, calls.values()))
     silent.extend(answer for answer in found if isinstance(answer, IndefiniteError))
@@ -330,8 +333,9 @@ async def _answered(calls: Mapping[K, Awaitable[T]], silent: list[IndefiniteErro
     return {key: answer for key, answer in pairs if not isinstance(answer, IndefiniteError)}
 
 
-async def _attempt(call: Awaitable[T]) -> T | IndefiniteError:
+async def _attempt(call: Callable[[], Awaitable[T]]) -> T | IndefiniteError:
+    # A task that is cancelled before it begins must not leave a coroutine unawaited.
     try:
-        return await call
+        return await call()
     except IndefiniteError as error:
         return error

@@ -1,6 +1,8 @@
 """When a service inquires about undecided rows, a silent shard does not hide other replies."""
 
 import asyncio
+import gc
+import warnings
 from types import SimpleNamespace
 from typing import NamedTuple
 
@@ -209,3 +211,26 @@ async def test_wounds_reach_a_new_owner_that_has_sent_no_command_yet(old_shard) 
     for _ in range(2):
         await owners.ask_holders([inquiry(0)])
     assert called == ["log", "shard-1", "log", "shard-0", "shard-0"]
+
+
+@pytest.mark.parametrize("turns", range(1, 8))
+async def test_an_inquiry_that_is_cancelled_leaves_no_coroutine_unawaited(turns: int) -> None:
+    """A service that stops cancels all of its tasks, including those that have not begun."""
+
+    async def call(payload):
+        if isinstance(payload, int):
+            return msgspec.msgpack.encode({"shard": 0, "epoch": 1})
+        return await asyncio.Event().wait()
+
+    owners = RemoteOwners(lambda *_: SimpleNamespace(call=call))
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        asyncio.ensure_future(owners.ask_holders([inquiry(0)]))  # noqa: RUF006
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        assert all(map(asyncio.Task.cancel, tasks))
+        await asyncio.wait(tasks)
+        del tasks
+        gc.collect(1)
+    assert [str(one.message) for one in caught] == []
