@@ -83,9 +83,8 @@ class ServiceMeter:
     def _add_votes(self, metrics: MetricsSnapshot, database: Mapping[str, Any]) -> None:
         labels = {"service": self._service, "database": database["name"]}
         metrics.value("database_votes", database["prepared"], **labels)
-        age_ms = database["votes"][0]["age_ms"] if database["votes"] else 0
+        oldest = next(iter(database["votes"]), {"transaction": "", "age_ms": 0})
+        age_ms = oldest["age_ms"]
         # Each named transaction is a series of its own, so only the rare old ones are named.
-        labels["transaction"] = (
-            database["votes"][0]["transaction"] if age_ms >= VOTE_AGE_MS_MAX else ""
-        )
+        labels["transaction"] = oldest["transaction"] if age_ms >= VOTE_AGE_MS_MAX else ""
         metrics.value("database_vote_age_ms", age_ms, **labels)

@@ -19,13 +19,14 @@ def impatient(monkeypatch):
         monkeypatch.setattr(f"raytx.{module}.VOTE_AGE_MS_MAX", 0)
 
 
-def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient):
+def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient, caplog):
     handles = [rig.submit(transfer, 1, number % 10, key=str(number)) for number in range(40)]
     handles[0].outcome(PATIENCE_S)
     for handle in handles:
         rig.client.abandon(handle)
     rig.stop()
     assert rig.prepared() == [0, 0]
+    assert "call_failed" not in caplog.text
     assert "locked" not in ops.command("down")
     assert all(rig.run(transfer, 1, n % 10, key=str(n)).committed for n in range(40))
     assert (rig.balances(), ops.violations()) == ([96, 104], [])
