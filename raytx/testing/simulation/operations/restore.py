@@ -158,7 +158,7 @@ class _RestoredCluster(AimedCluster):
 
     @property
     def _submitting(self) -> int:
-        return len(self.submits) - len(self.answers) + self.client.following
+        return len(self.submits) - len(self.answers) + int(self.client.following)
 
     def resubmit(self, begun: Begun) -> None:
         self.client.submit(begun.saga, begun.key, begun.input, 0)
