@@ -83,8 +83,8 @@ class ServiceMeter:
     def _add_votes(self, metrics: MetricsSnapshot, database: Mapping[str, Any]) -> None:
         labels = {"service": self._service, "database": database["name"]}
         metrics.value("database_votes", database["prepared"], **labels)
-        oldest = next(iter(database["votes"]), {"transaction": "", "age_ms": 0})
-        age_ms = oldest["age_ms"]
+        votes = database["votes"]
+        oldest, age_ms = (votes[0]["transaction"], votes[0]["age_ms"]) if votes else ("", 0)
         # Each named transaction is a series of its own, so only the rare old ones are named.
-        labels["transaction"] = oldest["transaction"] if age_ms >= VOTE_AGE_MS_MAX else ""
+        labels["transaction"] = oldest if age_ms >= VOTE_AGE_MS_MAX else ""
         metrics.value("database_vote_age_ms", age_ms, **labels)
