@@ -20,9 +20,10 @@ from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Receipt, Vote
+from raytx.actors.runtime.locking.runner import age_of
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.ids import began_ms_of, begin_order
+from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import (
     NO_FIELDS,
     RECEIPT,
@@ -71,7 +72,7 @@ class DatabaseCore:
         self.next_ticket = self._number = first_ticket
         self._lanes_max = lanes
         self._free = list(reversed(range(lanes)))
-        self._queue: list[tuple[str, int, SqlEntry]] = []
+        self._queue: list[tuple[tuple[int, str, str], int, SqlEntry]] = []
         # The commits and rollbacks that wait for a running `Finish` of their transaction.
         self._ending: dict[str, list[Work]] = {}
 
@@ -160,7 +161,7 @@ class DatabaseCore:
         elif entry is None and (problem := self.problem()):
             self._reply(work, Status.NOT_SERVING, *problem)
         else:
-            self._add(entry or self._new_entry(command), work)
+            self._add(entry or self._new_entry(work), work)
 
     def _end_before(self, command: Command) -> None:
         """Roll back the earlier executions, which can no longer be decided."""
@@ -168,9 +169,11 @@ class DatabaseCore:
         if (earlier := self.entries.get(command.transaction)) or end.rollbacks:
             self._end(earlier, end)
 
-    def _new_entry(self, command: Command) -> SqlEntry:
-        entry = self.entries[command.transaction] = SqlEntry(
-            command.transaction, command.execution, self.next_ticket, command.epoch, self.now_ms
+    def _new_entry(self, work: Work) -> SqlEntry:
+        command, transaction = work.command, work.command.transaction
+        age = age_of(transaction, work.peer.partition("/")[0])
+        entry = self.entries[transaction] = SqlEntry(
+            transaction, command.execution, self.next_ticket, command.epoch, self.now_ms, age
         )
         self.next_ticket += 1
         return entry
@@ -194,7 +197,7 @@ class DatabaseCore:
             command = work.command
             if entry.lane is None:
                 entry.busy_ms = self.now_ms
-                heappush(self._queue, (begin_order(entry.transaction), entry.ticket, entry))
+                heappush(self._queue, (entry.age, entry.ticket, entry))
                 self._grant_lanes()
             elif command.operation == SEAL:
                 self._seal(entry, command)

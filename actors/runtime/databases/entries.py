@@ -35,6 +35,9 @@ class SqlEntry:
     ticket: int
     epoch: int
     began_ms: int
+    # Serializable services use the same order. Otherwise, a deadlock that involves both kinds of
+    # service might have no waiter that is older than its holder.
+    age: tuple[int, str, str]
     # The latest message at each position, and the answers to the first positions.
     works: dict[int, Work] = field(default_factory=dict)
     answers: list[Answer] = field(default_factory=list)

@@ -7,6 +7,7 @@ prepared transactions, and ends the sessions that nobody owns any more.
 
 from collections.abc import Iterator
 from functools import partial
+from operator import attrgetter
 from typing import Any, Final
 
 from raytx.actors.runtime import ledger
@@ -17,7 +18,6 @@ from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Blocker, Failure, Vote, Waits
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,
     A_ROW,
@@ -114,10 +114,10 @@ class Sweeper:
 
     def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
         holders = list(self._core.by_lane.values())
-        oldest = min(queued, key=_age)
+        oldest = min(queued, key=attrgetter("age"))
         for holder in holders:
             if self._core.now_ms - holder.began_ms >= TICK_MS:
-                self._contest(holder, wound=_age(oldest) < _age(holder))
+                self._contest(holder, wound=oldest.age < holder.age)
         lock = LockWait(A_CONNECTION, holders[0].transaction)
         for entry in queued:
             # The holders change often, and the shard hears of that only when it asks again.
@@ -147,7 +147,7 @@ class Sweeper:
             for other in filter(None, map(owners.get, ahead)):
                 # Outside a cycle, a session that waits too will move on when the root does.
                 if other.ticket not in waits or entry.ticket in ahead:
-                    wounds[other] = wounds.get(other) or _age(entry) < _age(other)
+                    wounds[other] = wounds.get(other) or entry.age < other.age
         for holder, wound in wounds.items():
             # A wound must not overtake the news that its holder no longer waits.
             if holder not in granted:
@@ -219,10 +219,6 @@ class Sweeper:
 
     def _watch(self, job: jobs.Job, then: Any) -> None:
         self._core.effects.jobs.append((jobs.WATCH_LANE, job, then))
-
-
-def _age(entry: SqlEntry) -> str:
-    return begin_order(entry.transaction)
 
 
 def _blockers(waiter: Blocker, waits: Waits) -> Iterator[Blocker]:

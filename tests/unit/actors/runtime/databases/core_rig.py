@@ -16,6 +16,7 @@ class DatabaseCoreRig:
         self.core = DatabaseCore("bank", lanes, TICKET, mark)
         self.sweeper = Sweeper(self.core)
         self.pending, self.replies, self.inquiries = [], [], []
+        self.shards = {}
         self.sweep(**found)
 
     @property
@@ -34,7 +35,7 @@ class DatabaseCoreRig:
             position=position,
             **more,
         )
-        self._call(self.sweeper.handle, [Work(command, "shard")])
+        self._call(self.sweeper.handle, [Work(command, self.shards.get(txn, "shard"))])
 
     def answer(self, kind: type, result=None) -> None:
         found = next(one for one in self.pending if isinstance(one[1], kind))

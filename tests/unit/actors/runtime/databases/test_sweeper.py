@@ -3,6 +3,8 @@
 import pytest
 
 from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.locking.runner import age_of
+from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import RECEIPT, Kind, Status
 from unit.actors.runtime.databases.core_rig import OLD, TICKET, YOUNG, DatabaseCoreRig
 
@@ -41,6 +43,20 @@ def test_an_older_waiter_wounds_at_once_and_a_younger_one_asks_later(lanes, hold
         rig.answer(jobs.FindWaits, {TICKET + 1: [TICKET]})
     expected = [(holder, waiter == OLD)] if waiter == OLD or ms == 300 else []
     assert [(one.transaction, one.wound) for one in rig.inquiries] == expected
+
+
+@pytest.mark.parametrize("lanes", [1, 2])
+def test_flows_of_different_shards_are_ranked_as_serializable_services_rank_them(lanes):
+    """With two rankings, a cycle through both kinds of service could have no wound."""
+    rig, holder, waiter = DatabaseCoreRig(lanes), oldest_id(1_001), oldest_id(1_002)
+    rig.shards = {holder: "shard-1/a", waiter: "shard-0/b"}
+    assert age_of(waiter, "shard-0") < age_of(holder, "shard-1")
+    rig.step(holder)
+    (rig.send if lanes == 1 else rig.begin)(waiter)
+    rig.tick(100)
+    if lanes == 2:
+        rig.answer(jobs.FindWaits, {TICKET + 1: [TICKET]})
+    assert [(one.transaction, one.wound) for one in rig.inquiries] == [(holder, True)]
 
 
 def test_a_holder_that_got_its_row_says_so_before_it_is_wounded():
