@@ -299,8 +299,10 @@ class FlowRun:
 
     def _replay(self, wall_ms: int) -> Next:
         """Run the function from its first line, with the answers that its locking steps had."""
-        locking = {step.name: step for step in self._parts.steps if step.answer is not None}
-        places = {name: place for place, name in enumerate(locking)}
+        steps = [step for step in self._parts.steps if step.answer is not None]
+        places = {step.name: place for place, step in enumerate(steps)}
+        # A step that was left out appears in a `Send` only if it must be sent after all.
+        locking = {one.name: one for one in steps if one.answer and not one.answer.is_left_out}
         following = self.restart(wall_ms)
         while isinstance(following, Send) and any(step.name in locking for step in following.steps):
             # A step that is sent after all follows its siblings at its service, and so in the part.

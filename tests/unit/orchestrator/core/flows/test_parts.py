@@ -8,6 +8,7 @@ import pytest
 
 from raytx import Abort, StepError, StepFailed
 from raytx.actors.runtime.quantities import AMOUNT_MAX
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.messages import Kind
@@ -256,9 +257,16 @@ def test_a_fallback_waits_for_a_silent_sibling_only_if_it_needs_it(is_needed):
     assert bench.state("right") == ({"b": 1} if is_needed else {})
 
 
-def test_a_sibling_that_is_needed_after_all_runs_before_the_next_steps_of_other_branches():
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_a_sibling_that_is_needed_after_all_runs_before_the_next_steps_of_other_branches(
+    is_interrupted,
+):
+    interruptions = [TookTooLongError] * is_interrupted
+
     async def first(tx):
         await step(tx, "left: need x")
+        if interruptions:
+            raise interruptions.pop()
         return await step(tx, "right: get b")
 
     async def function(tx, _):
