@@ -26,7 +26,7 @@ class Restore(NamedTuple):
     """The first start from a backup.
 
     The start was at `at_ms`, and the backup is from `kept_ms` (both Unix ms). `epoch` is higher
-    than every epoch in the backup, and `sequence` is the backup's last record.
+    than every epoch before the restore, and `sequence` is the backup's last record.
     """
 
     at_ms: int

@@ -59,7 +59,7 @@ from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, i
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.version import VERSION
 from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
-from raytx.orchestrator.wire.ids import PARTITIONS
+from raytx.orchestrator.wire.ids import PARTITIONS, epoch_after_loss
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Parent, Position
 from raytx.orchestrator.wire.records import (
     Act,
@@ -234,7 +234,9 @@ class LogStore:
     def start_from_backup(self, taken_ms: int, now_ms: int) -> bool:
         """Record that the commits since a backup are lost; return False if that is known already.
 
-        Every epoch is raised, so that its id shows whether a transaction predates the restore.
+        Every epoch is raised, so that its id shows whether a transaction predates the restore. The
+        epochs of the lost run are skipped, because they still name votes and receipts in the
+        services' own databases.
         """
         if any(one.kept_ms == taken_ms for one in self._restores):
             return False
@@ -554,7 +556,8 @@ class LogStore:
         self._restores = decode_restores(self.tables.meta(RESTORES), self.tables.damaged)
 
     def _save_restore(self, taken_ms: int, now_ms: int) -> None:
-        epoch = max((owner.epoch for owner in self._owners.values()), default=0) + 1
+        highest = max((owner.epoch for owner in self._owners.values()), default=0)
+        epoch = epoch_after_loss(highest, now_ms)
         restore = Restore(max(now_ms, taken_ms + 1), taken_ms, epoch, self.last_record)
         with self._writing() as changes:
             changes.owners = [(partition, -1, epoch, "") for partition in range(PARTITIONS)]

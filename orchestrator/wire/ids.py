@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 
 from raytx.orchestrator.values.notes import members_of, without_notes
@@ -19,6 +19,12 @@ from raytx.orchestrator.values.value_types import BEGINS_EXACT
 PARTITIONS = 256
 ID_LENGTH = 32
 KEY_BYTES_MAX = 256
+# The epochs that a failover or restore has lost are unknown. However, epochs rise by less than one
+# per second, so the clock gives an upper bound. This margin allows for bursts and for a clock that
+# is behind.
+LOST_EPOCHS_MARGIN = 64
+# An epoch must fit into an id, even if the clock is a century ahead.
+_CLOCK_EPOCH_MAX = 0xF000_0000
 _ID = re.compile(r"[0-9a-f]{32}")
 _DIGITS = re.compile(r"[0-9a-f]*")
 # The first byte of a msgpack extension, such as a time with an offset.
@@ -96,6 +102,11 @@ def partitions_in(texts: Sequence[str]) -> Sequence[int]:
 def epoch_of(transaction: str) -> int:
     """The partition's epoch when the id was made."""
     return int(transaction[14:22], 16)
+
+
+def epoch_after_loss(highest_kept: int, now_ms: int) -> int:
+    """Return an epoch above those that were issued in the lost commits."""
+    return max(highest_kept + LOST_EPOCHS_MARGIN, min(now_ms // 1_000, _CLOCK_EPOCH_MAX))
 
 
 def oldest_id(began_ms: int) -> str:

@@ -201,7 +201,7 @@ def test_a_missing_epoch_floor_is_caught(stores, monkeypatch):
 
 
 def test_an_epoch_that_is_assigned_twice_is_detected(stores, monkeypatch):
-    monkeypatch.setattr(histories, "_FLOOR", "SELECT greatest(max(epoch), ?) + 1 FROM partitions")
+    monkeypatch.setattr(histories, "epoch_after_loss", lambda highest, _: highest + 1)
     with pytest.raises(AssertionError, match="given twice"):
         restore_while_stopped(stores)
 

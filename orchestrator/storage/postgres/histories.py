@@ -24,19 +24,16 @@ from raytx.orchestrator.storage.postgres.connection import PostgresConnection, m
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
 from raytx.orchestrator.storage.tables import Sql
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.ids import PARTITIONS
+from raytx.orchestrator.wire.ids import LOST_EPOCHS_MARGIN, PARTITIONS, epoch_after_loss
 
 # The lineage survives a restart, but changes with a promotion or a restored dump.
 _LINEAGE: Final = (
     "(SELECT system_identifier FROM pg_control_system()) || '/' || "
     f"left(pg_walfile_name(pg_current_wal_lsn()), 8) || '/' || {TABLES_ID}"
 )
-# The epochs that a failover lost are unknown. However, epochs rise by less than one per second, so
-# the clock gives an upper bound. The margin allows for bursts and for a clock that is behind.
-_MARGIN: Final = 64
-_FLOOR: Final = f"""
-SELECT greatest(greatest(max(floor), (SELECT max(epoch) FROM partitions), ?) + {_MARGIN},
-    extract(epoch FROM clock_timestamp())::bigint)
+_HIGHEST_EPOCH_AND_TIME: Final = """
+SELECT greatest(max(floor), (SELECT max(epoch) FROM partitions), ?),
+    (extract(epoch FROM clock_timestamp()) * 1000)::bigint
 FROM histories"""
 _TABLE_IDS: Final = (
     "SELECT relname::text, oid::bigint FROM pg_class WHERE relkind IN ('r', 'p') "
@@ -55,13 +52,14 @@ HAVING sum(lost_turns) > 0 OR h.replaced AND bool_or(lost_turns IS NULL AND stor
 ORDER BY h.floor"""
 
 
-def enter_history(connection: PostgresConnection, ended: int = -_MARGIN) -> int:
+def enter_history(connection: PostgresConnection, ended: int = -LOST_EPOCHS_MARGIN) -> int:
     """Return the current history's floor, beginning a new history if the server has changed.
 
     `ended` is the floor of a finished history that the database may have lost. The returned floor
     is higher than `ended`.
     """
-    present = f"SELECT floor FROM histories WHERE floor = {PRESENT} AND floor >= {ended + _MARGIN}"
+    lowest = ended + LOST_EPOCHS_MARGIN
+    present = f"SELECT floor FROM histories WHERE floor = {PRESENT} AND floor >= {lowest}"
     if (floor := connection.value(present)) is not None:
         return int(floor)
     with connection.driver.transaction():
@@ -71,7 +69,8 @@ def enter_history(connection: PostgresConnection, ended: int = -_MARGIN) -> int:
         if (floor := connection.value(present)) is not None:
             return int(floor)
         is_first = ended < 0 and not connection.value("SELECT count(*) FROM histories")
-        floor = 0 if is_first else connection.value(_FLOOR, [ended])
+        ((highest, now_ms),) = connection.rows(_HIGHEST_EPOCH_AND_TIME, [ended])
+        floor = 0 if is_first else epoch_after_loss(highest, now_ms)
         connection.rows(
             f"INSERT INTO histories VALUES (?, {ORIGIN}, ?)", [floor, _lineage(connection)]
         )

@@ -14,6 +14,7 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.records import (
     AppendResult,
     AppendStatus,
@@ -431,3 +432,13 @@ def test_a_transaction_parked_by_a_failover_stays_flagged_after_a_retry(log: Log
     log.append(Parked(held, "", "E_FAILOVER", "why", NOW), Parked(held, "", "", "", NOW))
     taken = log.take("second")
     assert [stored(taken, txn).predates_loss for txn in (held, other)] == [True, False]
+
+
+@pytest.mark.parametrize(("lost_takes", "later_ms"), [(3, -DAY), (100, 600_000), (3, 40_000 * DAY)])
+def test_a_restore_reuses_no_epoch_of_the_lost_run(log: Log, lost_takes, later_ms) -> None:
+    log.take()
+    lost_epoch = log.epoch + lost_takes
+    assert log.store.start_from_backup(NOW, NOW + later_ms)
+    log.take("restored")
+    assert log.epoch > lost_epoch
+    assert is_id(log.id())
