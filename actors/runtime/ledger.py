@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.values.codec import plain_result
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
-from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of
+from raytx.orchestrator.wire.ids import began_ms_of, fingerprint_of, kept_from_ms
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 
 # A step's key: the transaction id and the step name.
@@ -55,6 +55,7 @@ class Action(Enum):
     ACK = "acknowledge"
     LATE_PREPARE = "refuse: E_LATE_PREPARE"
     EXPIRED = "refuse: E_EXPIRED"
+    RETRY_AWAKE = "ask for a retry"
     VIOLATION = "violation"
 
 
@@ -154,9 +155,13 @@ def decide(
     the transaction is `exempt`.
     """
     if row is None:
-        if began_ms_of(command.transaction) < watermark_ms and command.transaction not in exempt:
-            return EXPIRED_TABLE[command.kind]
-        return TABLE[None, command.kind]
+        began_ms = began_ms_of(command.transaction)
+        if began_ms >= watermark_ms or command.transaction in exempt:
+            return TABLE[None, command.kind]
+        if command.kind is Kind.PERFORM and began_ms >= kept_from_ms(watermark_ms, exempt):
+            # The transaction may only be deferred, and would take an acknowledgement for success.
+            return Action.RETRY_AWAKE
+        return EXPIRED_TABLE[command.kind]
     action = TABLE[row.state, command.kind]
     repeats = action is _STORED_VOTE or action is _ASK_AGAIN
     if repeats and row.fingerprint != fingerprint_of(command.operation, command.request):
@@ -173,6 +178,9 @@ def reply_for(action: Action, row: Row | None, command: Command) -> Reply:
         return vote(command, row)
     if action in _REFUSALS:
         return answer(command, Status.NO, *_REFUSALS[action])
+    if action is Action.RETRY_AWAKE:
+        message = "the message arrived after its transaction was deferred or had expired"
+        return answer(command, Status.ERROR, ErrorCode.UNAVAILABLE, message)
     assert action is Action.VIOLATION, action
     found = "no row" if row is None else f"a row {row.state.name}"
     message = f"{command.kind.name} found {found}; nothing was changed"

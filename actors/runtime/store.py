@@ -29,7 +29,7 @@ from raytx.orchestrator.storage.tables import (
     is_whole_lock,
     lock_row,
 )
-from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.ids import began_ms_of, kept_from_ms
 
 # The size limits of the caches.
 STATE_ENTRIES_MAX = 50_000
@@ -55,7 +55,8 @@ class Retention(msgspec.Struct, frozen=True):
 
     Attributes:
         watermark_ms: transactions that began before this time (Unix ms) have ended.
-        exempt: older transactions that have not ended; none of their rows is purged.
+        exempt: older transactions that have not ended; none of their rows is purged. One entry
+            may stand for all deferred transactions; see `kept_from_ms`.
     """
 
     watermark_ms: int = 0
@@ -327,7 +328,7 @@ class Store:
     def retain(self, retention: Retention) -> bool:
         """Store the retention and purge some rows. Return whether a commit is needed."""
         self.retention = joined = self.retention.joined(retention.watermark_ms, retention.exempt)
-        purged = self.tables.purge(joined.watermark_ms, joined.exempt)
+        purged = self.tables.purge(kept_from_ms(joined.watermark_ms, joined.exempt), joined.exempt)
         return purged or joined is not self._stored_retention
 
     def save_meta(self, name: str, value: bytes) -> None:

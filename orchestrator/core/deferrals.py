@@ -5,8 +5,8 @@ has failed, is waiting, or is taking long. A limited number of held-up transacti
 stay in memory, where they are retried and parked as usual; see `lanes`. Any further one is
 *deferred*: it sleeps in the log until its lane has room. A dead consumer thus costs only disk.
 
-Services purge the ledger rows of a sleeper that is older than the retention period. A `Deferral`
-therefore records which steps are done, and a saga's results, so that nothing is sent twice.
+A `Deferral` records which steps are done, and a saga's results, so that a wake sends only the other
+steps. One of those may have succeeded unnoticed, so services keep their rows; see `Watermark`.
 """
 
 from __future__ import annotations

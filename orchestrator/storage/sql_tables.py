@@ -202,6 +202,12 @@ class SqlLogTables(LogTables):
         found = self.sql.value("SELECT min(wake_ms) FROM sleepers")
         return inf if found is None else found
 
+    def oldest_sleeper(self, saga: str, version: int) -> str | None:
+        found: str | None = self.sql.value(
+            "SELECT min(txn) FROM sleepers WHERE saga = ? AND version = ?", (saga, version)
+        )
+        return found
+
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         return count_queues(self.sql)
 

@@ -512,6 +512,10 @@ class LogTables(Tables):
         """The lowest `wake_ms` of all sleepers; infinity if there are none."""
 
     @abstractmethod
+    def oldest_sleeper(self, saga: str, version: int) -> str | None:
+        """The lowest id among the sleepers of a saga's version, without reading the others."""
+
+    @abstractmethod
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         """Count the sleepers by saga and version, which requires reading every sleeper."""
 

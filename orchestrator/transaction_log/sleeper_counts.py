@@ -49,7 +49,7 @@ class SleeperCounts:
     """
 
     def __init__(self, tables: LogTables) -> None:
-        stored = tables.meta(_NAME)
+        self._tables, stored = tables, tables.meta(_NAME)
         self.counts = _stored_or(stored, tables.count_sleepers)
         self._is_saved = stored is not None or not self.counts
 
@@ -75,6 +75,13 @@ class SleeperCounts:
             elif (one := before.get(txn)) and one.flow and one.flow.wake_ms is not None:
                 counts[one.begun.saga, one.begun.version] -= 1
         self.counts, self._is_saved = dict(counts), False
+
+    def oldest_deferred(self, changes: LogChanges) -> str | None:
+        """Return the lowest id that is deferred in the tables or by these unwritten changes."""
+        queues = (key for key, count in self.counts.items() if count and split_queue(key[0])[1])
+        stored = filter(None, (self._tables.oldest_sleeper(*key) for key in queues))
+        new = (txn for txn, _, queue, *_ in changes.slept if split_queue(queue)[1])
+        return min((*stored, *new), default=None)
 
     def save(self, changes: LogChanges) -> None:
         if not self._is_saved:

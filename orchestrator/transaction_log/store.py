@@ -549,7 +549,9 @@ class LogStore:
         self._branch = OwnBranch(self.tables, self._branch_name)
         self._label_names = decode_label_names(self.tables.meta(LABEL_NAMES))
         self._schedules = ScheduleStates(self.tables, self.undone)
-        self._watermark = Watermark(self.tables, memory, self._retention_ms, self._clock)
+        self._watermark = Watermark(
+            self.tables, memory, self._sleepers, self._retention_ms, self._clock
+        )
         self._index = TimeIndex()
         stored = self.tables.meta(SERVICE_EPOCHS)
         self._service_epochs: dict[str, int] = msgspec.msgpack.decode(stored) if stored else {}

@@ -21,6 +21,7 @@ from typing import Final
 import msgspec
 
 from raytx.orchestrator.storage.tables import LogChanges, LogMemory, LogTables
+from raytx.orchestrator.transaction_log.sleeper_counts import SleeperCounts
 from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
 
 WATERMARK_EVERY_MS: Final = 1_000
@@ -33,8 +34,8 @@ class _State(msgspec.Struct, array_like=True):
 
     `previous_ms` and `current_ms` are the present time according to the lowest reading of the
     previous and the current period. `period_ms` is how long the log has run in the current period.
-    `ended` has the exempt transactions that have ended or fallen asleep since the watermark last
-    rose.
+    `ended` has the entries of the exempt list that are not open transactions, such as those that
+    have ended or fallen asleep since the watermark last rose.
     """
 
     previous_ms: int
@@ -52,18 +53,28 @@ class Watermark:
     The exempt list must not shrink unless the watermark rises. Services receive the lists in any
     order and merge them. If the list could shrink, a delayed longer list would exempt a transaction
     whose rows the services have already purged, and that transaction's perform would run again.
+
+    A deferred transaction needs its rows too, because a perform may have succeeded without its
+    shard's knowledge. There can be too many of them to list, so the list has only the time prefix
+    of the oldest one's id, and services keep all rows from that time on.
     """
 
     def __init__(
-        self, tables: LogTables, memory: LogMemory, retention_ms: int, clock: Callable[[], int]
+        self,
+        tables: LogTables,
+        memory: LogMemory,
+        sleepers: SleeperCounts,
+        retention_ms: int,
+        clock: Callable[[], int],
     ) -> None:
         self._open, self._unsettled = memory.open, memory.unsettled
-        self._retention_ms = retention_ms
+        self._sleepers, self._retention_ms = sleepers, retention_ms
         self._clock, self._read_at_ms = clock, clock()
         self._due_ms = 0
         self._has_risen = self._has_changed = False
         self.ms: int = tables.meta("watermark_ms")
         self._state = _load(tables) or _State(self.ms + retention_ms if self.ms else 0)
+        self._oldest_deferred = sleepers.oldest_deferred(LogChanges())
         self.exempt = self._exempt_below()
 
     def advance(self, now_ms: int) -> None:
@@ -92,7 +103,7 @@ class Watermark:
         state = self._state
         if self._has_risen:
             changes.meta.append(("watermark_ms", self.ms))
-            state.ended = []
+            state.ended, self._oldest_deferred = [], self._sleepers.oldest_deferred(changes)
         elif self.exempt:
             ended = [
                 txn for txn in self.exempt if txn not in self._open and txn not in self._unsettled
@@ -125,6 +136,8 @@ class Watermark:
     def _exempt_below(self) -> list[str]:
         oldest = oldest_id(self.ms)
         held = {*self._open, *self._unsettled, *self._state.ended}
+        if self._oldest_deferred:
+            held.add(oldest_id(began_ms_of(self._oldest_deferred)))
         return sorted(txn for txn in held if txn < oldest)
 
 

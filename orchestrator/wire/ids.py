@@ -17,7 +17,7 @@ from raytx.orchestrator.values.plain import without_offsets
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 
 PARTITIONS = 256
-ID_LENGTH = 32
+ID_LENGTH, _TIME_LENGTH = 32, 12
 KEY_BYTES_MAX = 256
 # The epochs that a failover or restore has lost are unknown. However, epochs rise by less than one
 # per second, so the clock gives an upper bound. This margin allows for bursts and for a clock that
@@ -112,3 +112,14 @@ def epoch_after_loss(highest_kept: int, now_ms: int) -> int:
 def oldest_id(began_ms: int) -> str:
     """Return the prefix of all ids of that millisecond; older ids sort below it."""
     return f"{max(began_ms, 0):012x}"
+
+
+def kept_from_ms(watermark_ms: int, exempt: Iterable[str]) -> int:
+    """Return the time from which services keep the ledger rows of all transactions.
+
+    This is the watermark, unless its exempt list has an `oldest_id` that stands for the deferred
+    transactions; see `Watermark`.
+    """
+    return min(
+        (began_ms_of(one) for one in exempt if len(one) == _TIME_LENGTH), default=watermark_ms
+    )

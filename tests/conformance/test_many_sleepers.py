@@ -122,6 +122,10 @@ def test_sleepers_are_counted_without_reading_them(name, request, monkeypatch) -
     log.append(event(again), Woken(again, 1, NOW), wait(again, 2))
     log.append(flow_begun(brief), step(brief), wait(brief, 1), event(brief), Woken(brief, 1, NOW))
     assert log.store.sleeper_counts == log.store.tables.count_sleepers() == {("order", 1): 3}
+    assert [log.store.tables.oldest_sleeper("order", version) for version in (1, 2)] == [
+        again,
+        None,
+    ]
     monkeypatch.setattr("raytx.orchestrator.transaction_log.sleeper_counts.count_queues", None)
     with closing(LogReader(place.read_log())) as reader:
         assert reader.sleeper_counts() == reader.backlog(NOW).sleepers == {("order", 1): 3}

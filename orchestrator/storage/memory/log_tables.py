@@ -253,6 +253,10 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
     def first_wake_ms(self) -> float:
         return min((row[-1] for row in self.contents.sleepers.values()), default=inf)
 
+    def oldest_sleeper(self, saga: str, version: int) -> str | None:
+        rows = self.contents.sleepers.items()
+        return min((txn for txn, row in rows if (row[2], row[3]) == (saga, version)), default=None)
+
     def count_sleepers(self) -> dict[tuple[str, int], int]:
         return dict(Counter((row[2], row[3]) for row in self.contents.sleepers.values()))
 

@@ -14,9 +14,9 @@ from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.records import Ended, Parked
-from unit.orchestrator.transaction_log.log_bench import COMMIT, NOW, Log, decided, sole
+from raytx.orchestrator.wire.messages import Command, Kind, Status
+from raytx.orchestrator.wire.records import DEFERRED_STAGE, Deferral, Ended, Parked, Woken
+from unit.orchestrator.transaction_log.log_bench import COMMIT, NOW, Log, decided, sole, statuses
 
 LATER = NOW + 20_000
 
@@ -42,33 +42,93 @@ def fail_a_turn(log: Log) -> None:
         log.append(now_ms=LATER)
 
 
-@pytest.mark.parametrize("interruption", [lambda _: None, Log.reopen, fail_a_turn])
-def test_a_delayed_retry_does_not_repeat_a_perform_after_its_transaction_has_ended(
-    tmp_path, interruption
-):
+class Order:
+    """A committed transaction that has yet to send its letter."""
+
+    def __init__(self, log: Log, store: Store) -> None:
+        self.log, self.store, self.ledger = log, store, BatchRunner("mail", Mail().bound, store)
+        log.take()
+        self.id = log.begin("order")
+        log.append(decided(self.id, COMMIT))
+        self.deferral = Parked.defer(
+            self.id, NOW, Deferral("send", "mail.send", NOW, []), "slow", "mail"
+        )
+        self.wake = Woken(self.id, DEFERRED_STAGE, NOW)
+
+    def published(self, *records, now_ms=LATER) -> Retention:
+        reply = sole(self.log.store.append([self.log.request(*records)], now_ms))
+        assert set(statuses(reply.results)) <= {"STORED"}
+        return Retention(reply.watermark_ms, frozenset(reply.exempt))
+
+    def purge(self, retention: Retention) -> None:
+        self.ledger.run([], retention, LATER)
+
+    def perform(self, retention: Retention) -> Status:
+        command = Command(self.id, "send", Kind.PERFORM, 1, 1, "send", encode_plain({}))
+        (handled,) = self.ledger.run([Work(command, "shard")], retention, LATER)
+        return handled.reply.status
+
+    @property
+    def is_sent_once(self) -> bool:
+        return self.store.value("sent") == encode_plain(1)
+
+    @property
+    def has_row(self) -> bool:
+        return bool(self.store.load([(self.id, "send")]))
+
+
+@pytest.fixture
+def order(tmp_path):
     directory = DataDirectory(tmp_path)
     directory.prepare()
     directory.create_stores(["mail"])
     log = Log(directory.log_path, retention_ms=10_000)
-    log.take()
-    txn = log.begin("parked")
-    log.append(decided(txn, COMMIT), Parked(txn, "send", "E_X", "", NOW))
-
-    def published(*records, now_ms=LATER):
-        reply = sole(log.store.append([log.request(*records)], now_ms))
-        return Retention(reply.watermark_ms, frozenset(reply.exempt))
-
     with closing(Store(directory.open_service("mail", "run"))) as store:
-        ledger = BatchRunner("mail", Mail().bound, store)
-        perform = Work(Command(txn, "send", Kind.PERFORM, 1, 1, "send", encode_plain({})), "shard")
-        ledger.run([perform], published(), LATER)
-        # The ledger has not seen this watermark when the transaction ends
-        delayed = published(now_ms=LATER + 1_000)
-        published(Ended(txn, LATER), now_ms=LATER + 1_000)
-        interruption(log)
-        for retention in (published(now_ms=LATER + 1_000), published(now_ms=LATER + 2_000)):
-            ledger.run([], retention, LATER)
-            ledger.run([perform], delayed, LATER)
-            assert store.value("sent") == encode_plain(1)
-        assert store.load([(txn, "send")]) == {}
+        yield Order(log, store)
     log.store.close()
+
+
+interrupted = pytest.mark.parametrize("interruption", [lambda _: None, Log.reopen, fail_a_turn])
+
+
+@interrupted
+def test_a_delayed_retry_does_not_repeat_a_perform_after_its_transaction_has_ended(
+    order, interruption
+):
+    order.log.append(Parked(order.id, "send", "E_X", "", NOW))
+    order.perform(order.published())
+    # The ledger has not seen this watermark when the transaction ends
+    delayed = order.published(now_ms=LATER + 1_000)
+    order.published(Ended(order.id, LATER), now_ms=LATER + 1_000)
+    interruption(order.log)
+    for now_ms in (LATER + 1_000, LATER + 2_000):
+        order.purge(order.published(now_ms=now_ms))
+        order.perform(delayed)
+        assert order.is_sent_once
+    assert not order.has_row
+
+
+@interrupted
+@pytest.mark.parametrize("deferred_ms", [LATER, LATER + 1_000])
+def test_a_perform_whose_answer_a_deferral_has_missed_runs_once(order, interruption, deferred_ms):
+    # A transaction that has slept does not hold the watermark back.
+    order.log.append(order.deferral)
+    order.log.append(order.wake)
+    order.perform(order.published())
+    order.purge(order.published(order.deferral, now_ms=deferred_ms))
+    order.published(now_ms=LATER + 2_000)
+    interruption(order.log)
+    order.purge(order.published(now_ms=LATER + 2_000))
+    assert order.perform(order.published(order.wake, now_ms=LATER + 3_000)) is Status.ACK
+    assert order.is_sent_once
+    order.purge(order.published(Ended(order.id, LATER), now_ms=LATER + 4_000))
+    assert not order.has_row
+
+
+def test_a_late_perform_of_a_deferred_transaction_is_not_acknowledged_without_running(order):
+    delayed = order.published(order.deferral, now_ms=NOW)
+    order.purge(order.published())
+    # The shard may get this answer after the transaction has woken.
+    assert order.perform(delayed) is Status.ERROR
+    assert order.perform(order.published(order.wake)) is Status.ACK
+    assert order.is_sent_once
