@@ -44,6 +44,7 @@ class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reas
         super().__init__(key, needed)
         self.key, self.needed, self._value, self.held = key, needed, value, held
         self._lock: Callable[[], None] | None = None
+        self._shows_value = False
 
     @cached_property
     def value(self) -> int:
@@ -64,6 +65,10 @@ class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reas
         return type(self), (self.key, self.needed, self.value, self.held)
 
     def __str__(self) -> str:
+        if self._shows_value:
+            held = f", of which {self.held} {_verb(self.held)} held" if self.held else ""
+            needed = f"{self.needed} {_verb(self.needed)} needed"
+            return f"key {shown(self.key)!r} has {self.value}{held}; {needed}"
         held = f" ({self.held} {_verb(self.held)} held)" if self.held else ""
         return f"key {shown(self.key)!r} has fewer than {self.needed} available{held}"
 
@@ -72,6 +77,12 @@ def with_lock(error: TooLittle, lock: Callable[[], None]) -> TooLittle:
     """Make an error lock its key before it reveals the value."""
     error._lock = lock  # noqa: SLF001 - hidden from the app, not from this module
     return error
+
+
+def show_value(error: TooLittle) -> None:
+    """Give an error the `str` and `repr` of release 0.2.0. This reads its key."""
+    Exception.__init__(error, *error.args)
+    error._shows_value = True  # noqa: SLF001 - hidden from the app, not from this module
 
 
 class AmountError(Exception):

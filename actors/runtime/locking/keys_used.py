@@ -34,6 +34,7 @@ from raytx.actors.runtime.quantities import (
     TooLittle,
     check_amount,
     check_floor,
+    show_value,
     shown,
     with_lock,
 )
@@ -83,8 +84,13 @@ class LockingState(OperationState):
             check_amount("take", key := checked_key(key), amount)
         if type(floor) is not int or floor:
             check_floor(key, floor)
-        if key in self._writes or not self._batch.take(key, amount, floor):
-            super().take(key, amount, floor=floor)
+        try:
+            if key in self._writes or not self._batch.take(key, amount, floor):
+                super().take(key, amount, floor=floor)
+        except TooLittle as error:
+            if self._batch.shows_values():
+                show_value(error)
+            raise
 
     def add(self, key: str, amount: int) -> None:
         if type(key) is not str or type(amount) is not int or not 0 <= amount <= AMOUNT_MAX:
@@ -134,7 +140,7 @@ class KeysUsed:
         self, operation: Operation, command: Command, request: BaseModel, answer: Any
     ) -> tuple[Any, bytes | None, BaseModel | None]:
         """See `run_handler`. Encoding the result may also read keys from the state."""
-        state, self._operation = LockingState(self), operation.name
+        state, self._operation, self._step = LockingState(self), operation.name, command.step
         try:
             outcome = run_handler(operation, command, state, request, answer)
             if self._holds.executions:
@@ -225,6 +231,9 @@ class KeysUsed:
 
     def held(self, key: str) -> int:
         return self._holds.amount(key, self._entry.transaction)
+
+    def shows_values(self) -> bool:
+        return self._entry.shows_values(self._step)
 
     def keys(self) -> Iterator[str]:
         pending = self._pending_in(ALL_KEYS)

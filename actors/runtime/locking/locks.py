@@ -82,6 +82,8 @@ class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     below: Amounts = {}
     # For an undo, `Stake.lowest` of the steps that stay.
     lowest: Amounts | None = None
+    # Whether the step's `TooLittle` errors have the value in their text, as in release 0.2.0.
+    shows_values: bool = True
 
     @property
     def is_hold(self) -> bool:
@@ -231,6 +233,13 @@ class Entry(msgspec.Struct, eq=False):
             return list(self.rows.values())
         rows = (lock for lock in self.rows.values() if lock.execution == self.execution)
         return sorted(rows, key=attrgetter("position"))
+
+    def shows_values(self, step: str) -> bool:
+        """Whether a step first ran under release 0.2.0, and so keeps that text for `TooLittle`.
+
+        The flow may have sent the text to a provider, whose request must not change on a rerun.
+        """
+        return step in self.rows and self.rows[step].shows_values
 
     def may_follow(self, other: Entry) -> bool:
         """Whether this entry may hold its locks behind an entry that it conflicts with."""

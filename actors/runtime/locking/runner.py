@@ -671,6 +671,8 @@ def lock_row(
         (),
         entry.is_carried,
         needs.stake.below,
+        None,
+        entry.shows_values(command.step),
     )
     check_size(lock)
     return lock
