@@ -426,6 +426,9 @@ def check_takes_state(cls: type, method: str) -> None:
 def _without(annotation: Any, others: tuple[type, ...]) -> Any:
     """Remove members from a union; return None if nothing is left."""
     left = tuple(member for member in _members(annotation) if member not in (None, *others))
+    if len(left) == 1:
+        # A union would hash the member, which fails for metadata such as a dict.
+        return left[0]
     return typing.Union[left] if left else None  # noqa: UP007 - the members are in a tuple
 
 

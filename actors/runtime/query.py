@@ -12,6 +12,7 @@ from raytx.actors.runtime.operation import (
     Refused,
     check_state_method,
     check_takes_state,
+    definition_error,
     models_of,
     names_after,
 )
@@ -139,6 +140,9 @@ def bind_queries(service: object) -> Queries:
             )
         except DefiniteError as error:
             queries.misfits[name] = error
+        except Exception as error:  # noqa: BLE001 - a helper's annotations may be anything
+            problem = f"has an annotation that pydantic cannot use: {describe_failure(error)}"
+            queries.misfits[name] = definition_error(cls, f"query_{name}", problem)
     return queries
 
 

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import msgspec
 from pydantic import BaseModel
-from pydantic.errors import PydanticUserError
 from pydantic.json_schema import GenerateJsonSchema, JsonSchemaMode, models_json_schema
 from pydantic_core import SchemaError, SchemaValidator
 from pydantic_core.core_schema import StringSchema, WithDefaultSchema
@@ -363,7 +362,7 @@ def _model_schemas(
     found |= {(model, _OUT): {} for model in outputs}
     described = []
     for model, mode in found:
-        with suppress(PydanticUserError, RecursionError):
+        with suppress(Exception):
             model.model_json_schema(mode=mode)
             described.append((model, mode))
     by_model, definitions = models_json_schema(
