@@ -10,6 +10,7 @@ from pydantic import Field
 from raytx import App, DefiniteError, State
 from raytx.serve.openapi import openapi_document
 from raytx.testing import ServiceBench
+from raytx.testing.simulation.workload import snapshot_queries
 from release.kiosk import Note, Shelf, app, supplier
 
 Row = dataclasses.make_dataclass("Row", [("counts", "list of int")])
@@ -46,3 +47,15 @@ def test_a_result_may_have_unhashable_metadata() -> None:
             return request
 
     assert Documented().bound["echo"].result is Note
+
+
+def test_the_simulator_invents_no_empty_dict_for_a_helper() -> None:
+    class Filtered(Shelf):
+        def query_helper(self, state: State, where: dict) -> int:
+            return state[where["key"]]
+
+        def query_page(self, state: State, page: dataclasses.make_dataclass("Page", [("size", int, 10)])) -> int:
+            return page.size
+
+    filtered = App(services=[Filtered(), supplier], sagas=app.sagas)
+    assert [one.name for one in snapshot_queries(filtered, [])] == ["page"]

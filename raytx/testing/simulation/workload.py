@@ -19,6 +19,7 @@ from raytx.orchestrator.definitions.tx import Abort, Tx
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant
+from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.wire.messages import OutcomeMessage
 from raytx.testing.contract.harness import Sample
 from raytx.testing.contract.rules import sample_queries, takes_snapshots
@@ -194,8 +195,9 @@ def snapshot_queries(app: App, payloads: Sequence[bytes]) -> list[SnapshotQuery]
         requests = [NO_ARGUMENTS, *sample_queries(query.request, samples)[:_REQUESTS_PER_QUERY]]
         for request in dict.fromkeys(requests):
             with suppress(DefiniteError):
-                query.read_request(request)
-                found.append(SnapshotQuery(service, query.name, request))
+                # A plain dict accepts any guess, although the method may need certain keys.
+                if not isinstance(unboxed(query.read_request(request)), dict):
+                    found.append(SnapshotQuery(service, query.name, request))
     return found
 
 
