@@ -34,7 +34,7 @@ from raytx.actors.runtime.store import Store
 from raytx.orchestrator.app_code.user_code import is_app_error
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.telemetry.event_log import log_event
-from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.ids import began_ms_of, kept_from_ms
 from raytx.orchestrator.wire.messages import Command, Kind, QueryRequest, Reply, Status
 
 # Each slot starts with one byte that gives the length of the slot's content, or 0 for an empty
@@ -327,10 +327,11 @@ def _stored_suspects(store: Store, run: str) -> dict[Key, Suspect]:
     with suppress(msgspec.DecodeError):
         stored = msgspec.msgpack.decode(store.tables.meta(_META, b"\x90"), type=list[Suspect])
     retention, found = store.retention, {}
+    kept_ms = kept_from_ms(retention.watermark_ms, retention.exempt)
     for suspect in stored:
         transaction = suspect.mark.transaction
         if (
-            began_ms_of(transaction) >= retention.watermark_ms or transaction in retention.exempt
+            began_ms_of(transaction) >= kept_ms or transaction in retention.exempt
             if transaction
             else suspect.run == run
         ):

@@ -446,6 +446,8 @@ class SqliteServiceTables(SqliteTables, SqlServiceTables):
         if self._has_passed_all:
             self._purged_to, self._next_pass = min(self._purged_to, self._next_pass), _END
         if self._purged_to[0] >= end:
+            # A deferred transaction may have lowered the limit during this pass.
+            self._has_passed_all = True
             return False
         found = self.sql.rows(_PURGEABLE, (*self._purged_to, end, PURGE_ROWS_MAX))
         gone = [

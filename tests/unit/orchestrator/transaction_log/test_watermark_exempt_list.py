@@ -8,10 +8,12 @@ from unittest.mock import patch
 import pytest
 from pydantic import BaseModel
 
-from raytx import Service, State
+from raytx import Call, Service, State
 from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.quarantine import CrashMarks, Lane, Mark, Quarantine
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX
 from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.messages import Command, Kind, Status
@@ -30,6 +32,9 @@ class Mail(Service):
 
     def perform_send(self, state: State, request: Letter) -> Letter:
         state["sent"] = state.get("sent", 0) + 1
+        return request
+
+    async def perform_post(self, call: Call, request: Letter) -> Letter:
         return request
 
 
@@ -132,3 +137,38 @@ def test_a_late_perform_of_a_deferred_transaction_is_not_acknowledged_without_ru
     assert order.perform(delayed) is Status.ERROR
     assert order.perform(order.published(order.wake)) is Status.ACK
     assert order.is_sent_once
+
+
+def test_an_external_call_that_outlasts_a_deferral_is_not_repeated(order):
+    order.log.append(order.deferral)
+    post = Command(order.id, "send", Kind.PERFORM, 1, 1, "post", encode_plain({}))
+    order.ledger.run([Work(post, "shard", answer=Letter())], order.published(), LATER)
+    (handled,) = order.ledger.run([Work(post, "shard")], order.published(order.wake), LATER)
+    assert handled.reply is not None
+    assert handled.reply.status is Status.ACK
+
+
+def test_a_purge_ends_if_a_deferral_lowers_its_limit(order):
+    order.log.append(order.deferral)
+    order.log.append(order.wake)
+    others = (order.log.id(NOW + 100) for _ in range(2 * PURGE_ROWS_MAX))
+    sends = (Command(txn, "send", Kind.PERFORM, 1, 1, "send", encode_plain({})) for txn in others)
+    order.ledger.run([Work(one, "shard") for one in sends], Retention(), NOW)
+    order.purge(order.published())
+    assert order.store.tables.is_purging
+    lowered = order.published(order.deferral, now_ms=LATER + 1_000)
+    order.purge(lowered)
+    order.purge(lowered)
+    # An erasure waits for this.
+    assert not order.store.tables.is_purging
+
+
+def test_the_crashes_of_a_deferred_step_lead_to_its_quarantine(order, tmp_path):
+    order.log.append(order.deferral)
+    order.purge(order.published())
+    mark = Mark(order.id, "send", Kind.PERFORM, (1, 1))
+    for _ in range(10):
+        marks = CrashMarks(tmp_path / "marks", "run")
+        quarantine = Quarantine("mail", order.store, "run", marks)
+        marks.set(Lane.BATCHES, mark)
+    assert quarantine.refusal(mark)
