@@ -296,6 +296,7 @@ def _copy_checked(
                 "Restore those tables in the target database (TO) as they were at the last commit "
                 "of the source (FROM), then pass --tables-match to confirm that they match"
             )
+        source.record_failover()
         with loaded(source, draft, lambda kind: progress(f"copying {kind}")):
             progress("comparing every row")
             _compare(source, draft)

@@ -13,7 +13,13 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from raytx.orchestrator.storage.log_rows import BRANCHES, EXPIRED_COMMIT
-from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, OTHER_KEYS_MS, RECEIPT_MARK, RESTORES
+from raytx.orchestrator.storage.restores import (
+    DEPLOYMENT_ID,
+    OTHER_KEYS_MS,
+    RECEIPT_MARK,
+    RESTORES,
+    decode_restores,
+)
 from raytx.orchestrator.storage.tables import (
     FLOW_RECORD_COLUMNS,
     LABEL_COLUMNS,
@@ -101,7 +107,10 @@ def chunks_of(kind: str, snapshot: StoreSnapshot) -> Iterator[tuple[Table, list[
 
 
 def meta_of(snapshot: StoreSnapshot) -> dict[str, Any]:
-    meta = snapshot.meta
+    meta = dict(snapshot.meta)
+    if failovers := snapshot.failovers():
+        restores = [*decode_restores(meta.get(RESTORES), snapshot.damaged), *failovers]
+        meta[RESTORES] = msgspec.msgpack.encode(sorted(restores, key=lambda one: one.epoch))
     found = {name: meta[name] for name in _META if name in meta}
     found[DEPLOYMENT_ID] = meta.get(DEPLOYMENT_ID, meta["uuid"])
     return found

@@ -351,6 +351,9 @@ class Place(ABC):
             restores = decode_restores(log.meta.get(RESTORES), log.damaged)
         return [Loss(one.at_ms, one.kept_ms, 0, 0, is_counted=False) for one in restores]
 
+    def record_failover(self) -> None:  # noqa: B027 - for engines with a server
+        """Record a failover or restore of the database that no owner has noticed yet."""
+
     def renew_statistics(self) -> None:  # noqa: B027 - for engines that keep samples of the data
         """Replace the samples of stored content that the database keeps for planning queries."""
 

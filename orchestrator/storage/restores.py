@@ -23,10 +23,10 @@ OTHER_KEYS_MS: Final = "other_keys_ms"
 
 
 class Restore(NamedTuple):
-    """The first start from a backup.
+    """The first start from a backup or, in a copy, a failover of the original's database.
 
     The start was at `at_ms`, and the backup is from `kept_ms` (both Unix ms). `epoch` is higher
-    than every epoch before the restore, and `sequence` is the backup's last record.
+    than every epoch before the restore, and `sequence` is the backup's last record, or 0.
     """
 
     at_ms: int

@@ -18,6 +18,7 @@ import msgspec
 
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.restores import Restore
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.records import (
     Act,
@@ -584,6 +585,10 @@ class StoreSnapshot(Sql):
     @abstractmethod
     def close(self) -> None:
         """Release the snapshot; calling this again has no effect."""
+
+    def failovers(self) -> list[Restore]:
+        """Return the log's losses that its engine records apart from the store's contents."""
+        return []
 
     def _note_missing(self, tables: Collection[str]) -> None:
         """Treat as empty the tables that a later migration adds, because readers never migrate."""

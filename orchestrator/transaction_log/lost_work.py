@@ -136,8 +136,13 @@ def is_unstarted_backup(place: Place) -> bool:
 
 def mark_as_restored(place: Place) -> None:
     """Make the next start a start from a backup, for data that was copied by another tool."""
+    # The log tells restores apart by this time, and may have no record since the previous one.
+    earliest_ms = max((one.kept_ms for one in place.losses()), default=0) + 1
     with closing(place.read_log_of_any_release()) as log:
-        note = {"taken_ms": max(last_write_ms(log), 1), "last_record": log.meta["last_record"]}
+        note = {
+            "taken_ms": max(last_write_ms(log), earliest_ms),
+            "last_record": log.meta["last_record"],
+        }
     place.write_note(BACKUP_NOTE, note)
 
 

@@ -20,8 +20,8 @@ PARTITIONS = 256
 ID_LENGTH, _TIME_LENGTH = 32, 12
 KEY_BYTES_MAX = 256
 # The epochs that a failover or restore has lost are unknown. However, epochs rise by less than one
-# per second, so the clock gives an upper bound. This margin allows for bursts and for a clock that
-# is behind.
+# per second, so the clock gives an upper bound. This margin allows for bursts, and for a few lost
+# restarts if the clock is behind.
 LOST_EPOCHS_MARGIN = 64
 # An epoch must fit into an id, even if the clock is a century ahead.
 _CLOCK_EPOCH_MAX = 0xF000_0000

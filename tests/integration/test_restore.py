@@ -231,6 +231,14 @@ def test_a_copy_by_another_tool_can_be_declared_a_backup(billing: Billing) -> No
     assert charges() == []
 
 
+def test_a_second_restore_counts_although_the_log_has_no_new_record(billing: Billing) -> None:
+    billing.start().close()
+    for _ in range(2):
+        mark_as_restored(place_at(billing.data))
+        billing.start().close()
+    assert len(place_at(billing.data).losses()) == 2
+
+
 @pytest.mark.parametrize(("has_run_since", "losses"), [(False, 1), (True, 0)])
 def test_a_backup_of_an_earlier_release_counts_until_it_has_run(
     tmp_path: Path, monkeypatch, has_run_since: bool, losses: int

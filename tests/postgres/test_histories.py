@@ -9,7 +9,10 @@ import pytest
 
 from postgres.dumps import dump
 from postgres.owners import PARTITION, Log, Service, Stores, until
+from raytx import App
+from raytx.orchestrator.admin.backup import copy_deployment
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres import histories, tables
 from raytx.orchestrator.storage.tables import StoreUnavailableError, SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
@@ -181,6 +184,24 @@ def restore_while_stopped(stores):
 def test_a_dump_can_be_restored_while_the_deployment_is_stopped(stores):
     restore_while_stopped(stores)
     assert stores.losses() == [(0, 0, False)]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_a_copy_knows_that_its_source_was_restored(stores, tmp_path, has_started):
+    restore, lost_epoch = dump(stores), stores.open(Log).epoch
+    stores.close()
+    restore()
+    if has_started:
+        stores.open(Log)
+        stores.close()
+    copy = place_at(tmp_path / "copy")
+    stores.place.prepare()
+    copy_deployment(stores.place, copy, App([], []), lambda _: None)
+    (loss,) = copy.losses()
+    assert [loss] == stores.place.losses()
+    log = Log(copy)
+    log.store.close()
+    assert log.epoch > lost_epoch
 
 
 def test_a_predecessor_does_not_confirm_its_successors_writes(stores):

@@ -22,6 +22,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, may_pass
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
+from raytx.orchestrator.storage.restores import Restore
 from raytx.orchestrator.storage.tables import Sql
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import LOST_EPOCHS_MARGIN, PARTITIONS, epoch_after_loss
@@ -140,6 +141,11 @@ def report_loss(
 def read_losses(connection: PostgresConnection) -> list[Loss]:
     """Return every failover and restore that lost or may have lost commits, oldest first."""
     return [Loss(*row[1:]) for row in connection.rows(_LOSSES)]
+
+
+def losses_as_restores(sql: Sql) -> list[Restore]:
+    """Return the losses in the form in which a copy in any engine can keep them."""
+    return [Restore(at_ms, kept_ms, floor, 0) for floor, at_ms, kept_ms, *_ in sql.rows(_LOSSES)]
 
 
 def last_loss(sql: Sql) -> tuple[int, int]:

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager, suppress
 from typing import Any
 
 import msgspec
+from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
 from raytx.orchestrator.storage.place import (
@@ -243,6 +244,12 @@ class PostgresPlace(Place):
         with borrowed(self.url) as connection:
             found = read_losses(connection)
         return sorted([*found, *super().losses()])
+
+    def record_failover(self) -> None:
+        # Data that can only be read, as on a standby, is taken as it is.
+        read_only = suppress(ReadOnlySqlTransaction, InsufficientPrivilege)
+        with borrowed(self.url) as connection, read_only:
+            enter_history(connection)
 
     def renew_statistics(self) -> None:
         with borrowed(self.url) as connection:

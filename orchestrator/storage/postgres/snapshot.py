@@ -18,9 +18,11 @@ from raytx.orchestrator.storage.postgres.connection import (
     may_pass,
     user_error,
 )
+from raytx.orchestrator.storage.postgres.histories import losses_as_restores
 from raytx.orchestrator.storage.postgres.schema import find_store, read_catalog, read_meta
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.storage.tables import Columns, StoreError, StoreSnapshot
+from raytx.orchestrator.storage.restores import Restore
+from raytx.orchestrator.storage.tables import LOG_KIND, Columns, StoreError, StoreSnapshot
 
 FETCH_ROWS: Final = 1_000
 # How many idle connections a process keeps. Connecting costs the server more than most reads.
@@ -84,6 +86,9 @@ class PostgresSnapshot(PostgresSql, StoreSnapshot):
             if isinstance(error, psycopg.Error):
                 raise user_error(self._url, error) from error
             raise
+
+    def failovers(self) -> list[Restore]:
+        return losses_as_restores(self) if self._kind == LOG_KIND else []
 
     def export(self) -> tuple[DatabaseUrl, str]:
         return self._url, self.value("SELECT pg_export_snapshot()")
