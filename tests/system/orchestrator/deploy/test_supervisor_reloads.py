@@ -9,6 +9,7 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -34,14 +35,20 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def directory(shop: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[DataDirectory]:
     """All tests share one deployment, since a refused reload leaves the running code in place."""
+    with supervised(shop, tmp_path_factory.mktemp("deployment") / "data") as found:
+        yield found
+
+
+@contextmanager
+def supervised(shop: Path, data: Path) -> Iterator[DataDirectory]:
     path = [str(Path(__file__).with_name("supervisor_without_ray")), str(shop.parent)]
-    found = DataDirectory(tmp_path_factory.mktemp("deployment") / "data")
+    found = DataDirectory(data)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join(path))
         _, keeper = bring_up(found, "shop:app", Settings())
         yield found
         bring_down(found)
-    assert keeper.wait() == 0
+    assert keeper.wait() == 0, (data / "logs/keeper.log").read_text()
 
 
 def next_run(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRecord:
@@ -53,6 +60,16 @@ def next_run(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRe
             return record
         assert time.monotonic() < end_s
         time.sleep(0.02)
+
+
+def test_a_serving_supervisor_stops_its_deployment_when_asked(tmp_path: Path) -> None:
+    shop = tmp_path / "project/shop.py"
+    shop.parent.mkdir()
+    shop.write_text(APP)
+    with supervised(shop, tmp_path / "data") as directory:
+        pass
+    (events,) = directory.path.glob("logs/keeper-*.jsonl")
+    assert '"event":"stopped"' in events.read_text()
 
 
 @pytest.mark.parametrize(

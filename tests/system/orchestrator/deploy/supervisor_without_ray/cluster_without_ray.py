@@ -5,6 +5,7 @@ The namespace is set to TEXT from the app's module, so that a test can see which
 
 from __future__ import annotations
 
+import atexit
 import subprocess
 import sys
 from typing import Any
@@ -30,7 +31,7 @@ class Deployment:
     def __init__(
         self, directory: Any, record: Any, lock: Any, head: subprocess.Popen[bytes]
     ) -> None:
-        self.directory, self.record, self.lock, self.head = directory, record, lock, head
+        self.place, self.record, self.lock, self.head = directory, record, lock, head
 
     def start_dashboard(self) -> None:
         """Do nothing, since this fake has no dashboard."""
@@ -38,7 +39,7 @@ class Deployment:
     def stop(self, *, again: bool = False) -> None:
         self.head.kill()
         self.head.wait()
-        self.directory.write_record(starting_again(self.record) if again else stopped(self.record))
+        self.place.write_record(starting_again(self.record) if again else stopped(self.record))
         self.lock.release()
 
     def abandon(self) -> None:
@@ -48,7 +49,7 @@ class Deployment:
 def reload_deployment(deployment: Deployment, digest: str, _is_cancelled: Any) -> None:
     before = deployment.record
     deployment.record = replace(before, code=digest, previous_code=before.code)
-    deployment.directory.write_record(deployment.record)
+    deployment.place.write_record(deployment.record)
 
 
 def start_deployment(
@@ -60,6 +61,8 @@ def start_deployment(
     directory.log_path.parent.mkdir(exist_ok=True)
     create_log(directory.log_path)
     head = subprocess.Popen(["/bin/sleep", "600"])
+    # A stop may interrupt the start, after which the real head does not keep running either.
+    atexit.register(head.kill)
     record = DeploymentRecord(
         schema=DIRECTORY_SCHEMA,
         protocol=PROTOCOL_VERSION,
