@@ -21,7 +21,7 @@ from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.telemetry.event_log import configure_logging
 from raytx.testing.simulation.failure_catalogue import FAILURES, Made, Marks
-from unit_guard import forbidden_calls, pytest_runtest_protocol  # noqa: F401 - a fixture and a hook
+from unit_guard import forbidden_calls, pytest_runtest_protocol, pytest_runtest_teardown  # noqa: F401 - a fixture and hooks
 
 
 class MarksWriter:
