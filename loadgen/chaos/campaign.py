@@ -299,9 +299,12 @@ class Campaign:
             self._fault.limits,
             counts_min=dict.fromkeys(self._required_counts(), 1),
             settle_ms=settle_ms,
+            simulated=self._fault.settings().faults,
             caps={"rss_mb:*": RSS_MB_MAX},
         )
         report.checks["history"] = checked = check(history, data, self._app, limits, offline)
+        # The history check has held each transaction to its own limit.
+        report.terminal_s_max += checked.counts["lost_replies_ms"] / 1_000
         report.counts |= {name: checked.counts[name] for name in SHOWN if name in checked.counts}
         if self._isolates:
             report.counts["locks_left"] = offline.locks

@@ -6,7 +6,7 @@ within their caps. Enough (N) means that the run had enough activity to prove so
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
@@ -16,13 +16,22 @@ from typing import Final
 from raytx.loadgen.checker.balances import Expected, NeverNegativeCheck, check_amounts, check_states
 from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, check_events
 from raytx.loadgen.checker.isolation import VersionCheck, check_reads
+from raytx.loadgen.checker.lost_replies import delays_ms
 from raytx.loadgen.checker.replay import NO_STATES, StateBefore, check_replay
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.serializability import check_lists, check_serial
-from raytx.loadgen.checker.stores import Stores, Transactions, check_epochs, open_stores, read_log
+from raytx.loadgen.checker.stores import (
+    Logged,
+    Stores,
+    Transactions,
+    check_epochs,
+    open_stores,
+    read_log,
+)
 from raytx.loadgen.clients.history import History, Note
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.audit_rules import Check
+from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.runtime.app import App
 
 # Kinds of notes in a history.
@@ -40,6 +49,8 @@ class Limits:
         counts_min: the minimums for other counts of the report.
         settle_ms: if set, every transaction must end within this time of its start or of the last
             `healed` note.
+        simulated: the services' simulated failures. A transaction that lost a reply to them gets
+            one attempt timeout in addition to `settle_ms`.
         caps: upper limits for the values in `measured` notes, by name. A name may contain the
             wildcards * and ?.
         clock_ms: how far the clock may have been set back.
@@ -51,16 +62,25 @@ class Limits:
     duplicates_min: int = 0
     counts_min: Mapping[str, int] = field(default_factory=dict)
     settle_ms: int | None = None
+    simulated: Mapping[str, FaultSettings] = field(default_factory=dict)
     caps: Mapping[str, int] = field(default_factory=dict)
     clock_ms: int = 0
     replay_rows_max: int = 100_000
 
 
 def check_liveness(
-    history: History, found: Transactions, settle_ms: int | None, report: CheckReport
+    history: History,
+    found: Transactions,
+    settle_ms: int | None,
+    delays_of: Callable[[Mapping[str, Logged]], Counter[str]],
+    report: CheckReport,
 ) -> None:
-    """Check that transactions end within `settle_ms` of their start or the last `healed` note."""
+    """Check that transactions end within `settle_ms` of their start or the last `healed` note.
+
+    `delays_of` returns the additional milliseconds that transactions get for lost replies.
+    """
     healed_ms = max((note.wall_ms for note in history.noted(HEALED)), default=0)
+    delays = delays_of({name: one for name, one in found.by_id.items() if one.ended_ms > healed_ms})
     longest_ms = 0
     for logged in found.by_id.values():
         violated = partial(report.add, Invariant.LIVE, logged.transaction)
@@ -70,12 +90,14 @@ def check_liveness(
             report.counts["parked" if logged.parked else "open"] += 1
             if settle_ms is not None:
                 violated(f"it is still {logged}{' and parked' if logged.parked else ''}")
-        elif settle_ms is not None and took_ms > settle_ms:
-            text = (
-                f"it ended {took_ms} ms after the last fault, but only {settle_ms} ms are allowed"
-            )
+        elif settle_ms is not None and took_ms > (
+            limit_ms := settle_ms + delays[logged.transaction]
+        ):
+            text = f"it ended {took_ms} ms after the last fault, but only {limit_ms} ms are allowed"
             violated(text, weight=took_ms)
     report.counts["longest_to_end_ms"] = longest_ms
+    if delays:
+        report.counts["lost_replies_ms"] = max(delays.values())
 
 
 def gauges(notes: Iterable[Note]) -> dict[str, int]:
@@ -173,7 +195,10 @@ def check_stores(
     expected.close(found.open.values())
     check_epochs(stores, report)
     check_amounts(check_answers(history, found, report), expected, found, report)
-    check_liveness(history, found, limits.settle_ms, report)
+    delays_of = partial(
+        delays_ms, ledgers=stores.ledgers, simulated=limits.simulated, serializable=app.serializable
+    )
+    check_liveness(history, found, limits.settle_ms, delays_of, report)
     prefixes = NeverNegativeCheck(report)
     decisions = DecisionCheck(found, stores.log.watermark_ms, app, report, limits.clock_ms)
     versions = VersionCheck(history.reads, report)

@@ -5,15 +5,20 @@ from __future__ import annotations
 import copy
 import dataclasses
 
+import msgspec
 import pytest
 
 from raytx.actors.shop import app
 from raytx.loadgen.checker.check import Limits, add_audit, check
+from raytx.loadgen.checker.lost_replies import count_lost, delays_ms
 from raytx.loadgen.checker.report import CheckReport, Invariant
+from raytx.loadgen.checker.stores import read_log
 from raytx.loadgen.clients.history import History, Note
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.admin.audit import AuditReport
 from raytx.orchestrator.admin.audit_rules import Check, Violation
+from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Ended
 from unit.actors.shop.shop_in_process import Shop, order
 from unit.loadgen.checker.good_run import good_run, operation_of
@@ -74,6 +79,42 @@ def test_a_transaction_that_ends_late_violates_liveness(run):
     # Only the last "healed" note counts.
     run.history.notes.append(Note(0, run.log.stored[-1].at_ms, what="healed"))
     assert run.check(settle_ms=0).findings == {}
+
+
+def losing_one_reply(run) -> dict[str, FaultSettings]:
+    """Return simulated failures that lose the reply to k-0's commit, and no reply of k-1."""
+    messages = [
+        (run.id_of[key], "authorize", kind)
+        for key in ("k-0", "k-1")
+        for kind in (Kind.COMMIT, Kind.PREPARE)
+    ]
+    seeded = (FaultSettings(seed=seed, lose_reply=0.2) for seed in range(1_000))
+    return next(
+        {"payment": settings}
+        for settings in seeded
+        if [count_lost(settings, *message) for message in messages] == [1, 0, 0, 0]
+    )
+
+
+@pytest.mark.parametrize(
+    ("key", "took_ms", "is_late"),
+    [("k-0", 15_000, False), ("k-0", 15_001, True), ("k-1", 10_000, False), ("k-1", 10_001, True)],
+)
+def test_a_lost_reply_gives_only_its_transaction_one_more_timeout(run, key, took_ms, is_late):
+    healed_ms, index = run.log.stored[-1].at_ms, run.log.of(Ended, run.id_of[key])
+    run.history.notes.append(Note(0, healed_ms, what="healed"))
+    run.log.stored[index] = msgspec.structs.replace(
+        run.log.stored[index], at_ms=healed_ms + took_ms
+    )
+    report = run.check(settle_ms=10_000, simulated=losing_one_reply(run))
+    assert (Invariant.LIVE in report.findings) == is_late
+    assert report.counts["lost_replies_ms"] == (5_000 if key == "k-0" else 0)
+
+
+def test_a_serializable_service_loses_both_replies_to_a_commit(run):
+    found = read_log(run.stores, CheckReport(), lambda *_: None)
+    delays = delays_ms(found.by_id, run.stores.ledgers, losing_one_reply(run), {"payment"})
+    assert delays[run.id_of["k-0"]] == 10_000
 
 
 def test_a_transaction_that_never_ends_violates_liveness(run):
