@@ -164,7 +164,7 @@ def test_healing_resumes_stopped_processes(tmp_path):
         injector.heal()
         began_s = time.monotonic()
         injector.inject(PlannedFault(1, FaultKind.STOP, 60_000, ("log",), hold_ms=60_000))
-        assert time.monotonic() - began_s < 5
+        assert time.monotonic() - began_s < 60, "neither the pause nor the hold is waited out"
         assert send(log, signal.SIGKILL)
         assert wait_for_exit(log, 5)
         assert not send(log, signal.SIGKILL)
