@@ -321,7 +321,7 @@ SERVICES: Final = (
     Bug(
         "exempt rows are purged",
         "rows of transactions that are open below the watermark are purged",
-        (Edit(f"{_STORE}.retain", "joined.exempt", "()"),),
+        (Edit(f"{_STORE}.retain", "), joined.exempt)", "), ())"),),
         "trip",
     ),
     Bug(
