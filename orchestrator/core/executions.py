@@ -32,6 +32,7 @@ from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
 from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import (
@@ -263,6 +264,8 @@ class Executions:
         self, txn: Transaction, caution: Caution, stalled: StepProgress | None
     ) -> None:
         """Replace the execution. A `stalled` step keeps its timer, and suspends the new one."""
+        if not txn.is_undecided:
+            raise InvariantViolation(f"{txn!r}: its locks must stay, because it may have committed")
         ended = execution_of(txn)
         self.restarts[txn.begun.saga] += 1
         self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters), ""))

@@ -17,7 +17,7 @@ from raytx.orchestrator.core.execution import Execution
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.prepares import Prepares
 from raytx.orchestrator.core.states import Phase, StepEvent
-from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.votes import REFUSALS, Votes
 from raytx.orchestrator.errors import ErrorCode
@@ -118,7 +118,6 @@ class LockingVotes:
         execution.note_vote(progress, reply, refusal)
         if refusal is None and progress.phase is not _VOTED:
             txn.move_step(progress, _VOTE_YES)
-            progress.set_timeout(NEVER_MS)
         elif refusal is not None and progress.phase is _VOTED:
             txn.move_step(progress, StepEvent.CHANGE_VOTE)
         txn.set_result(progress, None if refusal else result)

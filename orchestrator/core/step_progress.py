@@ -174,6 +174,9 @@ class StepProgress(msgspec.Struct, eq=False):
         self.answered_attempt = self.attempt
 
     def note_locking_vote(self, refusal: tuple[str, str] | None, *, has_locks: bool) -> None:
+        if refusal is None or has_locks:
+            # The flow may commit on this answer, and a timeout would then release its locks.
+            self.timeout_ms = NEVER_MS
         self.vote.has_locks = has_locks
         self.vote.refusal, self.answered_attempt, self.error_code = refusal, self.attempt, ""
 

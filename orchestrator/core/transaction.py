@@ -394,6 +394,11 @@ class Transaction(msgspec.Struct, eq=False):
         for progress in self.steps.values():
             may_rest = progress.due_ms < NEVER_MS or self._may_rest(progress)
             yield may_rest, "a step without a timer has a reason to wait"
+            if self.deciding is not None and progress.phase < _FINISHING:
+                is_idle = progress.due_ms == progress.timeout_ms == NEVER_MS
+                yield is_idle, "no prepare has a timer while the decision is on its way"
+        if self.deciding is not None:
+            yield self.driver.due_ms(self) == NEVER_MS, "a proposal leaves the driver no timer"
         if decided is not None or self.plan is not None:
             return
         if (execution := self.execution) is not None and self.deciding is None:

@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from raytx import App, Flow, Tx
+from raytx import App, Flow, StepError, Tx
 from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.deploy.check.app_definitions import definitions_of, version_key
@@ -63,6 +63,28 @@ def test_a_step_whose_refusal_became_a_yes_does_not_time_out_later() -> None:
     bench.wait(300)
     bench.release()
     assert (bench.outcomes["second"].code, bench.state("right")) == ("", {"b": 1})
+
+
+def test_a_refusal_that_only_a_replay_has_seen_does_not_time_out_during_the_commit() -> None:
+    async def run(tx: Tx, _program: Program) -> None:
+        await tx.step("left.run", Script(lines=["get a"]), name="changed")
+        await tx.step("left.run", Script(lines=["put b 1"]), name="void")
+        try:
+            timeout = timedelta(seconds=3)
+            await tx.step("right.run", Script(lines=["need x"]), name="timed", timeout=timeout)
+        except StepError as error:
+            await tx.step("right.run", Script(lines=[f"put {error.code} 1"]), name="fallback")
+
+    bench = bench_with_pending("put a 1", flow_of(run))
+    bench.holds = lambda command: command.step == "timed"
+    bench.submit("other", second=[])
+    bench.loses = lambda reply: reply.step == "void"
+    bench.run(bench.core.cancel(ReplyTo("first", 0), "first", "", bench.now_ms))
+    bench.release()
+    bench.loses, bench.is_log_slow = lambda _: False, True
+    bench.wait(4_000)
+    bench.let_log_catch_up()
+    assert (bench.state("left"), bench.state("right")) == ({"b": 1}, {"MISSING": 1})
 
 
 def test_a_flow_never_sends_a_held_back_step_that_it_no_longer_asks_for() -> None:
