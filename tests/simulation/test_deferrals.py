@@ -7,6 +7,7 @@ import pytest
 
 from raytx import App, Flow, NotYet, Saga, Service, State, Step, Tx
 from raytx.orchestrator.wire.records import TransactionState
+from raytx.testing.simulation.world import ViolationError
 from simulation.club import Entry, ledger, seats
 from simulation.club_cluster import Driven, driven, in_ms
 
@@ -124,4 +125,16 @@ def test_requests_that_always_fail_do_not_hold_up_the_others() -> None:
         cluster.run_for(30_000)
         submit_all(cluster)
         cluster.run_for(15_000)
+        assert states(cluster) == {TransactionState.COMMITTED: COUNT}
+
+
+def test_a_backlog_may_be_late_only_by_as_much_as_the_clock_was_set_back() -> None:
+    with driven(APPS["flow"], open_max=OPEN_MAX, shards=1) as cluster:
+        submit_all(cluster)
+        cluster.jump(-timedelta(hours=2))
+        consumer["mode"], cluster.set_back_ms = "up", in_ms(timedelta(hours=1))
+        with pytest.raises(ViolationError, match="not at rest"):
+            cluster.check()
+        cluster.set_back_ms = in_ms(timedelta(hours=1))
+        cluster.check()
         assert states(cluster) == {TransactionState.COMMITTED: COUNT}

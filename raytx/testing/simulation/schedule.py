@@ -252,6 +252,8 @@ def _run_until_rest(cluster: SimulatedCluster) -> None:
                 # A run for a stated time always ends, however many wakes that time includes.
                 end_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS
         _resolve_refused_sends(cluster)
+        if cluster.set_back_ms:
+            _let_clock_catch_up(cluster)
         if cluster.now_ms - cluster.idle_ms >= end_ms:
             cluster.violation(
                 Guarantee.LIVE,
@@ -345,6 +347,14 @@ def _skip(cluster: SimulatedCluster) -> None:
         tick_ms + TICK_LATE_MS_MAX for tick_ms in cluster.horizon.next_ticks_ms(_log(cluster))
     ]
     cluster.skip_to(min([min(later, default=0), *limits]))
+
+
+def _let_clock_catch_up(cluster: SimulatedCluster) -> None:
+    """Skip the time by which a clock that was set back has prolonged the deferrals."""
+    held, asleep = _held(cluster), _log(cluster).sleepers
+    if any(one.deferral for one in held) and all(one.begun.transaction in asleep for one in held):
+        cluster.skip_to(cluster.wall_ms + cluster.set_back_ms)
+        cluster.set_back_ms = 0
 
 
 def _unfinished(cluster: SimulatedCluster) -> str:
@@ -594,5 +604,6 @@ def _full(cluster: SimulatedCluster) -> None:
 def _clock(cluster: SimulatedCluster) -> None:
     direction = 1 if cluster.rng.between("clock way", 0, 1) else -1
     cluster.jumped_ms += direction * cluster.options.clock_jump_ms
+    cluster.set_back_ms += (direction < 0) * cluster.options.clock_jump_ms
     cluster.coverage.clock_jumped(cluster.options.clock_jump_ms)
     cluster.note("clock", f"jumped by {cluster.jumped_ms} ms")

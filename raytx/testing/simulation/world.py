@@ -56,6 +56,8 @@ class World(ABC):
     """
 
     now_ms = jumped_ms = 0
+    # How far faults have set the wall clock back.
+    set_back_ms = 0
     # The run's id, which changes whenever the whole deployment is restarted.
     run = "run-1"
     # Whether random faults may happen.
