@@ -112,6 +112,10 @@ class Driver(ABC, Generic[Txn]):
     def reset_locking_step(self, txn: Txn, progress: StepProgress) -> None:
         """Forget a locking step of an execution that has ended."""
 
+    def awaits_stage(self, _txn: Txn) -> bool:
+        """Whether a record of the transaction's progress is on its way to the log."""
+        return False
+
     def depends_on(self, _txn: Txn, _progress: StepProgress) -> bool:
         """Whether the transaction cannot continue without an answer to this step's message."""
         return True

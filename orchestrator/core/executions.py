@@ -240,8 +240,8 @@ class Executions:
             txn.remove_step(progress.step.name)
 
     def release_idle(self, txn: Transaction) -> None:
-        """Release a parked transaction's locks."""
-        if txn.execution is not None:
+        """Release a parked transaction's locks, unless its next stage may make them holds."""
+        if txn.execution is not None and not txn.driver.awaits_stage(txn):
             self._release(txn, txn.execution)
             txn.begin_execution(txn.execution.number + 1)
 

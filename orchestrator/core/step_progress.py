@@ -177,7 +177,7 @@ class StepProgress(msgspec.Struct, eq=False):
         if refusal is None or has_locks:
             # The flow may commit on this answer, and a timeout would then release its locks.
             self.timeout_ms = NEVER_MS
-        self.vote.has_locks = has_locks
+        self.vote.has_locks, self.vote.is_out_of_turn = has_locks, False
         self.vote.refusal, self.answered_attempt, self.error_code = refusal, self.attempt, ""
 
     def note_working(self, outside_calls: int) -> None:
@@ -203,10 +203,14 @@ class StepProgress(msgspec.Struct, eq=False):
 
     def inherit_attempts(self, before: StepProgress) -> None:
         """Keep counting the attempts that the step made in an earlier execution."""
+        # A flow that takes another path may give the name to a different step.
+        if (before.step.service, before.step.operation) != (self.step.service, self.step.operation):
+            return
         self.attempt = self.answered_attempt = before.attempt
         self.polls, self.first_sent_ms = before.polls, before.first_sent_ms
         self.error_code, self.error_message = before.error_code, before.error_message
-        self.timeout_ms = min(self.timeout_ms, before.timeout_ms)
+        if self.timeout_ms < NEVER_MS:
+            self.timeout_ms = min(self.timeout_ms, before.timeout_ms)
 
     def set_timer(self, due_ms: int) -> None:
         self.due_ms = due_ms

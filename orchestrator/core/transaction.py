@@ -391,12 +391,15 @@ class Transaction(msgspec.Struct, eq=False):
         yield self.waits.keys() <= self.steps.keys(), "only its own steps wait"
         has_parked_step = any(progress.parked for progress in self.steps.values())
         yield self.may_be_parked or not has_parked_step, "may_be_parked covers every parked step"
+        has_proposed = self.deciding is not None or (
+            decided is None and self.driver.awaits_stage(self)
+        )
         for progress in self.steps.values():
             may_rest = progress.due_ms < NEVER_MS or self._may_rest(progress)
             yield may_rest, "a step without a timer has a reason to wait"
-            if self.deciding is not None and progress.phase < _FINISHING:
+            if has_proposed and progress.phase < _FINISHING:
                 is_idle = progress.due_ms == progress.timeout_ms == NEVER_MS
-                yield is_idle, "no prepare has a timer while the decision is on its way"
+                yield is_idle, "no prepare has a timer while a decision or stage is on its way"
         if self.deciding is not None:
             yield self.driver.due_ms(self) == NEVER_MS, "a proposal leaves the driver no timer"
         if decided is not None or self.plan is not None:

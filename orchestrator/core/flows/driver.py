@@ -28,7 +28,7 @@ from raytx.orchestrator.core.flows.progress import (
 )
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
 from raytx.orchestrator.core.parking import STEP_TIMEOUTS
-from raytx.orchestrator.core.states import Phase, StepEvent
+from raytx.orchestrator.core.states import Phase, RunState, StepEvent
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
@@ -177,11 +177,13 @@ class FlowDriver(Driver[Transaction]):
         """Continue once a stage without a wait is durable, unless the flow has been stopped."""
         flow = _flow_of(txn)
         flow.records.stages.append(record)
-        steps, flow.staging = flow.staging, None
+        steps, flow.staging, flow.awaits_stage = flow.staging, None, False
         if steps is None:
             txn.note_held(flow.records.held_part)
             for step in record.steps:
                 txn.add_step(logged_step(step, record.number))
+            if txn.run_state is RunState.PARKED:
+                self._executions.release_idle(txn)
             return
         if record.part is not None:
             self._executions.hold(txn, record.part)
@@ -270,6 +272,9 @@ class FlowDriver(Driver[Transaction]):
         # The next execution may ask for different steps.
         txn.remove_step(progress.step.name)
 
+    def awaits_stage(self, txn: Transaction) -> bool:
+        return _flow_of(txn).awaits_stage
+
     def depends_on(self, txn: Transaction, progress: StepProgress) -> bool:
         """A flow waits for the rollback of an abandoned step only if an unsent step does.
 
@@ -277,7 +282,7 @@ class FlowDriver(Driver[Transaction]):
         because a retry would propose that stage a second time.
         """
         flow = _flow_of(txn)
-        if flow.staging is not None:
+        if flow.awaits_stage:
             return False
         awaited = map(txn.steps.get, flow.answers)
         return progress.phase < Phase.FINISHING or any(
@@ -289,7 +294,8 @@ class FlowDriver(Driver[Transaction]):
         end, execution = _flow_of(txn).end_of_abort(), txn.execution
         if execution is None or execution.is_concluding:
             return end
-        if not (execution.has_changed or rests_on_others(execution)):
+        # While an execution is suspended, the function has the answers of the previous one.
+        if not (execution.stalled or execution.has_changed or rests_on_others(execution)):
             return end
         locking = {step.name for step in end.locking}
         return replace(end, answers=[one for one in end.answers if one.step not in locking])
@@ -465,6 +471,7 @@ class FlowDriver(Driver[Transaction]):
 
     def _log_stage(self, txn: Transaction, record: Staged) -> None:
         flow = _flow_of(txn)
+        flow.awaits_stage = True
         if record.part is not None:
             execution = execution_of(txn)
             self._executions.chains.freeze(execution)

@@ -62,7 +62,8 @@ class FlowProgress:
         records: the flow's durable records.
         loaded_events: how many events were loaded with the records, and are thus in log order.
         run: the function, while it runs or waits for answers.
-        staging: the steps to send once the stage that is on its way to the log is durable.
+        awaits_stage: whether a stage is on its way to the log, even if the flow has stopped since.
+        staging: the steps to send once that stage is durable.
         answers: the answers to the awaited steps, in order; an entry is None until it is known.
         has_failure: whether an awaited step has failed.
         has_new_refusal: whether an awaited step was refused and the function has not seen that yet.
@@ -81,7 +82,7 @@ class FlowProgress:
         self.staging: list[FlowStep] | None = None
         self.answers: dict[str, StepAnswer | None] = {}
         self.unanswered = self.due_ms = 0
-        self.has_failure = self.has_new_refusal = False
+        self.awaits_stage = self.has_failure = self.has_new_refusal = False
         self.unreleased: dict[str, bool] = {}
         if records.stages:
             self.unreleased = {name: True for name, done in records.abandoned().items() if not done}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from msgspec.structs import replace
 from pydantic import BaseModel
 
 from conformance.engines import MemoryEngine
@@ -20,7 +21,14 @@ from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
-from raytx.orchestrator.wire.messages import Command, OutcomeStatus, Reply, SubmitRequest
+from raytx.orchestrator.wire.messages import (
+    ActKind,
+    ActRequest,
+    Command,
+    OutcomeStatus,
+    Reply,
+    SubmitRequest,
+)
 from raytx.orchestrator.wire.records import (
     AppendRequest,
     Decided,
@@ -111,11 +119,7 @@ class ChainBench:
     def __init__(self, *sagas: Saga) -> None:
         self.services = {one.name: one for one in (Left(), Right(), Provider())}
         flow = Flow(name="flow", input=Program, run=interpret, services=[*self.services.values()])
-        self.core = Coordinator(
-            {(one.name, one.version): one for one in (flow, *sagas)},
-            open_max=4_096,
-            serializable={"left", "right"},
-        )
+        self._sagas = {(one.name, one.version): one for one in (flow, *sagas)}
         self.log = LogStore(MemoryLogTables(Journal("log"), "run"), "run", 10**9)
         self.now_ms, self._sequence = NOW_MS, 0
         self._engines = {name: MemoryEngine() for name in self.services}
@@ -124,9 +128,7 @@ class ChainBench:
         self.is_log_slow = False
         for name in self.services:
             self.restart(name)
-        partitions = list(range(PARTITIONS))
-        taken = self.log.take(TakeRequest(1, 0, "first", partitions, 1, "run"), self.now_ms)
-        self.core.take_partitions(dict(zip(partitions, taken.epochs, strict=True)), [], NOW_MS)
+        self._start_shard()
         self.holds: Callable[[Command], bool] = lambda _: False
         self.loses: Callable[[Reply], bool] = lambda _: False
         self.stale: set[str] = set()
@@ -149,6 +151,15 @@ class ChainBench:
             redo = self.log.redo(RedoRequest(name, store.tables.epoch))
             retention = Retention(redo.watermark_ms, frozenset(redo.exempt))
             self.runners[name].run(self.runners[name].commits_of(redo), retention, self.now_ms)
+
+    def fail_over(self) -> None:
+        """Start the shard afresh, as if the log may have lost the open transactions' decisions."""
+        self._held = []
+        self.run(self._start_shard(external={("provider", "run")}))
+
+    def retry(self, key: str) -> None:
+        request = ActRequest(0, ActKind.RETRY, self.ids[key], "operator", "", self.now_ms)
+        self.run(self.core.act(ReplyTo("operator", 0), request, self.now_ms))
 
     def submit(self, saga: str = "flow", **programs: list[str]) -> None:
         """Submit programs by key, in one batch."""
@@ -211,6 +222,14 @@ class ChainBench:
             for service, commands in effects.commands.items():
                 following.include(self._serve(service, commands))
             effects = following
+
+    def _start_shard(self, **more) -> Effects:
+        self.core = Coordinator(self._sagas, open_max=4_096, serializable={"left", "right"}, **more)
+        taken = self.log.take(
+            TakeRequest(1, 0, "first", [*range(PARTITIONS)], 1, "run"), self.now_ms
+        )
+        doubted = [replace(one, predates_loss=True) for one in taken.open]
+        return self.core.take_partitions(dict(enumerate(taken.epochs)), doubted, self.now_ms)
 
     def _serve(self, service: str, commands: list[Command]) -> Effects:
         self.sent += [(service, one) for one in commands]

@@ -7,10 +7,12 @@ from datetime import timedelta
 import pytest
 
 from raytx import App, Flow, StepError, Tx
+from raytx.actors.runtime.ledger import answer
 from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.deploy.check.app_definitions import definitions_of, version_key
 from raytx.orchestrator.deploy.check.replay_check import NextRequests, Replay
+from raytx.orchestrator.wire.messages import Status
 from raytx.orchestrator.wire.records import StoredTransaction
 from unit.actors.scripted_services import Script
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Right, saga_of
@@ -25,6 +27,16 @@ def bench_with_pending(lines: str, *sagas) -> ChainBench:
     bench = ChainBench(*sagas)
     bench.holds = lambda command: command.step == "s1" and b"slow" in command.request
     bench.submit(first=[f"left: {lines}", "right: get slow"])
+    return bench
+
+
+def with_failing_step(run) -> ChainBench:
+    """Run the flow "second" behind a pending write, until its step "run" has failed once."""
+    bench = bench_with_pending("put a 1", flow_of(run))
+    bench.holds = lambda command: command.step in ("run", "s1")
+    bench.submit("other", second=[])
+    error = answer(bench.sent[-1][1], Status.ERROR, "E_UNAVAILABLE", retry_after_ms=1_000)
+    bench.run(bench.core.receive([error], bench.now_ms))
     return bench
 
 
@@ -117,3 +129,49 @@ def test_the_deploy_check_accepts_a_saga_that_was_stopped_before_its_replay() ->
     replay = Replay(app, saga, StoredTransaction(txn.begun, txn.state), rows, definition)
     assert [row.step for _, row in rows] == ["s0", "s1"]
     replay.check(NextRequests(txn.id, {}))
+
+
+def test_a_step_that_was_out_of_turn_is_not_sent_again_after_its_vote() -> None:
+    async def run(tx: Tx, _program: Program) -> None:
+        await tx.gather(*(tx.step("left.run", Script(lines=[f"put {n} 1"]), name=n) for n in "ab"))
+
+    bench, replies = ChainBench(flow_of(run)), {}
+    bench.holds = lambda command: command.step == "a"
+    bench.loses = lambda reply: replies.setdefault((reply.step, reply.status), reply)
+    bench.submit("other", second=[])
+    bench.release()
+    bench.wait(1_000)
+    bench.loses, bench.is_log_slow, bench.sent = lambda _: False, True, []
+    for late in (("b", Status.WORKING), ("b", Status.YES), ("a", Status.YES)):
+        bench.run(bench.core.receive([replies[late]], bench.now_ms))
+    assert bench.sent == []
+    bench.let_log_catch_up()
+    assert bench.state("left") == {"a": 1, "b": 1}
+
+
+@pytest.mark.parametrize(("service", "timeout"), [("left", timedelta(seconds=20)), ("right", None)])
+def test_another_step_of_the_same_name_does_not_inherit_a_timeout(service, timeout) -> None:
+    async def run(tx: Tx, _program: Program) -> None:
+        if (await tx.step("left.run", Script(lines=["get a"]), name="read")).values == [1]:
+            await tx.step("right.run", Script(lines=["put x 1"]), timeout=timedelta(seconds=0.3))
+        else:
+            await tx.step(f"{service}.run", Script(lines=["put y 1"]), timeout=timeout)
+
+    bench = with_failing_step(run)
+    bench.run(bench.core.cancel(ReplyTo("first", 0), "first", "", bench.now_ms))
+    bench.wait(3_000)
+    bench.release()
+    assert (bench.outcomes["second"].code, bench.state(service)) == ("", {"y": 1})
+
+
+def test_the_abort_of_a_flow_that_has_given_way_stores_no_uncommitted_value() -> None:
+    async def run(tx: Tx, _program: Program) -> None:
+        await tx.step("left.run", Script(lines=["get a", "put c 1"]), name="read")
+        await tx.step("right.run", Script(lines=["put x 1"]), timeout=timedelta(seconds=0.3))
+
+    bench = with_failing_step(run)
+    bench.submit(third=["left: get c"])
+    bench.wait(400)
+    (stored,) = bench.log.tables.stored([bench.ids["second"]])
+    assert stored.decided.code == "E_TIMEOUT"
+    assert not any(one.result for one in stored.decided.flow.answers)

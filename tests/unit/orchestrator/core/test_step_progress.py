@@ -23,6 +23,7 @@ def counts(progress: StepProgress) -> tuple[int, ...]:
 def test_a_new_execution_inherits_the_attempts_the_error_and_the_earlier_timeout() -> None:
     before, progress = sent_three_times(), StepProgress(step("a"))
     before.set_timeout(9_000)
+    progress.set_timeout(12_000)
     progress.inherit_attempts(before)
     assert (counts(before), counts(progress)) == ((3, 2, 2, 1_000), (3, 3, 2, 1_000))
     assert (progress.error_code, progress.error_message) == ("E_BUSY", "busy")
