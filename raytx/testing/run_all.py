@@ -48,7 +48,13 @@ from raytx.testing.simulation.search import (
     run_cases,
     run_searches,
 )
-from raytx.testing.simulation.simulator import Explored, OpeningError, Simulator, tell
+from raytx.testing.simulation.simulator import (
+    Explored,
+    OpeningError,
+    Simulator,
+    kind_of_violation,
+    tell,
+)
 from raytx.testing.simulation.workload import Workload, flows_of
 from raytx.testing.simulation.world import ViolationError
 
@@ -57,6 +63,10 @@ FAILURES_MAX = 5
 # Each batch of schedules on PostgreSQL creates a schema, so these batches are larger.
 POSTGRES_BATCH = 50
 _UNSIMULATED = "a flow with a DatabaseService gets the contract check, but no sweep or simulator"
+_UNREPEATABLE = (
+    "this violation did not recur when its schedule ran again, so the replay may pass: check "
+    "whether the app's code depends on a global variable, the clock, randomness or a set's order"
+)
 # This callback receives a saga's name and a line that describes the progress of its test.
 Progress = Callable[[str, str], None]
 
@@ -94,6 +104,8 @@ class Results:
     # The saga and the schedule of each distinct violation, reduced to few faults. The
     # case repeats the original schedule.
     shrunk: list[tuple[str, Run, Case]] = field(default_factory=list)
+    # The violations that did not recur in a second run, and were therefore not reduced.
+    unrepeatable: set[tuple[str, Case]] = field(default_factory=set)
     elapsed_s: dict[str, float] = field(default_factory=dict)
     # The flows that got only the contract check.
     unsimulated: list[str] = field(default_factory=list)
@@ -171,7 +183,7 @@ def _app_errors_reported(plan: CheckPlan) -> Iterator[Tracebacks]:
     with tracebacks_collected() as tracebacks, flows_muted():
         try:
             yield tracebacks
-        except (Exception, OutsideCall, BaseExceptionGroup) as error:
+        except (Exception, SystemExit, OutsideCall, BaseExceptionGroup) as error:
             if isinstance(error, DefiniteError):
                 code, text = error.code, error.message
             elif failed_in_app(error):
@@ -185,6 +197,11 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     app, path, names = find_sagas(plan)
     _check_database_options(plan, app)
     forks_of(plan.variation)
+    if not names and "contract" not in plan.parts:
+        raise config_error(
+            f"{plan.target!r} has no saga or flow with an example, so there is nothing to test: "
+            "give one an `example` function that returns an input"
+        )
     for flow in flows_of(app):
         for event in flow.events if flow.name in names else ():
             # Fail early if an event has no sample bodies, because every wait for it would merely
@@ -312,10 +329,15 @@ def _run_schedules(
         for search, saga in reversed(searches.items())
         for kind, run in search.findings.items()
     }
-    for saga, run in found.values():
+    for kind, (saga, run) in found.items():
         progress(saga, f"{saga}: shrinking the schedule of seed {run.seed}")
+        case = Case.of(run)
         with _simulator(plan, path, saga) as simulator:
-            results.shrunk.append((saga, simulator.shrink(run), Case.of(run)))
+            again = simulator.vary(*case)
+            recurs = again.violation is not None and kind_of_violation(again, services) == kind
+            results.shrunk.append((saga, simulator.shrink(run) if recurs else run, case))
+        if not recurs:
+            results.unrepeatable.add((saga, case))
 
 
 def _run_batch(plan: CheckPlan, path: str, saga: str, cases: list[Case]) -> Batch:
@@ -464,9 +486,10 @@ def _violations(plan: CheckPlan, done: Results) -> list[str]:
     for name, run, case in done.shrunk:
         disk = " --disk" if plan.on_disk else ""
         options = f"--only simulator {case.flags} --seeds 1{disk}"
+        warning = f"{_UNREPEATABLE}\n" if (name, case) in done.unrepeatable else ""
         violations.append(
             f"{name}, seed {run.seed}: {run.options}\n"
-            f"with the faults {run.fired}\n{_failure(run)}\n{_replay(plan, options)}"
+            f"with the faults {run.fired}\n{_failure(run)}\n{warning}{_replay(plan, options)}"
         )
     return violations
 

@@ -4,9 +4,13 @@ import json
 import os
 import shlex
 import signal
+import sys
+import time
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from multiprocessing import parent_process
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
@@ -115,6 +119,69 @@ def test_a_signal_inside_a_flow_stops_the_test_without_a_report(number) -> None:
     with patch.object(FlowRun, "_call", interrupted):
         result = CliRunner().invoke(cli, command.split())
     assert (result.exit_code, result.stdout) == (130, "")
+
+
+def swallows_a_signal(seed: int, variation: str) -> Run:
+    with suppress(KeyboardInterrupt):
+        signal.raise_signal(signal.SIGINT)
+    return made_up(seed, variation, ("K", "the flow raised KeyboardInterrupt"))
+
+
+def test_a_signal_inside_a_worker_is_no_finding() -> None:
+    with patch.object(search, "IN_PROCESS", 0), pytest.raises(KeyboardInterrupt):
+        searched(swallows_a_signal, 1, workers=2)
+
+
+def blocks(pipe: Path, _cases: list[Case]) -> None:
+    try:
+        pipe.write_text("started")
+        for _ in range(1_000):
+            time.sleep(0.01)
+    except KeyboardInterrupt:
+        pipe.with_name("unwound").touch()
+        raise
+
+
+def test_an_interrupted_search_unwinds_a_blocked_worker(tmp_path) -> None:
+    def turns():
+        yield Search(partial(blocks, pipe), Case(0)), 1
+        pipe.read_text()
+        raise KeyboardInterrupt
+
+    os.mkfifo(pipe := tmp_path / "pipe")
+    with patch.object(search, "IN_PROCESS", 0), pytest.raises(KeyboardInterrupt):
+        list(run_searches(turns(), workers=2))
+    assert (tmp_path / "unwound").exists()
+
+
+def test_every_search_gets_a_turn_however_short_the_time() -> None:
+    searches = [Search(partial(run_cases, made_up), Case(0)) for _ in range(3)]
+    assert list(run_searches(search.by_time(searches, minutes=0))) == searches
+
+
+@pytest.mark.parametrize(
+    ("example", "message"),
+    [(None, "no saga or flow with an example"), (lambda _: sys.exit(0), "SystemExit: 0")],
+)
+def test_an_app_that_was_not_tested_does_not_pass(example, message) -> None:
+    untested = replace(app, sagas=[replace(one, example=example) for one in app.sagas])
+    with patch("simulation.trips.untested", untested, create=True):
+        result = CliRunner().invoke(cli, ["test", "simulation.trips:untested", "--only=simulator"])
+    assert result.exit_code == 2
+    assert message in result.stderr
+
+
+def test_a_violation_that_does_not_repeat_is_marked_and_not_shrunk() -> None:
+    command = "test simulation.trips:book_trip --only simulator --seeds 1 --json"
+    runs = [made_up(0, "", (Guarantee.KEPT, "only once")), made_up(0, "")]
+    with (
+        patch.object(Simulator, "vary", side_effect=runs),
+        patch.object(Simulator, "shrink") as shrink,
+    ):
+        result = CliRunner().invoke(cli, command.split())
+    shrink.assert_not_called()
+    assert result.exit_code == 1
+    assert "did not recur" in json.loads(result.stdout)["violations"][0]
 
 
 def test_a_short_search_starts_no_processes() -> None:

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import os
 import random
+import signal
+import sys
 import time
+import warnings
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
@@ -17,7 +20,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from multiprocessing import get_context, parent_process
-from threading import Thread
+from multiprocessing.connection import Connection
+from threading import Thread, get_ident
 from typing import NamedTuple
 
 from raytx.orchestrator.app_code.user_code import Tracebacks
@@ -201,7 +205,7 @@ def run_searches(turns: Iterable[tuple[Search, int]], workers: int = 1) -> Itera
             while not search.is_ready:
                 yield finish()
             job, started = partial(search.run, search.next_cases(count)), started + count
-            running.append((search, pool.submit(job).result if pool else job))
+            running.append((search, pool.submit(_Worker.run, job).result if pool else job))
             if pool is None or len(running) > 2 * workers:
                 yield finish()
         while running:
@@ -210,7 +214,10 @@ def run_searches(turns: Iterable[tuple[Search, int]], workers: int = 1) -> Itera
 
 @contextmanager
 def _worker_pool(workers: int) -> Iterator[ProcessPoolExecutor]:
-    pool = ProcessPoolExecutor(workers, get_context("spawn"), _start_worker)
+    context = get_context("spawn")
+    # Closing the writer interrupts the workers, which may be blocked in the app's code.
+    reader, writer = context.Pipe(duplex=False)
+    pool = ProcessPoolExecutor(workers, context, _start_worker, (reader,))
     try:
         yield pool
     except BrokenExecutor:
@@ -220,17 +227,48 @@ def _worker_pool(workers: int) -> Iterator[ProcessPoolExecutor]:
             "the app's code crashed it: run the same schedules with --workers 1 to see the cause",
         ) from None
     finally:
-        pool.shutdown(cancel_futures=True)
+        writer.close()
+        with reader:
+            pool.shutdown(cancel_futures=True)
 
 
-def _start_worker() -> None:
+class _Worker:
+    """The state of a worker process. An interrupted batch unwinds, to drop its scratch schema."""
+
+    is_busy = is_interrupted = False
+
+    @classmethod
+    def run(cls, job: Callable[[], Batch]) -> Batch:
+        try:
+            cls.is_busy = True
+            batch = Batch() if cls.is_interrupted else job()
+        finally:
+            cls.is_busy = False
+        # An interruption inside the app's code may have become a finding.
+        if cls.is_interrupted:
+            raise KeyboardInterrupt
+        return batch
+
+    @classmethod
+    def interrupt(cls, _number: int, _frame: object) -> None:
+        cls.is_interrupted = True
+        # Ctrl-C arrives twice: from the terminal and from the parent.
+        if cls.is_busy and not isinstance(sys.exception(), KeyboardInterrupt):
+            warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
+            raise KeyboardInterrupt
+
+
+def _start_worker(reader: Connection) -> None:
     # The workers print to stderr, because stdout is reserved for the report.
     os.dup2(2, 1)
-    Thread(target=_exit_with_parent, daemon=True).start()
+    signal.signal(signal.SIGINT, _Worker.interrupt)
+    Thread(target=_stop_with_parent, args=(reader, get_ident()), daemon=True).start()
 
 
-def _exit_with_parent() -> None:
-    """A pool's workers would wait for ever for a parent that was killed."""
+def _stop_with_parent(reader: Connection, main_thread: int) -> None:
+    reader.poll(None)
+    signal.pthread_kill(main_thread, signal.SIGINT)
+    # A pool's workers would wait for ever for a parent that was killed.
     parent = parent_process()
     assert parent is not None
     parent.join()
@@ -249,8 +287,9 @@ def by_count(
 def by_time(
     searches: Sequence[Search], minutes: float, batch: int = BATCH, failures_max: float = inf
 ) -> Iterator[tuple[Search, int]]:
-    """Give the searches equal shares of CPU time until the time is up."""
+    """Give the searches equal shares of CPU time until the time is up, and at least one turn."""
     until_s = time.monotonic() + minutes * 60
     while searches and time.monotonic() < until_s:
         yield min(searches, key=lambda one: (one.explored.cpu_s, one.started)), batch
         searches = [one for one in searches if one.failures < failures_max]
+    yield from ((one, batch) for one in searches if not one.started)
