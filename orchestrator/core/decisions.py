@@ -40,20 +40,12 @@ class Decisions:
     def decide(self, txn: Transaction, decided: Decided) -> None:
         """Propose a decision. From now on no prepare is sent, and no execution restarts."""
         txn.propose(decided)
-        if txn.decision_may_be_lost and decided.decision is _ABORT:
-            detail = f"; the retry did not commit ({decided.code}: {decided.message})"
-            self._parking.park_lost_decision(txn, detail)
-            return
-        if decided.decision is _ABORT and self._receipts.is_needed(
-            txn.begun, is_in_doubt=decided.is_resolved
+        if decided.decision is _ABORT and (
+            txn.decision_may_be_lost
+            or self._receipts.is_needed(txn.begun, is_in_doubt=decided.is_resolved)
         ):
-            # The check lasts as long as a database is down, so nothing may stay locked meanwhile.
-            self._executions.release_abandoned(txn)
-            self._receipts.check(
-                txn.begun, partial(self._on_checked, txn, decided), is_patient=True
-            )
-            return
-        if txn.decision_may_be_lost and txn.databases.difference(decided.sealed):
+            self._question_abort(txn, decided)
+        elif txn.decision_may_be_lost and txn.databases.difference(decided.sealed):
             self._receipts.check(txn.begun, partial(self._on_commit_checked, txn, decided))
         else:
             self._append(txn, decided)
@@ -145,6 +137,19 @@ class Decisions:
             return
         self._call.append(chains.guarded(execution, decided))
         chains.pass_tickets(execution, decided)
+
+    def _question_abort(self, txn: Transaction, abort: Decided) -> None:
+        """Keep an abort from the log, because the order may have committed in a lost run."""
+        if txn.driver.awaits_stage(txn):
+            # The other branches release locks, which the stage may be about to turn into holds.
+            txn.postpone_abort()
+        elif txn.decision_may_be_lost:
+            detail = f"; the retry did not commit ({abort.code}: {abort.message})"
+            self._parking.park_lost_decision(txn, detail)
+        else:
+            # The check lasts as long as a database is down, so nothing may stay locked meanwhile.
+            self._executions.release_abandoned(txn)
+            self._receipts.check(txn.begun, partial(self._on_checked, txn, abort), is_patient=True)
 
     def _on_commit_checked(self, txn: Transaction, commit: Decided, check: ReceiptCheck) -> None:
         """Store a retry's commit, unless it has bypassed a database that committed the lost run."""

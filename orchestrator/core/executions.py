@@ -240,17 +240,15 @@ class Executions:
             txn.remove_step(progress.step.name)
 
     def release_idle(self, txn: Transaction) -> None:
-        """Release a parked transaction's locks, unless its next stage may make them holds."""
-        if txn.execution is not None and not txn.driver.awaits_stage(txn):
+        """Release a parked transaction's locks."""
+        if txn.execution is not None:
             self._release(txn, txn.execution)
             txn.begin_execution(txn.execution.number + 1)
 
     def release_abandoned(self, txn: Transaction) -> None:
         """Release the locks and votes of a transaction whose executions so far will not commit."""
         ended = execution_of(txn)
-        # The log may be storing a frozen execution as a part, whose changes must then be held.
-        if not ended.is_frozen:
-            self._release(txn, ended)
+        self._release(txn, ended)
         for service in sorted(txn.databases):
             self._call.effects.commands[service].append(
                 release_command(txn.id, seal_name(service), txn.epoch, ended.number, txn.held)

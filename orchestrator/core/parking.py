@@ -91,6 +91,7 @@ class Parking:
         """Stop an undecided transaction; `progress` is the step that is to blame, if one is."""
         ends = ENDS.get(code, _BUG)
         assert End.RETRY in ends, code
+        assert not txn.driver.awaits_stage(txn), "the stage may turn the locks into holds"
         txn.park()
         self._executions.release_idle(txn)
         self._attempts.review_waits(txn)

@@ -82,10 +82,6 @@ class ReceiptChecks:
         is_in_doubt = is_in_doubt or begun.began_ms <= self.loss_ms
         return (is_in_doubt or self.may_have_lost_keys) and bool(self._databases_of(begun))
 
-    def delays_abort(self, transaction: str) -> bool:
-        checks = (check for check, _, _ in self.asked.values())
-        return any(one.is_patient and one.transaction == transaction for one in checks)
-
     def check(
         self, begun: Begun, then: Callable[[ReceiptCheck], None], *, is_patient: bool = False
     ) -> None:
@@ -97,7 +93,7 @@ class ReceiptChecks:
         self._ask_all(ReceiptCheck(*order, then, self._call.now_ms))
 
     def on_reply(self, reply: Reply) -> None:
-        check, service, _ = self.asked[reply.step]
+        check, service, question = self.asked[reply.step]
         if reply.status is not Status.YES:
             if not check.is_patient:
                 self._close(reply.step, reply.message or f"{service} is not serving")
@@ -106,7 +102,8 @@ class ReceiptChecks:
         # The key of a transaction below the watermark has expired, and may belong to a new order.
         if vote and (vote[0] == check.transaction or began_ms_of(vote[0]) >= self._watermark_ms()):
             check.committed.append(service)
-            self._ask_all(check, proven=reply.result)
+            if not question.request:
+                self._ask_all(check, proven=reply.result)
         self._close(reply.step)
 
     def tick(self) -> None:

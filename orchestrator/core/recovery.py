@@ -132,8 +132,7 @@ class Recovery:
 
     def retry_parked(self, txn: Transaction) -> None:
         """Resume an undecided transaction that is parked."""
-        # A retry that the log stored before a flow's latest stage would propose that stage again.
-        if txn.driver.awaits_stage(txn) or not self._parking.unpark(txn):
+        if not self._parking.unpark(txn):
             return
         txn.renew_deadline(self._call.now_ms)
         stored = StoredTransaction(txn.begun, TransactionState.PREPARING)

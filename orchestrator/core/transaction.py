@@ -111,6 +111,8 @@ class Transaction(msgspec.Struct, eq=False):
     decision_may_be_lost: bool = False
     decided: Decided | None = None
     deciding: Decided | None = None
+    # Whether that decision is an abort that has not been sent, because it waits for a stage.
+    is_abort_postponed: bool = False
     # Whether the log has the Ended record. The transaction may stay open to collect results or to
     # wait for a ledger.
     ended: bool = False
@@ -285,7 +287,11 @@ class Transaction(msgspec.Struct, eq=False):
         self.deciding = decided
         # A COMMIT has no prepares to stop, because every step has voted and has no timer left.
         if decided.decision is _ABORT:
+            self.is_abort_postponed = False
             self._stop_preparing()
+
+    def postpone_abort(self) -> None:
+        self.is_abort_postponed = True
 
     def withdraw_proposal(self) -> None:
         self.deciding = None

@@ -143,6 +143,10 @@ class DatabaseCore:
         if isinstance(found, Failure):
             self._reply(work, Status.NOT_SERVING, found.code, found.message)
             return
+        if isinstance(found, jobs.Finished) and found.number:
+            # The proven vote has now committed here too, so a retry must not bypass this database.
+            self._reply(work, Status.YES, result=work.command.request)
+            return
         vote = Vote(found.transaction, found.execution) if isinstance(found, Receipt) else None
         self._reply(work, Status.YES, result=msgspec.msgpack.encode(vote))
 

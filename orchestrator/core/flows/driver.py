@@ -28,7 +28,7 @@ from raytx.orchestrator.core.flows.progress import (
 )
 from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
 from raytx.orchestrator.core.parking import STEP_TIMEOUTS
-from raytx.orchestrator.core.states import Phase, RunState, StepEvent
+from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
@@ -178,17 +178,17 @@ class FlowDriver(Driver[Transaction]):
         flow = _flow_of(txn)
         flow.records.stages.append(record)
         steps, flow.staging, flow.awaits_stage = flow.staging, None, False
+        flow.unreleased |= dict.fromkeys(record.abandoned, True)
         if steps is None:
             txn.note_held(flow.records.held_part)
             for step in record.steps:
                 txn.add_step(logged_step(step, record.number))
-            if txn.run_state is RunState.PARKED:
-                self._executions.release_idle(txn)
+            if txn.is_abort_postponed and txn.deciding is not None:
+                self._decisions.decide(txn, txn.deciding)
             return
         if record.part is not None:
             self._executions.hold(txn, record.part)
         if record.abandoned:
-            flow.unreleased |= dict.fromkeys(record.abandoned, True)
             self._roll_back(txn)
         if steps:
             self._send(txn, steps)

@@ -124,10 +124,11 @@ class Sleepers:
             self._residents.keep(txn.begun, run, txn.flow.ordered_records())
         self._protocol.finishing.forget(txn)
         subscribers = [Subscriber(caller, None) for caller in txn.callers]
-        if self._protocol.receipts.delays_abort(txn.id):
+        if txn.is_abort_postponed:
+            # A sleep ends the deadline, and a cancel can be sent again.
             self._ask_to_retry(subscribers)
             subscribers = []
-        elif txn.deciding is not None and not txn.decision_may_be_lost:
+        elif txn.deciding is not None:
             self._aborting[txn.id] = txn.begun.saga
             self._wake(txn.id, record.number, subscribers)
             return

@@ -116,6 +116,8 @@ class ChainBench:
         appends: the decisions of each append that had any.
     """
 
+    serializable = ("left", "right")
+
     def __init__(self, *sagas: Saga) -> None:
         self.services = {one.name: one for one in (Left(), Right(), Provider())}
         flow = Flow(name="flow", input=Program, run=interpret, services=[*self.services.values()])
@@ -152,10 +154,10 @@ class ChainBench:
             retention = Retention(redo.watermark_ms, frozenset(redo.exempt))
             self.runners[name].run(self.runners[name].commits_of(redo), retention, self.now_ms)
 
-    def fail_over(self) -> None:
+    def fail_over(self, external: str) -> None:
         """Start the shard afresh, as if the log may have lost the open transactions' decisions."""
         self._held = []
-        self.run(self._start_shard(external={("provider", "run")}))
+        self.run(self._start_shard(external={(external, "run")}))
 
     def retry(self, key: str) -> None:
         request = ActRequest(0, ActKind.RETRY, self.ids[key], "operator", "", self.now_ms)
@@ -224,7 +226,7 @@ class ChainBench:
             effects = following
 
     def _start_shard(self, **more) -> Effects:
-        self.core = Coordinator(self._sagas, open_max=4_096, serializable={"left", "right"}, **more)
+        self.core = Coordinator(self._sagas, open_max=4_096, serializable=self.serializable, **more)
         taken = self.log.take(
             TakeRequest(1, 0, "first", [*range(PARTITIONS)], 1, "run"), self.now_ms
         )

@@ -404,36 +404,3 @@ def test_a_part_that_ends_while_a_prepare_is_repeated_leaves_no_step_counted_as_
     bench.run(copy)
     bench.run(bench.core.receive(delayed[-1:], bench.now_ms))
     assert (bench.core.open_count, bench.core.service_limits.services["left"].waiting) == (0, 0)
-
-
-@pytest.mark.parametrize("sleeps", [False, True])
-@pytest.mark.parametrize("retries_twice", [False, True])
-def test_a_flow_that_is_parked_while_its_part_is_being_logged_keeps_its_changes(
-    sleeps, retries_twice
-):
-    async def function(tx, _):
-        await step(tx, "left: put a 1")
-        await step(tx, "provider: pay", name="pay")
-        if sleeps:
-            await tx.sleep(timedelta(hours=1))
-        await step(tx, "right: put b 1")
-
-    bench = bench_of(function, deadline_ms=3_000)
-    bench.holds = lambda _: True
-    bench.submit("it", it=[])
-    bench.fail_over()
-    bench.hold("it", "pay")
-    bench.retry("it")
-    bench.is_log_slow = True
-    if retries_twice:
-        bench.wait(50)
-        bench.retry("it")
-    bench.release()
-    assert bench.unappended[-1].part
-    bench.wait(3_500)
-    assert bench.events.count("parked") == 2
-    bench.let_log_catch_up()
-    assert any(one.is_hold for one in bench.stores["left"].lock_rows())
-    if not sleeps:
-        bench.retry("it")
-        assert (bench.state("left"), bench.state("right")) == ({"a": 1}, {"b": 1})
