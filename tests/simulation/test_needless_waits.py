@@ -78,3 +78,13 @@ def test_a_take_may_wait_only_if_the_running_take_of_four_in_ten_matters(held, w
     for amount in waiters:
         _take(check, str(amount), amount, Status.WORKING)
     assert dict(check.needless(_ten, {"tea": {"first": 4 * held}})).get(str(waiters[-1])) is why
+
+
+@pytest.mark.parametrize(("held", "why"), [(2, NeedlessWait.NO_CONFLICT), (3, None)])
+def test_a_hold_ends_only_the_locks_of_its_own_execution(held, why):
+    check = WaitCheck({}, {}, ())
+    _take(check, "first", 4, Status.YES)
+    _take(check, "second", 7, Status.WORKING)
+    late = Command("first", "take", Kind.ROLLBACK, 0, 1, "", execution=1, held=held)
+    check.replied(Work(late, ""), Reply("first", "take", Kind.ROLLBACK, 0, Status.ACK))
+    assert dict(check.needless(_ten, {})).get("second") is why

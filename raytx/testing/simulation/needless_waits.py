@@ -98,7 +98,9 @@ class WaitCheck:
     def replied(self, work: Work, reply: Reply) -> None:
         command, txn = work.command, work.command.transaction
         self._waiting.pop(txn, None)
-        if command.held and reply.status is not Status.FENCED:
+        # The locks of an earlier execution stay until a rollback names that execution.
+        running = self._running.get(txn)
+        if running and running.execution == command.held and reply.status is not Status.FENCED:
             self._release(txn, command.held)
         if command.kind is Kind.PREPARE and reply.ticket:
             self._prepared(work, reply)
