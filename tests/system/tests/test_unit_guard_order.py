@@ -38,7 +38,12 @@ def run_guarded(folder: Path, files: dict[str, str], *options: str) -> str:
     return subprocess.run(
         [sys.executable, "-m", "pytest", "-q", *options, *(one for one in files if "test_" in one)],
         cwd=folder,
-        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": "site-packages"},
+        env=os.environ
+        | {
+            "PYTEST_ADDOPTS": "",
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+            "PYTHONPATH": "site-packages",
+        },
         capture_output=True,
         text=True,
         check=False,
