@@ -210,7 +210,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         for txn, step in self._applied_before:
             if self._has_row(txn, step):
                 continue
-            # A deferred transaction can lose its rows to a purge, and then become exempt again.
+            # A transaction can lose rows to a purge while it sleeps, and then become exempt again.
             is_recent = began_ms_of(txn) >= retention.watermark_ms
             if is_recent or stores.lacks_synced_row(self.role, txn, step):
                 text = f"serves without the commit of {txn} {step}, which was applied"
