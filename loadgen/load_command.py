@@ -6,18 +6,17 @@ import json
 import os
 import re
 import sys
-from contextlib import redirect_stdout
 from dataclasses import dataclass
 from decimal import Decimal, InvalidOperation
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TextIO
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from rich.console import Console
 from typer import Option
 
 from raytx.cli.options import DATA_DEFAULT, Data, Json
-from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors
+from raytx.cli.output import EXIT_BAD, EXIT_WRONG_USE, report_errors, reserve_stdout
 from raytx.loadgen.chaos.options import Serializable
 from raytx.loadgen.clients.arrival_file import COUNT, TIME
 from raytx.loadgen.clients.arrivals import Arrivals, Schedule, read_arrivals
@@ -207,7 +206,7 @@ class LoadCommand:
         from raytx.loadgen.load import run_load  # noqa: PLC0415
         from raytx.loadgen.load_plan import DryRun, prepare  # noqa: PLC0415
 
-        with report_errors(as_json=self.as_json), quiet_stdout():
+        with report_errors(as_json=self.as_json), reserve_stdout():
             self._check_outputs()
             plan, console = self._plan(), Console(emoji=False, stderr=True)
             result = DryRun(prepare(plan)) if self.dry_run else run_load(plan, console)
@@ -342,11 +341,6 @@ def show(content: Any, *, as_json: bool) -> None:
         typer.echo(json.dumps(content.to_json()))
     else:
         Console(emoji=False, file=sys.stdout).print(content.render())
-
-
-def quiet_stdout() -> redirect_stdout[TextIO]:
-    """Redirect Ray's messages to stderr, because stdout is reserved for the result."""
-    return redirect_stdout(sys.stderr)
 
 
 def parse_faults(texts: list[str]) -> dict[str, dict[str, Any]]:

@@ -1,7 +1,6 @@
 """The `raytx` command: the orchestrator's commands for the shop, plus load, chaos and demo."""
 
 import gc
-import sys
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -11,9 +10,9 @@ from typer.core import TyperGroup
 
 from raytx.cli.commands import build_cli
 from raytx.cli.options import Json
-from raytx.cli.output import report_errors
+from raytx.cli.output import report_errors, reserve_stdout, result_stream
 from raytx.loadgen.chaos.options import ChaosOptions, KeptData
-from raytx.loadgen.load_command import InProcess, load_cli, quiet_stdout, show
+from raytx.loadgen.load_command import InProcess, load_cli, show
 from raytx.loadgen.workloads.apps import SHOP_APP, example_app
 from raytx.loadgen.workloads.retail import parse_lines
 
@@ -55,7 +54,7 @@ class ChaosCommand(ChaosOptions):
     as_json: Json = False
 
     def __post_init__(self) -> None:
-        with report_errors(as_json=self.as_json), quiet_stdout():
+        with report_errors(as_json=self.as_json), reserve_stdout():
             parse_lines(self.lines)
             # Ray takes a second to import, so import it only here to keep --help fast.
             from raytx.loadgen.chaos.campaign import run_campaign  # noqa: PLC0415
@@ -80,13 +79,12 @@ def demo(
 
     Example: raytx demo --seed 7
     """
-    out = Console(emoji=False, file=sys.stdout)
-    with report_errors(as_json=False), quiet_stdout():
+    with report_errors(as_json=False), reserve_stdout():
         from raytx.loadgen.demo import run_demo  # noqa: PLC0415 - as above
 
         summary = run_demo(
             example_app("retail", serializable=True, flow=True),
-            out,
+            Console(emoji=False, file=result_stream()),
             data=data,
             seed=seed,
             in_process=in_process,

@@ -4,13 +4,15 @@ Exit codes: 0 success, 1 failure (a transaction aborted, or the audit found a vi
 error, 3 deployment unreachable.
 """
 
+import ctypes
 import json
+import os
 import re
 import shlex
 import sys
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
@@ -44,6 +46,7 @@ ID_CHARS = 14
 
 _RUN_FIELDS = ("state", "namespace", "run", "address", "dashboard", "own_head", "keeper")
 _APP_FIELDS = ("app", "shards", "services", "warnings")
+_STDOUT, _STDERR = 1, 2
 _INDENT = 4
 _GAP = "  "
 STATE_STYLES = {
@@ -70,12 +73,34 @@ class _Reserved:
 @contextmanager
 def reserve_stdout() -> Iterator[None]:
     """Send everything but the result to stderr, so that a `print` in the app cannot break JSON."""
-    before, _Reserved.stdout = _Reserved.stdout, result_stream()
-    try:
-        with redirect_stdout(sys.stderr):
+    before = _Reserved.stdout
+    with _detached(result_stream()) as reserved, redirect_stdout(sys.stderr):
+        _Reserved.stdout = reserved
+        try:
             yield
-    finally:
-        _Reserved.stdout = before
+        finally:
+            _Reserved.stdout = before
+
+
+@contextmanager
+def _detached(stream: TextIO) -> Iterator[TextIO]:
+    """Move a stream off descriptor 1, to which child processes and C libraries write."""
+    descriptor = None
+    with suppress(AttributeError, OSError):
+        descriptor = stream.fileno()
+    if descriptor != _STDOUT:
+        yield stream
+        return
+    stream.flush()
+    with os.fdopen(os.dup(_STDOUT), "w", 1, stream.encoding, stream.errors) as moved:
+        os.dup2(_STDERR, _STDOUT)
+        try:
+            yield moved
+        finally:
+            # Text that is still in a buffer must go to stderr too.
+            stream.flush()
+            ctypes.CDLL(None).fflush(None)
+            os.dup2(moved.fileno(), _STDOUT)
 
 
 def result_stream() -> TextIO:

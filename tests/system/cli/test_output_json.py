@@ -1,6 +1,7 @@
-"""With `--json`, standard output has only the result, even if the app calls `print`."""
+"""With `--json`, standard output has only the result, whatever the app prints."""
 
 import json
+import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -47,7 +48,7 @@ def talkative_app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[N
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     yield
-    del sys.modules["talkative"]
+    sys.modules.pop("talkative", None)
 
 
 def json_of(*command: str, stdin: str = "") -> dict:
@@ -65,3 +66,19 @@ def test_outcomes_and_answers_can_be_parsed() -> None:
     with connect("raytx-data", app="talkative:app", in_process=True):
         assert json_of("submit", "-", stdin=word)["committed"] == 1
         assert "a" in json_of("query", "echo", "repeat", word).values()
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("test", "talkative:say", "--only", "contract"),
+        ("load", "--workload", "talkative:say", "--orders", "1", "--dry-run"),
+    ],
+)
+def test_child_processes_and_c_libraries_cannot_break_the_result(tmp_path, command) -> None:
+    noise = "import ctypes, os\nos.system('echo from a child')\nctypes.CDLL(None).puts(b'from C')"
+    (tmp_path / "talkative.py").write_text(noise + APP)
+    command = [sys.executable, "-m", "raytx.cli.main", *command, "--json"]
+    ran = subprocess.run(command, capture_output=True, text=True, check=True, timeout=300)
+    assert isinstance(json.loads(ran.stdout), dict)
+    assert {"from a child", "from C"} <= set(ran.stderr.splitlines())
