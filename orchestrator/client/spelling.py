@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import is_dataclass
 from functools import cache
 from itertools import islice
-from typing import Any, NamedTuple
+from types import UnionType
+from typing import Any, NamedTuple, Union, get_args, get_origin
 
 from pydantic import BaseModel, RootModel, ValidationError
 from pydantic.fields import FieldInfo
@@ -42,7 +43,7 @@ class Typo(NamedTuple):
 def check_names(what: str, model: type[BaseModel], data: dict[str, Any]) -> None:
     """Refuse a misspelt top-level member, even if the model ignores unknown members."""
     if model.model_config.get("extra") != "allow":
-        for name, meant in near_misses(model, data, _names(model) - data.keys()):
+        for name, meant in near_misses(model, data, [n for n in _names(model) if n not in data]):
             typo = correction([], name, meant)
             raise invalid_input(f"{what}: {typo.text}", typo.field)
 
@@ -148,13 +149,21 @@ def _dropped_by_record(
 
 @cache
 def _records(model: type[BaseModel]) -> Records:
-    found = []
-    for node in nodes(schema_of(model)) if issubclass(model, Box) else ():
+    return list(_records_by_class(model).values()) if issubclass(model, Box) else []
+
+
+def _records_by_class(model: type[BaseModel]) -> dict[type, dict[str, list[str]]]:
+    found = {}
+    for node in nodes(schema_of(model)):
         if node["type"] == "typed-dict":
-            found.append(node["fields"])
-        elif node["type"] == "dataclass-args":
-            found.append({field["name"]: field for field in node["fields"]})
-    return [{name: [*_aliases(one), name] for name, one in fields.items()} for fields in found]
+            found[node.get("cls", dict)] = node["fields"]
+        elif node["type"] == "dataclass":
+            arguments = next(one for one in nodes(node) if one["type"] == "dataclass-args")
+            found[node["cls"]] = {field["name"]: field for field in arguments["fields"]}
+    return {
+        cls: {name: [*_aliases(one), name] for name, one in fields.items()}
+        for cls, fields in found.items()
+    }
 
 
 def _aliases(field: dict[str, Any]) -> list[str]:
@@ -165,8 +174,16 @@ def _aliases(field: dict[str, Any]) -> list[str]:
 
 
 @cache
-def _names(model: type[BaseModel]) -> set[str]:
-    return {one for name, field in model.model_fields.items() for one in _spellings(name, field)}
+def _names(model: type[BaseModel]) -> Collection[str]:
+    """Return the names of the top-level members. A root model has those of its content."""
+    fields = [_spellings(name, field) for name, field in model.model_fields.items()]
+    if issubclass(model, RootModel):
+        content, records = model.model_fields["root"].annotation, _records_by_class(model)
+        kinds = get_args(content) if get_origin(content) in (Union, UnionType) else [content]
+        own = (records.get(get_origin(kind) or kind, {}) for kind in kinds)
+        fields = [spellings for record in own for spellings in record.values()]
+    # Of two names with the same letters, `_near` suggests the later one, so aliases come last.
+    return dict.fromkeys(one for spellings in fields for one in reversed(spellings))
 
 
 def _spellings(name: str, field: FieldInfo) -> list[str]:

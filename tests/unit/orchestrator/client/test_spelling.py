@@ -1,4 +1,4 @@
-"""Misspelt members are found in events of plain types, as they are in models."""
+"""Misspelt members are found in events and requests of plain types, as they are in models."""
 
 from dataclasses import dataclass
 from typing import Annotated
@@ -7,8 +7,9 @@ import pytest
 from pydantic import Field
 from typing_extensions import TypedDict
 
-from raytx import Event
-from raytx.orchestrator.client.spelling import typo_in_event
+from raytx import DefiniteError, Event
+from raytx.orchestrator.client.spelling import check_names, typo_in_event
+from raytx.orchestrator.values.boxes import model_for
 
 
 class Options(TypedDict, total=False):
@@ -34,3 +35,29 @@ class Parcel:
 def test_a_misspelt_optional_member_is_named(kind, body, member):
     typo = typo_in_event(Event("packed", kind).body_model, body)
     assert (typo and typo.field) == member
+
+
+@pytest.mark.parametrize(
+    ("kind", "member", "meant"),
+    [
+        (Parcel, "tracking-id", "trackingId"),
+        (Parcel | None, "Options", "options"),
+        (Options, "Insured", "insured"),
+    ],
+)
+def test_a_misspelt_member_of_a_request_is_refused(kind, member, meant):
+    with pytest.raises(DefiniteError, match=f'unknown member "{member}": write {meant}$'):
+        check_names("find", model_for(kind), {member: None})
+
+
+@pytest.mark.parametrize(
+    ("kind", "request_"),
+    [
+        (Parcel, {"tracking_id": "1", "carrier": "post"}),
+        (Parcel, {"Insured": True}),
+        (dict[str, int], {"Root": 1}),
+        (dict[str, Options], {"Insured": {}}),
+    ],
+)
+def test_only_the_fields_of_the_request_itself_can_be_misspelt(kind, request_):
+    assert check_names("find", model_for(kind), request_) is None
