@@ -28,12 +28,12 @@ from raytx.orchestrator.admin.waits import (
 )
 from raytx.orchestrator.deploy.app_folder import switched_link
 from raytx.orchestrator.deploy.attachment import Deployment, attach
-from raytx.orchestrator.deploy.code_copy import read_code
+from raytx.orchestrator.deploy.code_copy import DeployedCode, read_code
 from raytx.orchestrator.deploy.open_votes import database_reports
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metric_names import METRICS
 from raytx.orchestrator.telemetry.prometheus import has_samples, of_deployment, to_text
@@ -57,23 +57,9 @@ def status(
     observed = observe(place, record, actors)
     code = read_code(place.path, record.code) if record.code else None
     changed = code.changed() if code is not None else []
-    before = read_code(place.path, record.previous_code) if record.previous_code else None
-    is_rolled_back = (
-        before is not None
-        and code is not None
-        and before.folders == code.folders
-        and not before.changed()
-    )
-    advice = [
-        *advise(observed),
-        *code_advice(
-            changed if observed.deploying is None else [],
-            in_process=record.in_process,
-            is_rolled_back=is_rolled_back,
-        ),
-    ]
-    if code and observed.deploying is None and (link := switched_link(record, code)):
-        advice.append(_link_advice(link, in_process=record.in_process))
+    advice = advise(observed)
+    if code and observed.deploying is None:
+        advice = [*advice, *_release_advice(place, record, code, changed)]
     version = None if observed.unreadable else data_version(place)
     result: dict[str, Any] = {
         "version": version and version.raytx,
@@ -133,6 +119,18 @@ def _statuses(data: Path, timeout_s: float) -> list[dict[str, Any]]:
             raise
         message = "\n".join([error.message, *locked, "`raytx settle` frees the rows"])
         raise type(error)(error.code, message) from None
+
+
+def _release_advice(
+    place: Place, record: DeploymentRecord, code: DeployedCode, changed: Sequence[str]
+) -> list[Advice]:
+    """Say how the app's files differ from the deployed code."""
+    before = read_code(place.path, record.previous_code) if record.previous_code else None
+    is_rolled_back = before is not None and before.folders == code.folders and not before.changed()
+    advice = code_advice(changed, in_process=record.in_process, is_rolled_back=is_rolled_back)
+    if link := switched_link(record, code):
+        advice.append(_link_advice(link, in_process=record.in_process))
+    return advice
 
 
 def code_advice(
