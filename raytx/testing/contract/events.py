@@ -9,6 +9,7 @@ from typing import Any
 
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.values.boxes import Box
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import same_content
 from raytx.orchestrator.wire.messages import FlowWait
@@ -34,10 +35,13 @@ def bodies_of(event: Event[Any]) -> list[bytes]:
         text = f"one of the examples of {model} is not valid: {error.message}"
         raise DefiniteError(ErrorCode.SAGA_DEFINITION, text) from None
     if not bodies:
+        how = f"to the class: {HOW_TO_GIVE_EXAMPLES}"
+        if issubclass(event.body_model, Box):
+            how = f"to the event's type: Annotated[{model}, Field(examples=[...])]"
         raise DefiniteError(
             ErrorCode.SAGA_DEFINITION,
             f"event {event.name!r}: the test cannot generate a valid {model}. Add sample bodies "
-            f"to the class: {HOW_TO_GIVE_EXAMPLES}",
+            f"{how}",
         )
     first = codec_of(event.body_model).decode(bodies[0]).model_dump(by_alias=True)
     for variant in _variants(first, schema, schema.get("$defs", {})):

@@ -38,6 +38,7 @@ _REQUESTS_PER_QUERY = 2
 _FORMATS = {
     "date": "2030-01-01",
     "date-time": "2030-01-01T00:00:00Z",
+    "duration": "PT1H",
     "uuid": "00000000-0000-4000-8000-000000000000",
 }
 
@@ -205,7 +206,12 @@ def snapshot_queries(app: App, payloads: Sequence[bytes]) -> list[SnapshotQuery]
 def sample_bodies(event: Event[Any]) -> list[bytes]:
     """Return up to two encoded bodies, from the model's `examples` or generated from its types."""
     schema = event.body_model.model_json_schema()
-    samples = schema.get("examples") or [_made_up(schema, schema, first) for first in (True, False)]
+    # If the whole body is optional, None must not be the only sample.
+    present = next((one for one in schema.get("anyOf", ()) if one != {"type": "null"}), schema)
+    samples = schema.get("examples") or [
+        _made_up(present, schema, first=True),
+        _made_up(schema, schema, first=False),
+    ]
     bodies = []
     for sample in samples[:2]:
         with suppress(DefiniteError):
@@ -222,6 +228,8 @@ def _made_up(schema: dict[str, Any], root: dict[str, Any], first: bool) -> Any: 
     if choices := schema.get("anyOf") or schema.get("oneOf"):
         nullable = {"type": "null"} in choices
         return None if nullable else _made_up(choices[0], root, first)
+    if "prefixItems" in schema:
+        return [_made_up(one, root, first) for one in schema["prefixItems"]]
     if schema.get("type") == "object":
         fields = schema.get("properties", {})
         return {name: _made_up(fields[name], root, first) for name in schema.get("required", ())}
