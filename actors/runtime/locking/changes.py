@@ -38,12 +38,22 @@ def steps_of(rows: Iterable[LockRow]) -> list[LockRow]:
     return list(steps.values())
 
 
-def changes_without(steps: Iterable[LockRow], undone: Collection[str]) -> NetChanges:
-    """Return the net changes of the app's steps that stay."""
+def changes_without(
+    steps: Iterable[LockRow], undone: Collection[str], before: Amounts
+) -> NetChanges:
+    """Return the net changes of the app's steps that stay, given the entry's `Stake.lowest`."""
     own = [one for one in steps if one.row.operation not in BUILT_IN]
+    kept = [one for one in own if one.row.step not in undone]
     # Up to the first undone step, nothing changes, so nothing more needs to be reserved.
     first = next((n for n, one in enumerate(own) if one.row.step in undone), len(own))
-    return net_of((one for one in own if one.row.step not in undone), first)
+    writes, deltas, since = net_of(kept, first)
+    # No later undo or hold can go below the lowest point of the steps that stay.
+    ever = net_of(kept).lowest
+    lowest = {
+        key: max(min(before.get(key, 0), since.get(key, 0)), min(ever.get(key, 0), 0))
+        for key in before | since
+    }
+    return NetChanges(writes, deltas, lowest)
 
 
 def bounds_without(steps: Iterable[LockRow], undone: Collection[str]) -> Amounts:

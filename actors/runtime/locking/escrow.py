@@ -38,7 +38,8 @@ KeyUse = tuple[str, Use]
 class Stake(msgspec.Struct, frozen=True, gc=False):
     """What some steps may do to quantities, and what their answers rely on."""
 
-    # The lowest and highest net change after any of the steps. Both have the same keys.
+    # The lowest and highest net change after any of the steps. Both have the same keys. Undone
+    # steps do not count towards the lowest.
     lowest: Amounts
     highest: Amounts
     # The bounds on what is available before the first of the steps.
@@ -97,6 +98,8 @@ class Escrow(Generic[E]):
         self.floors: dict[str, dict[E, int]] = {}
         self.ceilings: dict[str, dict[E, int]] = {}
         self._adders: dict[str, dict[E, int]] = {}
+        # By how much each entry's hold may shrink when its part ends.
+        self._returners: dict[str, dict[E, int]] = {}
 
     def enter(self, entry: E, stake: Stake) -> None:
         changers, reserved, least = self.changers, self.reserved, stake.least
@@ -122,7 +125,7 @@ class Escrow(Generic[E]):
                 del changers[key], reserved[key]
             else:
                 reserved[key] -= changers[key].pop(entry)
-        for index in filter(None, (self.floors, self.ceilings, self._adders)):
+        for index in filter(None, (self.floors, self.ceilings, self._adders, self._returners)):
             for key in index.keys() & stake.all_keys.keys():
                 index[key].pop(entry, None)
                 if not index[key]:
@@ -134,9 +137,8 @@ class Escrow(Generic[E]):
         return self._available(key, entry) - self.reserved.get(key, 0) + own
 
     def high(self, key: str, entry: E) -> int:
-        """Return what is available to an entry if only the adds of the others commit."""
-        adders = self._adders.get(key, {})
-        return self._available(key, entry) + sum(adders.values()) - adders.get(entry, 0)
+        """Return what is available to an entry if the others only add and shrink their holds."""
+        return self._with_adds(key, entry) + _of_others(self._returners.get(key, {}), entry)
 
     def is_outdated(self, entry: E, stake: Stake) -> bool:
         """Whether one of a waiter's takes would get another answer if it ran again."""
@@ -177,6 +179,8 @@ class Escrow(Generic[E]):
         held, added = self._held(entry, key), max(stake.highest.get(key, 0), 0)
         if added:
             self._adders.setdefault(key, {})[entry] = added
+        if held and (returned := held + min(stake.highest.get(key, -held), 0)) > 0:
+            self._returners.setdefault(key, {})[entry] = returned
         if key in stake.below:
             self.ceilings.setdefault(key, {})[entry] = stake.below[key] - held + added
         if (floor := stake.least.get(key, UNBOUNDED)) != UNBOUNDED:
@@ -195,8 +199,12 @@ class Escrow(Generic[E]):
     def _breaks_ceiling(self, entry: E, stake: Stake, key: str) -> bool:
         if (added := stake.highest.get(key, 0)) <= self._adders.get(key, {}).get(entry, 0):
             return False
-        most = self.high(key, entry) - self._held(entry, key) + added
+        # A refusal does not rely on holds, which may end at any time.
+        most = self._with_adds(key, entry) - self._held(entry, key) + added
         return any(most >= limit for one, limit in self.ceilings[key].items() if one is not entry)
+
+    def _with_adds(self, key: str, entry: E) -> int:
+        return self._available(key, entry) + _of_others(self._adders.get(key, {}), entry)
 
     def _available(self, key: str, entry: E) -> int:
         return self._value(key) - self._holds.taken.get(key, 0) + self._held(entry, key)
@@ -207,3 +215,7 @@ class Escrow(Generic[E]):
     def _held(self, entry: E, key: str) -> int:
         holders = self._holds.changers.get(key)
         return holders.get(entry.transaction, 0) if holders else 0
+
+
+def _of_others(amounts: dict[E, int], entry: E) -> int:
+    return sum(amounts.values()) - amounts.get(entry, 0)

@@ -80,7 +80,7 @@ class LockRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # Whether the row is kept only in memory, and travels to the log with the decision.
     is_carried: bool = False
     below: Amounts = {}
-    # For an undo, `Stake.lowest` of the steps that stay.
+    # For an undo, the new `Stake.lowest` of the whole entry. Release 0.2.0 did not store it.
     lowest: Amounts | None = None
     # Whether the step's `TooLittle` errors have the value in their text, as in release 0.2.0.
     shows_values: bool = True
@@ -124,6 +124,8 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
     deltas: dict[str, int] = {}
     # Whether the writes and deltas replace those of the earlier steps.
     is_undo: bool = False
+    # For a single undo, the amounts that replace those in `Stake.lowest`.
+    lowest: Amounts | None = None
 
     @classmethod
     def of(cls, lock: LockRow) -> LockSet:
@@ -134,8 +136,10 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
         ranges = (ALL_KEYS,) if lock.modes.get(KEY_SET, 0) & SHARED else lock.ranges
         shared = {key: mode for key, mode in modes.items() if mode == SHARED}
         exclusive = {key: mode for key, mode in modes.items() if mode != SHARED} | lock.writes
-        stake = Stake(lock.lowest or lock.deltas, lock.deltas, lock.least, lock.below)
-        return cls(shared, exclusive, lock.writes, ranges, stake, lock.deltas, bool(lock.undone))
+        lowest, deltas = lock.lowest, lock.deltas
+        highest = dict.fromkeys(lowest, 0) | deltas if lowest else deltas
+        stake = Stake(lowest or deltas, highest, lock.least, lock.below)
+        return cls(shared, exclusive, lock.writes, ranges, stake, deltas, bool(lock.undone), lowest)
 
     def joined(self, later: LockSet) -> LockSet:
         """Add the locks of one later step."""
@@ -147,12 +151,13 @@ class LockSet(msgspec.Struct, frozen=True, gc=False):
             if self.deltas:
                 summed = _summed(self.deltas, deltas).items()
                 deltas = {key: delta for key, delta in summed if key not in writes}
+        stake = self.stake.joined(later.stake, {} if later.is_undo else self.deltas)
         return LockSet(
             {**self.shared, **later.shared},
             {**self.exclusive, **later.exclusive},
             writes,
             self.ranges + later.ranges,
-            self.stake.joined(later.stake, {} if later.is_undo else self.deltas),
+            replace(stake, lowest=stake.lowest | later.lowest) if later.lowest else stake,
             deltas,
             self.is_undo or later.is_undo,
         )
@@ -461,6 +466,7 @@ class LockTable:
         if needs.stake is not NO_STAKE:
             if before.stake is not NO_STAKE:
                 self.escrow.leave(entry, before.stake)
+                self.has_freed |= needs.is_undo
             self.escrow.enter(entry, entry.granted.stake)
         for key in needs.exclusive:
             if key not in writers:

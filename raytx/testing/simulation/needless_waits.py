@@ -19,7 +19,15 @@ from raytx.actors.runtime.locking import locks
 from raytx.actors.runtime.quantities import AMOUNT_MAX
 from raytx.actors.runtime.state import decode_value
 from raytx.orchestrator.wire.ids import begin_order
-from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Caution, Command, Kind, Reply, Status
+from raytx.orchestrator.wire.messages import (
+    ALL_EXECUTIONS,
+    UNDO,
+    Caution,
+    Command,
+    Kind,
+    Reply,
+    Status,
+)
 from raytx.testing.simulation.footprints import Footprint
 
 Committed = Callable[[str], bytes | None]
@@ -45,6 +53,7 @@ class _Running:
     chain: str = ""
     has_waited: bool = False
     has_restarted: bool = False
+    has_undone: bool = False
     # Whether any transaction may have left since this one arrived.
     may_be_overdue: bool = False
 
@@ -124,6 +133,7 @@ class WaitCheck:
         running = self._running.setdefault(command.transaction, _Running(chain=chain))
         running.execution = max(running.execution, command.execution)
         running.has_restarted |= command.restarts > 0
+        running.has_undone |= command.operation == UNDO
         if running.chain != chain:
             running.chain = ""
         if reply.status is Status.WORKING:
@@ -180,6 +190,7 @@ class WaitCheck:
         ]
         high = value - sum(held.values()) + held.get(waiter, 0)
         high += sum(one.added(key) for one in users.values())
+        high += sum(held.get(txn, 0) for txn in users if self._running[txn].has_undone)
         needs = [amount + floor for name, amount, floor in own.asks if name == key]
         if not own.added(key) and min(needs, default=high) > high:
             return None if any(one.added(key) for one in overdue) else NeedlessWait.CANNOT_FIT

@@ -134,5 +134,5 @@ def brief(reply: Reply) -> tuple[Any, ...]:
     if reply.lock is not None and not reply.code:
         return number, "waits", reply.lock.key, int(reply.lock.holder[-10:], 16)
     if reply.status is Status.YES:
-        return number, "yes", *msgspec.msgpack.decode(reply.result)["values"]
+        return number, "yes", *msgspec.msgpack.decode(reply.result).get("values", ())
     return number, reply.code or reply.status.name.lower()

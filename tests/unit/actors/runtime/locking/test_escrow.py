@@ -149,6 +149,56 @@ def test_an_undo_checks_a_take_that_has_counted_on_its_add(value, status):
     assert statuses(rig, undo(2, "s", position=2))[-1] == status
 
 
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_undone_take_keeps_its_bound_but_reserves_nothing(restarts):
+    rig = rig_with("put q 2")
+    assert [answer(rig, one, "take q 1") for one in (1, 2, 3, 4)] == [*["yes"] * 2, *["waits"] * 2]
+    assert rig.send(undo(1, "s", position=1))[1:] == []
+    assert (3, "yes") in rig.send(undo(2, "s", position=1))
+    assert (4, "yes") in rig.send(undo(3, "s", position=1))
+    if restarts:
+        rig.restart()
+    assert answer(rig, 5, "take q 1") == "waits"
+    assert (5, "yes") in rig.send(rollback(4))
+    rig.send(commit(5))
+    assert answer(rig, 6, "take q 1") == "waits"
+    assert rig.send(*(commit(one, "(undo)") for one in (1, 2, 3)))[-1] == (6, "yes")
+    rig.send(commit(6))
+    assert rig.state == {"q": 0}
+    rig.assert_nothing_held()
+
+
+def test_an_undo_still_reserves_what_an_outer_block_could_return_to():
+    rig = rig_with("put q 20")
+    steps = {"s": "take q 10", "t": "give q 6", "u": "take q 9"}
+    rig.send(*(prepare(1, steps[name], step=name, position=n) for n, name in enumerate(steps)))
+    assert rig.runner.locks.escrow.reserved == {"q": 13}
+    rig.send(undo(1, "u", position=3))
+    assert rig.runner.locks.escrow.reserved == {"q": 10}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("returns", ["undo", "give q 3"])
+def test_a_take_waits_for_a_hold_that_is_about_to_shrink(returns, restarts):
+    rig = rig_with("put q 3")
+    hold(rig, 1, "take q 3")
+    second = {"position": 1, "execution": 2, "held": 1}
+    step = undo(1, "s", **second) if returns == "undo" else prepare(1, returns, step="t", **second)
+    assert statuses(rig, resume(1), step) == ["YES", "YES"]
+    if restarts:
+        rig.restart()
+    assert [answer(rig, 2, "take q 3"), answer(rig, 3, "take q 4")] == ["waits", SHORT]
+    assert (2, "yes") in rig.send(release(1, 2))
+
+
+def test_a_waiter_gets_what_a_failed_attempt_had_taken_before_its_provider_call():
+    rig = rig_with("put q 1")
+    assert [answer(rig, one, "take q 1") for one in (1, 2)] == ["yes", "waits"]
+    undone = undo(1, "s", position=1, execution=2, held=1)
+    assert (2, SHORT) not in rig.send(release(1, unsettled=("s",)), resume(1), undone)
+    assert (2, "yes") in rig.send(commit(1, "(resume)", 2))
+
+
 @pytest.mark.parametrize(
     ("first", "second", "unsettled", "held"),
     [
