@@ -4,10 +4,10 @@ SQLAlchemy believes that it opens connections, and runs transactions on them. Th
 lends it the step's connection instead, and turns those transactions into savepoints.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from functools import wraps
 from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
@@ -15,12 +15,13 @@ from weakref import WeakKeyDictionary
 import psycopg
 from psycopg.types import TypeInfo
 from psycopg.types.hstore import register_hstore
-from sqlalchemy import Connection, Engine, NullPool, create_engine, event
+from pydantic import BaseModel
+from sqlalchemy import Connection, Engine, NullPool, create_engine, event, inspect
 from sqlalchemy.dialects import registry
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import InstanceState, Session
 
 from raytx.actors.runtime.operation import NotYet, Refused
 from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
@@ -74,8 +75,7 @@ def _lend(driver: psycopg.Connection[Any], kind: type, handler: Callable[[Any], 
             try:
                 result = handler(lent)
                 if not isinstance(result, Refused | NotYet):
-                    # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
-                    lent.commit()
+                    _commit(lent, result)
                     loan.current().finish()
                 return result
             finally:
@@ -88,6 +88,39 @@ def _lend(driver: psycopg.Connection[Any], kind: type, handler: Callable[[Any], 
         raise error.orig.with_traceback(error.__traceback__) from None
     finally:
         _LOAN.reset(before)
+
+
+def _commit(lent: Session | Connection, result: object) -> None:
+    """Keep the handler's writes, and load the ORM objects that will be encoded as its result."""
+    has_objects = False
+    if isinstance(lent, Session) and next(_objects_in(result, set()), None) is not None:
+        has_objects, lent.expire_on_commit = True, False
+    # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
+    lent.commit()
+    if has_objects:
+        # Reading a field loads it. SQLModel would silently encode the default of an unloaded field.
+        list(_objects_in(result, set()))
+
+
+def _objects_in(value: object, seen: set[InstanceState[Any]]) -> Iterator[InstanceState[Any]]:
+    """Yield each ORM object in a result once, before reading its fields."""
+    if isinstance(state := inspect(value, raiseerr=False), InstanceState):
+        if state in seen:
+            return
+        seen.add(state)
+        yield state
+    for part in _parts_of(value):
+        yield from _objects_in(part, seen)
+
+
+def _parts_of(value: object) -> Iterable[object]:
+    if isinstance(value, BaseModel):
+        return [getattr(value, name, None) for name in type(value).model_fields]
+    if is_dataclass(value):
+        return [getattr(value, one.name, None) for one in fields(value)]
+    if isinstance(value, dict):
+        return value.values()
+    return value if isinstance(value, list | tuple | set | frozenset) else ()
 
 
 def _opened(kind: type, connection: Connection) -> Session | Connection:
