@@ -32,7 +32,7 @@ def adapt_to_sqlalchemy(service: object) -> None:
     from sqlalchemy.orm import Session
 
     for name, method in methods_with_connection(service):
-        kind = _class_of_connection(method)
+        kind = class_of_connection(method)
         if issubclass(kind, Session | Connection):
             with from_extra("sqlalchemy", "a handler with SQLAlchemy"):
                 from raytx.actors.runtime.sqlalchemy_adapter import with_sqlalchemy
@@ -43,7 +43,7 @@ def adapt_to_sqlalchemy(service: object) -> None:
             raise definition_error(type(service), name, problem)
 
 
-def _class_of_connection(method: Callable[..., Any]) -> type:
+def class_of_connection(method: Callable[..., Any]) -> type:
     """Return the class that annotates a method's first parameter after `self`, or `object`."""
     for parameter in list(inspect.signature(method).parameters.values())[1:2]:
         try:

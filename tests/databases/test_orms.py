@@ -172,6 +172,15 @@ def test_an_unknown_alias_is_refused_at_the_start(shop):
         shop.run(transfer, 1)
 
 
+def test_a_django_handler_cannot_ask_for_sqlalchemy():
+    class MixedBank(DjangoBank):
+        def transact_reset(self, db: Session, balance: int) -> int:
+            return accounts().update(balance=balance)
+
+    with pytest.raises(DefiniteError, match="transact_reset cannot receive a Session"):
+        MixedBank("east")
+
+
 class AlchemyBank(DatabaseService):
     name = "east"
 

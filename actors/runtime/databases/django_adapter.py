@@ -17,8 +17,8 @@ from psycopg import pq
 from psycopg.adapt import AdaptersMap
 
 from raytx.actors.runtime.databases.session import ON_COMMIT
-from raytx.actors.runtime.operation import Refused
-from raytx.actors.runtime.sql_methods import methods_with_connection
+from raytx.actors.runtime.operation import Refused, definition_error
+from raytx.actors.runtime.sql_methods import class_of_connection, methods_with_connection
 from raytx.orchestrator.errors import config_error
 
 _LIBPQ_OPTIONS: Final = {one.keyword.decode() for one in pq.Conninfo.get_defaults()}
@@ -28,6 +28,14 @@ _IS_LENT: Final = ContextVar("raytx_django", default=False)
 
 def adapt_to_django(service: Any) -> None:
     for name, method in methods_with_connection(service):
+        kind = class_of_connection(method)
+        # Each ORM would undo the savepoints of the other, and Django changes how JSON is read.
+        if any(base.__module__.startswith("sqlalchemy.") for base in kind.__mro__):
+            problem = (
+                f"cannot receive a {kind.__name__}, because a DjangoService lends its connection "
+                "to Django: annotate `db` as a psycopg Connection, or derive from DatabaseService"
+            )
+            raise definition_error(type(service), name, problem)
         vars(service)[name] = MethodType(_with_django(method), service)
 
 
