@@ -1,7 +1,10 @@
 """Django and SQLAlchemy code runs unchanged in a step."""
 
+from collections import defaultdict
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cache
+from typing import NamedTuple
 
 import psycopg
 import pytest
@@ -179,6 +182,31 @@ def test_a_django_handler_cannot_ask_for_sqlalchemy():
 
     with pytest.raises(DefiniteError, match="transact_reset cannot receive a Session"):
         MixedBank("east")
+
+
+class Pair(NamedTuple):
+    balances: list[int]
+
+
+@dataclass(frozen=True)
+class Page:
+    balances: list[int]
+
+
+class NestingBank(DjangoBank):
+    def transact_reset(self, db, balance: int) -> tuple[Pair, Page, dict[str, list[int]]]:
+        accounts().update(balance=balance)
+        balances = accounts().values_list("balance", flat=True)
+        return Pair(balances[:1]), Page(balances[:1]), defaultdict(list, ann=balances[:1])
+
+
+def test_a_queryset_inside_any_container_sees_the_changes_of_its_step(shop):
+    async def order(tx):
+        pair, page, by_owner = await tx.step(shop.east.transact_reset, 5, prepare_retry=ONCE)
+        return [pair.balances, page.balances, by_owner["ann"]]
+
+    shop.east = NestingBank("east")
+    assert shop.run(order).value == [[5], [5], [5]]
 
 
 class AlchemyBank(DatabaseService):

@@ -1,8 +1,11 @@
 """Lends a step's connection to Django, which then behaves as it does inside `atomic()`."""
 
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from copy import copy
+from dataclasses import fields, is_dataclass
 from functools import partial, wraps
 from types import MethodType
 from typing import Any, Final, NoReturn
@@ -82,12 +85,18 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
 
 def _evaluated(result: Any) -> Any:
     """Run a result's lazy queries, which would otherwise run outside the step's transaction."""
-    if type(result) is dict:
-        return {key: _evaluated(value) for key, value in result.items()}
-    if type(result) is tuple:
-        return tuple(map(_evaluated, result))
     if type(result) is list or isinstance(result, _LAZY):
         return list(map(_evaluated, result))
+    if isinstance(result, tuple):
+        return getattr(result, "_make", tuple)(map(_evaluated, result))
+    if type(result) in (dict, defaultdict, OrderedDict):
+        result = copy(result)
+        for key, value in list(result.items()):
+            result[key] = _evaluated(value)
+    elif is_dataclass(type(result)):
+        result = copy(result)
+        for one in fields(result):
+            object.__setattr__(result, one.name, _evaluated(getattr(result, one.name)))
     return result
 
 
