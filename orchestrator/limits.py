@@ -63,6 +63,9 @@ def is_encodable(text: str) -> bool:
 
 def escape_control_characters(text: str) -> str:
     """Escape control characters, except new lines and tabs, for a log or a terminal."""
+    if type(text) is not str:
+        # A message could not encode a subclass of `str`, or a lazily translated text.
+        text = str.__str__(text if isinstance(text, str) else str(text))
     if text.isprintable():
         return text
     return _CONTROL.sub(

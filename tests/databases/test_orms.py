@@ -10,6 +10,8 @@ import psycopg
 import pytest
 from django.db import IntegrityError, close_old_connections, connections, models, transaction
 from django.db.models.signals import post_save
+from django.utils.functional import lazy
+from django.utils.safestring import mark_safe
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import make_url, text
 from sqlalchemy.orm import Session
@@ -17,7 +19,15 @@ from sqlalchemy.orm import Session
 from databases.banks import PATIENCE_S, sql, transfer
 from django_setup import model_of
 from postgres.owners import until
-from raytx import DatabaseService, DefiniteError, DjangoService, Refused, RetryPolicy, StepError
+from raytx import (
+    Abort,
+    DatabaseService,
+    DefiniteError,
+    DjangoService,
+    Refused,
+    RetryPolicy,
+    StepError,
+)
 from raytx.actors.runtime.databases.connection import DatabaseConnection
 
 ONCE = RetryPolicy(attempts_max=1)
@@ -207,6 +217,23 @@ def test_a_queryset_inside_any_container_sees_the_changes_of_its_step(shop):
 
     shop.east = NestingBank("east")
     assert shop.run(order).value == [[5], [5], [5]]
+
+
+@pytest.mark.parametrize("make_text", [lazy(str, str), mark_safe])
+def test_a_message_may_be_a_translated_or_safe_text(shop, make_text):
+    class PoliteBank(DjangoBank):
+        def transact_refuse(self, db, request: int) -> int | Refused:
+            return Refused("CLOSED", make_text("sorry"))
+
+    async def order(tx):
+        try:
+            await tx.step("east.refuse", 0, prepare_retry=ONCE)
+        except StepError as error:
+            raise Abort(error.code, make_text(f"so {error.message}")) from None
+
+    shop.east = PoliteBank("east")
+    outcome = shop.run(order)
+    assert (outcome.code, outcome.message) == ("CLOSED", "so sorry")
 
 
 class AlchemyBank(DatabaseService):
