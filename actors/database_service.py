@@ -90,7 +90,9 @@ class DatabaseService(Service):
         variable = f"RAYTX_{self.name.upper()}_URL"
         url = os.environ.get(variable) if self.url is None else self._own_url()
         if hasattr(url, "render_as_string"):
-            url = url.render_as_string(hide_password=False)
+            address, mark, query = url.render_as_string(hide_password=False).partition("?")
+            # SQLAlchemy writes a space in an option as a plus sign, which libpq does not decode.
+            url = address + mark + query.replace("+", "%20")
         if not (isinstance(url, str) and url.strip()):
             remedy = f"set {variable} or `url`" if self.url is None else "set its `url`"
             message = (
