@@ -1,7 +1,7 @@
 """The requests of a chaos run: transactions, probes, retries, cancels, events and snapshots.
 
-Every request is derived from a transaction's number or key, so a restarted driver sends exactly the
-same requests again.
+Inputs and event bodies are derived from a transaction's number or key, so a restarted driver sends
+the same ones again.
 """
 
 import heapq
@@ -13,6 +13,7 @@ from collections import Counter, deque
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import count, cycle
 from typing import Any
 
 import msgspec
@@ -43,13 +44,16 @@ BASKETS = 10_000
 PROBES = 10_000
 # One SKU in SCARCE_ONE_IN is scarce: its stock covers only 1/SCARCE_PART of the demand.
 SCARCE_ONE_IN, SCARCE_PART = 8, 200
+# Every flow among the first orders waits, and one of these orders is submitted twice and another is
+# cancelled. A short run thus does not depend on luck to meet its minimum counts.
+OPENING_ORDERS = 8
 # One order in TWICE_ONE_IN is submitted twice, and one in CANCELLED_ONE_IN is cancelled.
 TWICE_ONE_IN, CANCELLED_ONE_IN = 40, 80
 # One flow in WAITS_ONE_IN waits for an event, for at most WAIT_MS.
 WAITS_ONE_IN, WAIT_MS = 32, 1_500
-# The delays between a submit and its event. They are chosen so that events arrive before the flow's
-# wait, during the wait, at its timeout, too late, or never.
-EVENT_DELAYS_S = (0.0, 0.0, 0.5, 0.5, 1.2, 1.5, 3.0, None)
+# The delays between a submit and its event, which are used in turn. Events arrive before the flow's
+# wait, never, during the wait, too late, or at the timeout.
+EVENT_DELAYS_S = (0.0, None, 0.5, 3.0, 0.0, 1.5, 0.5, 1.2)
 # For each flow, the input field that makes it wait and the event that it waits for.
 _WAITS = {PLACE_ORDER: ("review_ms", "review"), FLOW: ("wait_ms", "go")}
 # The number of orders and lists that one snapshot reads.
@@ -103,7 +107,7 @@ class ChaosWorkload:
         work = self._sources[number % len(self._sources)].work(number)
         is_probe = number >= self.orders - PROBES
         may_wait = self._flows and work.saga in _WAITS and not is_probe
-        if may_wait and _draw(work.key, "wait") % WAITS_ONE_IN == 0:
+        if may_wait and (number < OPENING_ORDERS or _draw(work.key, "wait") % WAITS_ONE_IN == 0):
             work.input[_WAITS[work.saga][0]] = WAIT_MS
         return work
 
@@ -201,17 +205,17 @@ class ChaosClient:
         self.counts: Counter[str] = Counter()
         # The monotonic time, key and name of the events that are still to be sent.
         self._events: list[tuple[float, str, str]] = []
+        self._submits, self._delays_s = count(), cycle(EVENT_DELAYS_S)
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
-        handle = self._submit(saga, data, key)
-        draw = zlib.crc32(key.encode())
-        if draw % TWICE_ONE_IN == 0:
+        handle, number = self._submit(saga, data, key), next(self._submits)
+        if number % TWICE_ONE_IN == 0:
             self._count("repeated")
             self._submit(saga, data, key)
-        if draw % CANCELLED_ONE_IN == 1:
+        if number % CANCELLED_ONE_IN == OPENING_ORDERS - 1:
             self._count("cancelled")
-            number = self._history.invoke(key, call=ClientCall.CANCEL)
-            self._client.cancel(key=key).add_done_callback(partial(self._history.done, number))
+            call = self._history.invoke(key, call=ClientCall.CANCEL)
+            self._client.cancel(key=key).add_done_callback(partial(self._history.done, call))
         if saga in _WAITS and _WAITS[saga][0] in data:
             self._plan_event(key, _WAITS[saga][1])
         return handle
@@ -244,7 +248,7 @@ class ChaosClient:
         self._history.snapshot(began_us, answers.position, found)
 
     def _plan_event(self, key: str, event: str) -> None:
-        delay_s = EVENT_DELAYS_S[_draw(key, "delay") % len(EVENT_DELAYS_S)]
+        delay_s = next(self._delays_s)
         if delay_s == 0:
             self._signal(key, event)
         elif delay_s is not None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections import Counter
 from types import SimpleNamespace
 
@@ -12,9 +11,8 @@ from typer.testing import CliRunner
 
 from raytx.cli.main import cli
 from raytx.loadgen.chaos.chaos_workload import (
-    CANCELLED_ONE_IN,
+    OPENING_ORDERS,
     PROBES,
-    TWICE_ONE_IN,
     WAIT_MS,
     ChaosClient,
     ChaosWorkload,
@@ -91,14 +89,6 @@ class Client:
         return Handle(key)
 
 
-def key_with(one_in, rest):
-    return next(
-        key
-        for key in (f"key-{n}" for n in range(10_000))
-        if zlib.crc32(key.encode()) % one_in == rest
-    )
-
-
 def test_a_restarted_driver_places_the_same_orders_under_the_same_keys(workload):
     again = ChaosWorkload(LOAD)
     assert [workload.work(n) for n in range(50)] == [again.work(n) for n in range(50)]
@@ -152,23 +142,35 @@ def test_the_opening_stock_of_some_goods_is_deliberately_short(workload):
 
 def test_every_request_is_recorded(tmp_path):
     client, path = Client(), tmp_path / "driver.jsonl"
-    plain, twice, cancelled = "key-0", key_with(TWICE_ONE_IN, 0), key_with(CANCELLED_ONE_IN, 1)
+    twice, *_, cancelled = keys = [f"key-{number}" for number in range(OPENING_ORDERS)]
     with HistoryWriter(path, "driver-1") as history:
         witness = ChaosClient(client, history, RecoveryTimer(2, lambda *_: None))
-        for key in (plain, twice, cancelled):
+        for key in keys:
             witness.submit("place_order", {"amount_minor": 5}, key=key)
-    assert client.submitted == {plain: 1, twice: 2, cancelled: 1}
+    assert client.submitted == dict.fromkeys(keys, 1) | {twice: 2}
     assert client.cancelled == {cancelled: 1}
     assert witness.counts == {"repeated": 1, "cancelled": 1}
     operations = read_history([path]).operations
     assert [(one.call, one.key) for one in operations] == [
-        (ClientCall.SUBMIT, plain),
-        (ClientCall.SUBMIT, twice),
-        (ClientCall.SUBMIT, twice),
-        (ClientCall.SUBMIT, cancelled),
+        *((ClientCall.SUBMIT, key) for key in (twice, *keys)),
         (ClientCall.CANCEL, cancelled),
     ]
     assert {one.outcome for one in operations} == {Heard.COMMITTED}
+
+
+@pytest.mark.parametrize("name", ["retail", "append", "mixed", "databases"])
+def test_the_first_orders_of_any_run_wake_with_and_without_an_event(tmp_path, name):
+    for run in map(str, range(5)):
+        client = Client()
+        workload = ChaosWorkload(replace(LOAD, run=run, workload=name, flows=True))
+        works = [workload.work(number) for number in range(OPENING_ORDERS)]
+        with HistoryWriter(tmp_path / run, "driver-1") as history:
+            port = ChaosClient(client, history, RecoveryTimer(2, lambda *_: None))
+            for work in works:
+                port.submit(work.saga, work.input, key=work.key)
+        waiting = [work.key for work in works if {"review_ms", "wait_ms"} & work.input.keys()]
+        assert waiting[0] == read_history([tmp_path / run]).signals[0].key
+        assert waiting[1] not in {*client.cancelled, *(key for _, key, _ in port._events)}
 
 
 def test_a_mixed_load_has_every_kind_of_transaction_and_a_probe_for_every_service():
