@@ -9,9 +9,9 @@
 
 Locking steps are in `execution` (their state), `executions`, `chains` and `locking_votes`.
 
-The other files can be read when they are needed: `admission` (refusals before a transaction
-begins), `recovery` and `trials` (after a restart), `parking`, `inquiries`, `not_yet`, `requests`,
-`operator_actions`, `delivery` with `attempts`, `service_limits`, `circuit_breaker` and
+The other files can be read when they are needed: `admission` and `capacity` (refusals before a
+transaction begins), `recovery` and `trials` (after a restart), `parking`, `inquiries`, `not_yet`,
+`requests`, `operator_actions`, `delivery` with `attempts`, `service_limits`, `circuit_breaker` and
 `failing_steps` (slow and failing services), `fencing` (two processes that claim one partition),
 `open_transactions`, `timers` and `counters`.
 """

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.app_code.time_limit import NO_LIMIT, TimeLimit
 from raytx.orchestrator.core import admission, inquiries
+from raytx.orchestrator.core.capacity import Capacity
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.deferrals import Deferrals
 from raytx.orchestrator.core.delivery import Delivery
@@ -42,7 +43,7 @@ from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
 from raytx.orchestrator.core.lanes import Lanes
-from raytx.orchestrator.core.open_transactions import PARKED_PER_SLOT, OpenTransactions
+from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
 from raytx.orchestrator.core.prepares import is_sealed
 from raytx.orchestrator.core.receipt_checks import ReceiptCheck, ReceiptChecks
@@ -67,7 +68,6 @@ from raytx.orchestrator.wire.messages import (
     Kind,
     OutcomeMessage,
     OutcomeStatus,
-    Parent,
     Reply,
     SignalRequest,
     Status,
@@ -103,7 +103,6 @@ _PERFORM, _ACK = Kind.PERFORM, Status.ACK
 # After a key was submitted again, Begun goes first for this long, so that a storm of retries runs
 # no handlers.
 REUSED_KEY_MS = 1_000
-_SHARD_IS_FULL = "the shard has reached its limit of open transactions"
 _PAUSED = "the deployment was started with --paused, for inspection only"
 
 
@@ -147,14 +146,6 @@ class Coordinator:
         self._sagas = sagas
         # The version that each saga's new transactions run. The flows' driver shares this dict.
         self._chosen: dict[str, Saga] = {}
-        self._choose_versions(())
-        self._open_max = open_max
-        # How many steps may wait for one service.
-        self._waiting_max = max(1, open_max // 2)
-        # How many steps may wait for the external calls of one operation.
-        self._outside_max = max(1, open_max // 4)
-        # Caches the result of `_overload_of` for each saga during one call of `submit`.
-        self._overloads: dict[str, Overload | None] = {}
         self._counter = 0
         # The callers waiting for a CancelledKey record to be appended, by the record's id.
         self._cancelling: dict[str, Subscriber] = {}
@@ -162,6 +153,8 @@ class Coordinator:
         self._open = OpenTransactions(reserved_max=open_max // 4)
         self._call = CoreCall(limit)
         self._delivery = Delivery(self._call, self._timers, service_limits, Lanes(open_max))
+        self._capacity = Capacity(self._call, self._open, self._delivery.service_limits, open_max)
+        self._choose_versions(())
         shared = self._call, self._delivery, self._open
         self.receipts = ReceiptChecks(self._call, self._delivery, sagas, lambda: self.watermark_ms)
         self._protocol = protocol = TwoPhaseCommit(
@@ -194,7 +187,7 @@ class Coordinator:
     def submit(self, requests: Sequence[tuple[ReplyTo, SubmitRequest]], now_ms: int) -> Effects:
         """Begin a transaction for each request, or join the open transaction with the same key."""
         effects = self._start_call(now_ms)
-        self._overloads.clear()
+        self._capacity.begin_batch()
         for caller, request in requests:
             self._submit(caller, request)
         return effects
@@ -518,38 +511,15 @@ class Coordinator:
 
     @property
     def full_ms(self) -> dict[str, int]:
-        """The sagas that are refused as overloaded, each with its retry delay in ms.
-
-        A saga that needs an unavailable service is not included, because it is refused with a
-        different code. Nor is a saga whose submits may wait for their turn.
-        """
-        return {
-            saga: admission.retry_after_ms(len(self._open))
-            for saga in self.overloaded
-            if not (self._overload_of(saga) or self._full_shard()).is_moving
-        }
+        return self._capacity.full_ms()
 
     @property
     def overloaded(self) -> dict[str, str]:
-        """The sagas that are refused as overloaded, with the reason."""
-        service_limits = self._protocol.service_limits
-        if len(self._open) >= self._open_max:
-            return dict.fromkeys(self._needs, _SHARD_IS_FULL)
-        if (
-            not self._open.waiting
-            and not self._open.parents
-            and not service_limits.may_find_overload(self._waiting_max, self._outside_max)
-        ):
-            return {}
-        return {
-            saga: overload.why
-            for saga, needs in self._needs.items()
-            if (overload := self._overload_of(saga)) and not service_limits.is_down(needs.required)
-        }
+        return self._capacity.overloaded()
 
     def _choose_versions(self, pins: Iterable[Pin]) -> None:
         self._chosen.update(admission.chosen(self._sagas, pins))
-        self._needs = {name: admission.needs_of(saga) for name, saga in self._chosen.items()}
+        self._capacity.needs = {name: admission.needs_of(one) for name, one in self._chosen.items()}
 
     def _start_call(self, now_ms: int) -> Effects:
         return self._call.begin(now_ms, now_ms + self.clock_step_ms)
@@ -589,17 +559,7 @@ class Coordinator:
             return retry_message(caller.number)
         if (refused := self._refusal(caller, request.saga)) is not None:
             return refused
-        slots = len(self._open)
-        if type(request.origin) is Parent:
-            # Parents that wait never keep their children out.
-            overload, slots = self._overload_for_children(request.saga), slots - self._open.reserved
-        else:
-            if request.saga not in self._overloads:
-                self._overloads[request.saga] = self._overload_of(request.saga)
-            overload = self._overloads[request.saga]
-        if overload is None and slots >= self._open_max:
-            overload = self._overloads[request.saga] = self._full_shard()
-        if overload is not None:
+        if (overload := self._capacity.overload_for(request)) is not None:
             return self._reject_overloaded(caller, request, overload)
         try:
             saga, data, business_key, labels = admission.check(self._chosen, request)
@@ -617,7 +577,7 @@ class Coordinator:
             return rejection(caller, ErrorCode.PAUSED, _PAUSED, admission.PAUSED_RETRY_MS)
         if self._call.now_ms < self.drain_until_ms:
             return draining_rejection(caller)
-        limits, needs = self._protocol.service_limits, self._needs.get(saga, admission.NO_NEEDS)
+        limits, needs = self.service_limits, self._capacity.needs.get(saga, admission.NO_NEEDS)
         if limits.open_breakers and (down := limits.find_down(needs.required, self._call.now_ms)):
             text = f"{down} does not answer"
             return rejection(caller, ErrorCode.UNAVAILABLE, text, limits.retry_after_ms, down)
@@ -638,27 +598,6 @@ class Coordinator:
         if overload.is_moving and (saga := self._chosen.get(request.saga)):
             return replace(refusal, wait_ms=request.duration_ms or saga.deadline_ms)
         return refusal
-
-    def _full_shard(self) -> Overload:
-        """A full shard soon has room if some of its transactions only await acknowledgements."""
-        is_moving = any(txn.decided and txn.is_applied for txn in self._open.by_id.values())
-        return Overload("", _SHARD_IS_FULL, is_moving)
-
-    def _overload_of(self, saga: str) -> Overload | None:
-        """Return the overload that blocks this saga, or None if there is none."""
-        if (count := len(self._open.parents.get(saga, ()))) >= self._waiting_max * PARKED_PER_SLOT:
-            return Overload("", f"{count} transactions of {saga} are waiting to start others")
-        return self._overload_for_children(saga)
-
-    def _overload_for_children(self, saga: str) -> Overload | None:
-        if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
-            return Overload("", f"{count} transactions of {saga} are parked or waiting on NotYet")
-        return self._protocol.service_limits.find_overload(
-            self._needs.get(saga, admission.NO_NEEDS).operations,
-            self._waiting_max,
-            self._outside_max,
-            self._call.now_ms,
-        )
 
     def _new_transaction(
         self, request: SubmitRequest, saga: Saga, business_key: str, labels: Labels, partition: int
