@@ -178,7 +178,8 @@ def _names(model: type[BaseModel]) -> Collection[str]:
     """Return the names of the top-level members. A root model has those of its content."""
     fields = [_spellings(name, field) for name, field in model.model_fields.items()]
     if issubclass(model, RootModel):
-        content, records = model.model_fields["root"].annotation, _records_by_class(model)
+        content: Any = model.model_fields["root"].annotation
+        records = _records_by_class(model)
         kinds = get_args(content) if get_origin(content) in (Union, UnionType) else [content]
         own = (records.get(get_origin(kind) or kind, {}) for kind in kinds)
         fields = [spellings for record in own for spellings in record.values()]
