@@ -8,7 +8,7 @@ import msgspec
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.locking.changes import bounds_without, changes_without, hold_of, tangle_of
-from raytx.actors.runtime.locking.escrow import Stake
+from raytx.actors.runtime.locking.escrow import Amounts, Stake
 from raytx.actors.runtime.locking.locks import LockRow, LockTable
 from raytx.actors.runtime.locking.stored_form import completed, split
 from raytx.actors.runtime.quantities import AMOUNT_MAX, shown
@@ -82,13 +82,19 @@ class StoredHolds:
 
 
 def run_undo(
-    command: Command, steps: list[LockRow], stake: Stake, high: Callable[[str], int], now_ms: int
+    command: Command,
+    steps: list[LockRow],
+    stake: Stake,
+    replaced: Amounts,
+    *,
+    high: Callable[[str], int],
+    now_ms: int,
 ) -> LockRow:
     """Return the row of an undo, or a refusal if a step that stays depends on an undone change.
 
     The undone takes keep their bounds, because the flow has seen their answers, but they reserve
     nothing any more. `stake` is that of `steps`, and `high` returns the most of a quantity that
-    may become available.
+    may become available. For `replaced`, see `Entry.replaced_lowest`.
     """
     names = msgspec.msgpack.decode(command.request, type=tuple[str, ...])
     place = command.execution, command.position
@@ -104,7 +110,7 @@ def run_undo(
     if (tangle := tangle_of(steps, names)) is not None:
         return refusal(f"step {tangle[0]!r} has read", tangle[1])
     least = bounds_without(steps, names)
-    writes, deltas, lowest = changes_without(steps, names, stake.lowest)
+    writes, deltas, lowest = changes_without(steps, names, stake.lowest, replaced)
     for key, need in least.items():
         if need > min(high(key), AMOUNT_MAX):
             return refusal("another branch has taken from", key)

@@ -16,6 +16,7 @@ from raytx.actors.runtime.locking.locks import (
     covers,
     net_of,
 )
+from raytx.actors.runtime.quantities import AMOUNT_MAX
 from raytx.actors.runtime.state import decode_value, encode_quantity
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, Committing
@@ -39,9 +40,12 @@ def steps_of(rows: Iterable[LockRow]) -> list[LockRow]:
 
 
 def changes_without(
-    steps: Iterable[LockRow], undone: Collection[str], before: Amounts
+    steps: Iterable[LockRow], undone: Collection[str], before: Amounts, replaced: Amounts
 ) -> NetChanges:
-    """Return the net changes of the app's steps that stay, given the entry's `Stake.lowest`."""
+    """Return the net changes of the app's steps that stay.
+
+    `before` is the entry's `Stake.lowest`, and `replaced` is its `Entry.replaced_lowest`.
+    """
     own = [one for one in steps if one.row.operation not in BUILT_IN]
     kept = [one for one in own if one.row.step not in undone]
     # Up to the first undone step, nothing changes, so nothing more needs to be reserved.
@@ -49,6 +53,8 @@ def changes_without(
     writes, deltas, since = net_of(kept, first)
     # No later undo or hold can go below the lowest point of the steps that stay.
     ever = net_of(kept).lowest
+    for key, amount in replaced.items():
+        ever[key] = min(ever.get(key, 0), max(amount, -AMOUNT_MAX))
     lowest = {
         key: max(min(before.get(key, 0), since.get(key, 0)), min(ever.get(key, 0), 0))
         for key in before | since

@@ -205,6 +205,8 @@ class Entry(msgspec.Struct, eq=False):
     replaced_writes: Writes | None = None
     # Whether the entry keeps the locks and stake of an earlier execution.
     is_superseded: bool = False
+    # `Stake.lowest` of the earlier executions. It stays reserved for the steps that will run again.
+    replaced_lowest: Amounts | None = None
     # These dicts serve as ordered sets, so that every process visits entries in the same order.
     ahead: dict[Entry, None] = {}
     behind: dict[Entry, None] = {}
@@ -490,6 +492,7 @@ class LockTable:
         entry.execution, entry.ticket = execution, next(self.tickets)
         entry.works, entry.placed, entry.unanswered = [], 0, {}
         entry.is_wounded, entry.is_superseded = False, True
+        entry.replaced_lowest = entry.granted.stake.lowest
         entry.granted = replace(entry.granted, writes={}, deltas={})
         # The rows lose their writes too, or `load` would find conflicts with later scans.
         for step, lock in entry.rows.items():
@@ -525,7 +528,7 @@ class LockTable:
             stack += self._release(entry)
             entry.rows, entry.granted, entry.ahead, entry.behind = {}, NOTHING, {}, {}
             entry.placed, entry.is_wounded = 0, False
-            entry.replaced_writes, entry.is_superseded = None, False
+            entry.replaced_writes, entry.replaced_lowest, entry.is_superseded = None, None, False
             entry.ticket, entry.reruns = next(self.tickets), entry.reruns + 1
             entry.unanswered = dict.fromkeys(range(len(entry.works)))
             self.waiters[entry.transaction] = entry

@@ -419,7 +419,8 @@ class SerializableRunner(BatchRunner):
             lock = self._holds.resume(command, now_ms)
         else:
             high = partial(self.locks.escrow.high, entry=entry)
-            lock = run_undo(command, trial.all_steps(), trial.whole.stake, high, now_ms)
+            stake, replaced = trial.whole.stake, entry.replaced_lowest or {}
+            lock = run_undo(command, trial.all_steps(), stake, replaced, high=high, now_ms=now_ms)
         if lock is None:
             message = "the service has lost the changes that the flow was holding"
             return ledger.answer(command, Status.NO, ErrorCode.VIOLATION, message)

@@ -2,6 +2,7 @@
 
 import pytest
 
+from raytx.orchestrator.wire.messages import first_execution
 from unit.actors.runtime.locking.locking_rig import chained, rig_with
 from unit.actors.runtime.locking.locking_stories import hold, release, resume, statuses, undo
 from unit.actors.scripted_services import commit, prepare, rollback, txn
@@ -166,6 +167,25 @@ def test_an_undone_take_keeps_its_bound_but_reserves_nothing(restarts):
     rig.send(commit(6))
     assert rig.state == {"q": 0}
     rig.assert_nothing_held()
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_undo_that_runs_again_after_a_shard_crash_keeps_the_takes_of_later_steps(restarts):
+    def steps(epoch):
+        new = {"execution": first_execution(epoch)}
+        fallback = prepare(1, "take r 1 none", step="t", position=2, **new)
+        return prepare(1, "get price", "take q 1", **new), undo(1, "s", position=1, **new), fallback
+
+    rig = rig_with("put q 1", "put r 1", "put price 1")
+    rig.send(*steps(1))
+    take, undone, fallback = steps(2)
+    for command in (take, undone):
+        assert statuses(rig, command) == ["YES"]
+        if restarts:
+            rig.restart()
+    assert [answer(rig, 2, "take r 1"), answer(rig, 3, "put price 2")] == ["waits", "waits"]
+    assert rig.send(fallback) == [(1, "yes")]
+    assert rig.runner.locks.escrow.reserved == {"q": 0, "r": 1}
 
 
 def test_an_undo_still_reserves_what_an_outer_block_could_return_to():
