@@ -22,11 +22,7 @@ from raytx.orchestrator.core.parking import parked_code
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.leftovers import clean_up, refuse_surviving_actors
 from raytx.orchestrator.deploy.open_votes import note_votes
-from raytx.orchestrator.deploy.own_databases import (
-    ServiceDatabases,
-    deployed_databases,
-    open_database,
-)
+from raytx.orchestrator.deploy.own_databases import ServiceDatabases, open_database
 from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import (
     ErrorCode,
@@ -110,7 +106,6 @@ def settle(
         _taken_over(place) if takes_over else nullcontext(),
         ServiceDatabases(place, app) as databases,
     ):
-        _drop_strangers(place, app, databases)
         if takes_over:
             databases.ask(lambda database: database.end_sessions())
         votes, records = _plan(place, databases, chosen, is_running=is_running)
@@ -152,19 +147,6 @@ def _taken_over(place: Place) -> Iterator[None]:
             place.create_stores(())
             _store(place, [])
         yield
-
-
-def _drop_strangers(place: Place, app: App, databases: ServiceDatabases) -> None:
-    """Do not take a database without votes for the one that the deployment has used."""
-    strangers = databases.ask(lambda database: "" if database.is_known() else database.name)
-    for name, address in deployed_databases(place).items():
-        with databases.trying(name):
-            if name not in app.databases:
-                raise invalid_input(f"the app lacks service {name!r}, which uses {address}")
-            if address and (other := strangers.get(name)) and other != address:
-                raise invalid_input(
-                    f"service {name!r} has used {address}, but its URL names {other}"
-                )
 
 
 def _plan(

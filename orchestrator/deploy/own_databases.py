@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 from urllib.parse import quote
 
-from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
@@ -36,10 +36,12 @@ class ServiceDatabases(ExitStack):
         super().__init__()
         self.reached: dict[str, DatabaseAccess] = {}
         self.problems: dict[str, str] = {}
+        deployed = deployed_databases(place)
         for name in filter(place.has_service, app.databases):
             with self.trying(name):
                 database = open_database(place, app.databases[name])
                 self.reached[name] = self.enter_context(closing(database))
+        self._drop_strangers(app, deployed)
 
     def ask(self, request: Callable[[DatabaseAccess], T]) -> dict[str, T]:
         """Return the answers of the databases that can be reached, by service."""
@@ -67,6 +69,18 @@ class ServiceDatabases(ExitStack):
         except RaytxError as error:
             self.reached.pop(service, None)
             self.problems[service] = error.message
+
+    def _drop_strangers(self, app: App, deployed: Mapping[str, str]) -> None:
+        """Do not take a database without votes for the one that the deployment has used."""
+        strangers = self.ask(lambda database: "" if database.is_known() else database.name)
+        for name, address in deployed.items():
+            with self.trying(name):
+                if name not in app.databases:
+                    raise invalid_input(f"the app lacks service {name!r}, which uses {address}")
+                if address and (other := strangers.get(name)) and other != address:
+                    raise invalid_input(
+                        f"service {name!r} has used {address}, but its URL names {other}"
+                    )
 
 
 def open_database(place: Place, service: Any) -> DatabaseAccess:

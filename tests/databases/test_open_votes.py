@@ -97,3 +97,18 @@ def test_a_settled_service_may_get_another_database(rig, ops):
     ops.command("settle")
     rig.west.url = new_database(rig.server)
     assert rig.run(purchase).value == [110, 90]
+
+
+def test_another_database_is_not_taken_for_the_one_with_the_votes(rig, ops):
+    with ops.stalled("west"):
+        ops.kill()
+    rig.west.url = new_database(rig.server)
+    texts = [
+        ops.command("status", exit_code=3, as_json=False),
+        ops.command("down", exit_code=1, as_json=False),
+        str(examine_own_databases(ops.place, lambda _: rig.app)),
+    ]
+    for text in texts:
+        assert "but its URL names" in text
+    rig.west.url = rig.urls[1]
+    ops.command("settle")
