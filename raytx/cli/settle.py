@@ -60,14 +60,15 @@ def settle(
     chosen = dict.fromkeys(commit, Fate.COMMIT) | dict.fromkeys(roll_back, Fate.ROLL_BACK)
     found = settling.settle(place, deployed, chosen, dry_run=dry_run)
     is_ok = not found.problems and all(one.fate is not Fate.IN_DOUBT for one in found.votes)
-    text = Text(complete_commands("\n".join([*lines, *_lines(found)])))
+    text = Text(complete_commands("\n".join([*lines, *_lines(found, dry_run=dry_run)])))
     print_result({"ok": is_ok, **msgspec.to_builtins(found)}, text, as_json=as_json)
     raise typer.Exit(0 if is_ok else EXIT_BAD)
 
 
-def _lines(found: Settlement) -> Iterator[str]:
+def _lines(found: Settlement, *, dry_run: bool) -> Iterator[str]:
+    unfinished = "would" if dry_run else "could not"
     for one in found.votes:
-        what = f"would {one.fate}" if one.fate in _DONE else one.fate
+        what = f"{unfinished} {one.fate}" if one.fate in _DONE else one.fate
         yield (
             f"{_DONE[one.fate] if one.is_finished else what}: {one.transaction} in {one.database} "
             f"({one.service}), prepared {format_duration(one.age_ms)} ago: {one.reason}"

@@ -1,6 +1,7 @@
 """`raytx settle` frees every row, and the next start agrees with what it did."""
 
 from datetime import timedelta
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -168,3 +169,16 @@ def test_a_vote_can_be_rolled_back_once_the_loss_of_the_other_database_is_accept
     ops.command("settle", "--accept-loss", "east", exit_code=1)
     ops.command("settle", "--roll-back", transaction)
     assert rig.prepared() == [0, 0]
+
+
+def test_a_commit_that_has_failed_does_not_read_like_a_dry_run(rig, ops):
+    with ops.stalled("west"):
+        ops.kill()
+    role = f"role_{uuid4().hex}"
+    rig.server.sql(f"CREATE ROLE {role} LOGIN IN ROLE pg_read_all_data")
+    rig.west.url = f"{rig.urls[1]}&user={role}"
+    text = ops.command("settle", exit_code=1, as_json=False)
+    assert text.startswith("could not commit: ")
+    assert "permission denied to finish" in text
+    rig.west.url = rig.urls[1]
+    assert ops.command("settle", as_json=False).startswith("committed: ")
