@@ -62,7 +62,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     decode_batch,
 )
-from raytx.orchestrator.wire.records import encode
+from raytx.orchestrator.wire.records import RedoReply, encode
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.tracing import ServiceSpans
@@ -298,7 +298,7 @@ class ServiceActor(Actor):
         self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))
         self._make_background_jobs()
         await self._register()
-        await self._recover(held)
+        await self._recover(held, await self._owner.redo(self._spec.name, self._store.tables.epoch))
         await self._open_quarantine()
         self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
         self._watchdog.watch("external calls", thread.progress, lambda: thread.ident)
@@ -358,9 +358,8 @@ class ServiceActor(Actor):
             self._locking = runner
         return first_open_steps(self._store, runner)
 
-    async def _recover(self, held: list[Key]) -> None:
+    async def _recover(self, held: list[Key], redo: RedoReply) -> None:
         """Apply the commits that may have been reported and then lost; see `unsynced`."""
-        redo = await self._owner.redo(self._spec.name, self._store.tables.epoch)
         if self._locking is None:
             # The service may have been serializable in the previous release.
             if redo.votes:

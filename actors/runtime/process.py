@@ -48,7 +48,7 @@ class ServiceProcess(Process):
         watchdog: Watchdog,
         failed: Callable[[BaseException], None],
     ) -> Database:
-        """Return the database of a `DatabaseService`, whose store has this uuid."""
+        """Return the database of a `DatabaseService`, whose `service_identity` is `store`."""
         from raytx.actors.runtime.databases import lane, threads  # noqa: PLC0415 - psycopg is an extra
 
         return threads.ThreadedDatabase(lane.Shared(service, store, operations), watchdog, failed)

@@ -15,6 +15,7 @@ from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
+from raytx.orchestrator.wire.identities import service_identity
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.records import Begun
 
@@ -87,11 +88,11 @@ def open_database(place: Place, service: Any) -> DatabaseAccess:
     with from_extra("postgres", f"service {service.name!r}"):
         from raytx.actors.runtime.databases.access import DatabaseAccess
 
+    with closing(place.read_log_of_any_release()) as log:
+        deployment = log.meta.get(DEPLOYMENT_ID, log.meta["uuid"])
     with closing(place.read_service(service.name)) as store:
-        meta = store.meta
-    return DatabaseAccess(
-        service, meta.get(DEPLOYMENT_ID, meta["uuid"]), int(meta.get(RECEIPT_MARK, 0))
-    )
+        mark = int(store.meta.get(RECEIPT_MARK, 0))
+    return DatabaseAccess(service, service_identity(deployment, service.name), mark)
 
 
 def address_of(service: Any) -> str:

@@ -322,7 +322,7 @@ class LogStore:
             if votes.sequence > request.after and (rows := votes.rows_at(service))
         ]
         count = count_that_fits(found, lambda one: sum(map(len, one.rows)), REPLY_BYTES_MAX)
-        return RedoReply(found[:count], *self.retention)
+        return RedoReply(found[:count], *self.retention, self._deployment_id())
 
     def votes(self) -> list[StoredVotes]:
         return read_votes(self.tables.vote_rows(), self.tables.damaged)
@@ -457,7 +457,7 @@ class LogStore:
             loss = self._last_loss()
             if self.tables.meta(OTHER_KEYS_MS) is None:
                 changes.meta.append((OTHER_KEYS_MS, loss.at_ms))
-            deployment = self.tables.meta(DEPLOYMENT_ID) or self.tables.uuid
+            deployment = self._deployment_id()
             stored = [
                 replace(
                     one,
@@ -630,6 +630,9 @@ class LogStore:
                     self._schedules.on_decided(stored.decided)
             if move.act is not None:
                 changes.acts.append(act_row(self._memory.last_act + 1, move.act, now_ms))
+
+    def _deployment_id(self) -> str:
+        return str(self.tables.meta(DEPLOYMENT_ID) or self.tables.uuid)
 
     def _save_service_epochs(self, epochs: dict[str, int]) -> None:
         with self._writing() as changes:

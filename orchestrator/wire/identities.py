@@ -1,4 +1,4 @@
-"""The identities from which providers' idempotency keys are made.
+"""The identities from which providers' idempotency keys and the names of SQL votes are made.
 
 A caller's transaction is identified by its id. A child or a tick gets a new id if a restore or
 failover makes it begin again, so its identity is derived from its origin instead. An identity looks
@@ -30,6 +30,14 @@ def child_identity(parent_id: str, parent_identity: str, start: StartStep) -> st
     return _identity(began_ms_of(parent_identity), "child", parent_identity, *place)
 
 
+def service_identity(deployment: str, service: str) -> str:
+    """Name a service in its own database, even after a restore that predates the service."""
+    return _digest("service", deployment, service)[:ID_LENGTH]
+
+
 def _identity(at_ms: int, *parts: str | int) -> str:
-    digest = hashlib.blake2b(msgspec.msgpack.encode(parts)).hexdigest()
-    return (oldest_id(at_ms) + digest)[:ID_LENGTH]
+    return (oldest_id(at_ms) + _digest(*parts))[:ID_LENGTH]
+
+
+def _digest(*parts: str | int) -> str:
+    return hashlib.blake2b(msgspec.msgpack.encode(parts)).hexdigest()

@@ -746,6 +746,8 @@ class RedoReply(Wire, frozen=True):
     votes: list[Redo]
     watermark_ms: int
     exempt: list[str]
+    # See `DEPLOYMENT_ID`.
+    deployment: str = ""
 
 
 class DueRequest(Wire, frozen=True):

@@ -7,7 +7,7 @@ import pytest
 from databases.banks import PATIENCE_S, sql, transfer
 from databases.incidents import NOWHERE, purchase
 from postgres.owners import until
-from raytx import DefiniteError, Settings
+from raytx import App, DefiniteError, Settings, connect
 
 RECEIPTS = "SELECT count(*) FROM raytx_receipts"
 
@@ -94,6 +94,21 @@ def test_a_lost_key_that_is_submitted_again_gets_its_first_results(rig, ops):
     rig.run(purchase, key="order")
     ops.restore()
     assert (outcome(rig).value, rig.balances(), ops.violations()) == ([110, 90], [90, 110], [])
+
+
+def test_a_backup_from_before_the_services_existed_finds_their_receipts_and_votes(rig, ops):
+    with connect(rig.data, app=App(services=[rig.points], sagas=[]), in_process=True):
+        ops.back_up()
+    rig.run(transfer, 5, 1, key="earlier")
+    with ops.stalled("west"):
+        ops.restore()
+    assert rig.client
+    assert [one["fate"] for one in ops.command("settle")["votes"]] == ["commit"]
+    assert rig.run(transfer, 5, 1, key="earlier").value == [105, 95]
+    assert outcome(rig).value == [110, 90]
+    assert (rig.balances(0), rig.balances(1)) == ([90, 110], [95, 105])
+    assert (rig.east.calls, rig.west.calls, rig.prepared()) == (2, 2, [0, 0])
+    assert ops.violations() == []
 
 
 def test_a_restored_sleeper_is_cancelled_only_if_it_has_not_committed(rig, ops):

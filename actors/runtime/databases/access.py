@@ -25,7 +25,7 @@ _LOSS: Final = "(accepted loss) "
 
 
 class DatabaseAccess:
-    """One connection. `store` and `mark` come from the service's store in the deployment.
+    """One connection. `store` is the `service_identity`, and `mark` is the stored `RECEIPT_MARK`.
 
     Opening raises E_CONFIG for a bad URL. It and every method may raise E_UNREACHABLE.
     """

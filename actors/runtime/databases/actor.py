@@ -1,7 +1,7 @@
 """The Ray actor of a `DatabaseService`: connects its core to the shards and to its database.
 
-The service's store in the deployment has no ledger. It gives the service a lasting identity and a
-new epoch for each process, and keeps the number of the latest receipt.
+The service's store in the deployment has no ledger. It gives each of the service's processes a new
+epoch, and keeps the number of the latest receipt.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
+from raytx.orchestrator.storage.restores import RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled
+from raytx.orchestrator.wire.identities import service_identity
 from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, Reply, Status, first_ticket
+from raytx.orchestrator.wire.records import RedoReply
 
 # A silent shard must not make the calls with inquiries pile up.
 INQUIRY_CALLS_MAX: Final = 64
@@ -46,16 +48,16 @@ class DatabaseActor(ServiceActor):
             await self._save_mark()
         return b""
 
-    async def _recover(self, held: list[Key]) -> None:
+    async def _recover(self, held: list[Key], redo: RedoReply) -> None:
         """Look for votes and predecessors. The actor serves even if the database is down."""
-        await super()._recover(held)
+        await super()._recover(held, redo)
         service: Any = self._service
         tables = self._store.tables
         self._saved_mark = mark = int(tables.meta(RECEIPT_MARK, 0))
         ticket = first_ticket(tables.epoch)
         self._core = DatabaseCore(service.name, service.connections_max, ticket, mark)
         self._sweeper, self._has_result = Sweeper(self._core), asyncio.Event()
-        store = tables.meta(DEPLOYMENT_ID, tables.uuid)
+        store = service_identity(redo.deployment, service.name)
         self._database = self._process.open_database(
             service, store, self._runner.operations, self._watchdog, self._failed
         )

@@ -53,7 +53,7 @@ _FAILED: Final = pq.ExecStatus.FATAL_ERROR
 
 
 class DatabaseConnection:
-    """`options` are libpq's, and `store` is the uuid of the service's store in the deployment."""
+    """`options` are libpq's, and `store` is the result of `service_identity`."""
 
     def __init__(self, options: Mapping[str, Any], store: str) -> None:
         self.driver, _ = connect("service", options)

@@ -57,7 +57,7 @@ class DatabaseSettings(Protocol):
 
 @dataclass(eq=False)
 class Shared:
-    """What the lanes of one service have in common. `store` is the uuid of its store."""
+    """What the lanes of one service have in common. `store` is its `service_identity`."""
 
     service: DatabaseSettings
     store: str

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.wire.identities import child_identity, tick_identity
+from raytx.orchestrator.wire.identities import child_identity, service_identity, tick_identity
 from raytx.orchestrator.wire.ids import began_ms_of, is_id, make_id
 from raytx.orchestrator.wire.sends import StartStep
 
@@ -13,6 +13,7 @@ START = StartStep("fee/ann", "fee", b"")
 def test_the_derivation_never_changes():
     assert tick_identity("deployment", "nightly", 5_000) == "0000000013888c383a5a3141e599ae4f"
     assert child_identity(PARENT, PARENT, START) == "0000000013886c8e152165aed079be9b"
+    assert service_identity("deployment", "stock") == "c667e77a19e7095af90a0dde9beaefdc"
 
 
 def test_different_work_has_different_identities():
