@@ -11,6 +11,7 @@ from functools import partial
 from itertools import chain, islice
 
 from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import erasures
@@ -210,7 +211,7 @@ def _run_overtime(cluster: SimulatedCluster) -> None:
             if cluster.options.linger_ms:
                 return
             _skip(cluster)
-        _resolve_refused_sends(cluster)
+        _attend_parked(cluster)
         cluster.run_until(cluster.now_ms + SLICE_MS)
 
 
@@ -251,7 +252,7 @@ def _run_until_rest(cluster: SimulatedCluster) -> None:
             if cluster.horizon.end_ms < NEVER_MS:
                 # A run for a stated time always ends, however many wakes that time includes.
                 end_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS
-        _resolve_refused_sends(cluster)
+        _attend_parked(cluster)
         if cluster.set_back_ms:
             _let_clock_catch_up(cluster)
         if cluster.now_ms - cluster.idle_ms >= end_ms:
@@ -283,14 +284,21 @@ def wakes_ms(cluster: SimulatedCluster) -> list[int]:
     return due + cluster.horizon.next_ticks_ms(_log(cluster))
 
 
-def _resolve_refused_sends(cluster: SimulatedCluster) -> None:
-    """Act as the operator, who must resolve a start or signal that its target has refused."""
+def _attend_parked(cluster: SimulatedCluster) -> None:
+    """Act as the operator for the work that the manual says is parked, although nothing is broken.
+
+    A start or signal is parked if its target has refused it. A flow without a caller is parked if
+    its locking steps ran again and changed a request that it had already sent.
+    """
     log = cluster.served_log() if flows_of(cluster.app) else None
     for txn, stored in log.held().items() if log and cluster.client else ():
         for one in stored.parked:
             if one.service == OWN_SERVICE and one.code in cluster.refusals_to_resolve:
                 cluster.resolved_sends[txn, one.step] = one.code
                 act = cluster.client.act, ActKind.RESOLVE, txn, one.step, "simulator", one.code
+                cluster.run_as(cluster.client, *act)
+            elif one.code == ErrorCode.FINGERPRINT and not one.step:
+                act = cluster.client.act, ActKind.CANCEL, txn, "", "simulator", one.code
                 cluster.run_as(cluster.client, *act)
 
 

@@ -14,8 +14,6 @@ from raytx.testing.simulation.situations import Situation
 
 # The services get time to act first, so that their mistakes show.
 LOOK_EVERY_MS = 3_500
-# A flow that has waited is parked if a rerun changes its requests, or if it violates a constraint.
-_APP_FAULTS = (ErrorCode.FINGERPRINT, ErrorCode.SERVICE_ERROR)
 
 
 def attend_databases(cluster: SimulatedCluster) -> None:
@@ -33,9 +31,11 @@ def _look(cluster: SimulatedCluster) -> None:
         _settle_in_doubt(cluster, server, log)
     for txn, stored in log.held().items():
         for one in stored.parked:
+            # A flow that has waited is parked if it violates a constraint.
+            has_failed = one.code == ErrorCode.SERVICE_ERROR and not one.step
             if one.code == ErrorCode.VIOLATION:
                 _act(cluster, ActKind.RESOLVE, txn, one.step)
-            elif (one.code in _APP_FAULTS and not one.step) or "cannot wait after" in one.message:
+            elif has_failed or "cannot wait after" in one.message:
                 _act(cluster, ActKind.CANCEL, txn, "")
 
 
