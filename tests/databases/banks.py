@@ -12,6 +12,7 @@ from raytx import (
     DatabaseService,
     Flow,
     Refused,
+    RetryPolicy,
     SerializableService,
     Service,
     State,
@@ -24,6 +25,8 @@ CREATE TABLE accounts (id int PRIMARY KEY, balance int NOT NULL);
 INSERT INTO accounts SELECT id, 100 FROM generate_series(0, 9) id;
 CREATE TABLE entries (id serial PRIMARY KEY, account int REFERENCES accounts INITIALLY DEFERRED)"""
 PATIENCE_S = 120
+# With the default attempt timeout, a pause of one second would use up the only attempt.
+ONCE = RetryPolicy(attempts_max=1, attempt_timeout_ms=PATIENCE_S * 1_000)
 
 
 def sql(url: str, statement: str):

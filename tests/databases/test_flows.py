@@ -6,11 +6,10 @@ from datetime import timedelta
 import psycopg
 import pytest
 
-from databases.banks import PATIENCE_S, sql, transfer
+from databases.banks import ONCE, PATIENCE_S, sql, transfer
 from postgres.owners import until
-from raytx import DefiniteError, RetryPolicy, StepError
+from raytx import DefiniteError, StepError
 
-ONCE = RetryPolicy(attempts_max=1)
 END_SESSIONS = (
     "SELECT count(pg_terminate_backend(pid, 60000)) FROM pg_stat_activity "
     "WHERE datname = current_database() AND pid <> pg_backend_pid()"

@@ -1,14 +1,13 @@
 """A service copes with migrations, with its server's limits, and with unusual settings."""
 
 import gc
+from dataclasses import replace
 
 import psycopg
 import pytest
 
-from databases.banks import PATIENCE_S, Bank, sql, transfer
-from raytx import DefiniteError, RetryPolicy
-
-ONCE = RetryPolicy(attempts_max=1)
+from databases.banks import ONCE, PATIENCE_S, Bank, sql, transfer
+from raytx import DefiniteError
 
 
 def log_in(rig, role: str, options: str) -> str:
@@ -98,7 +97,7 @@ class Reader(Bank):
 def test_the_cursor_of_a_failed_handler_does_not_disturb_later_steps(rig):
     async def order(tx):
         await transfer(tx, 1)
-        await tx.step("east.peek", None, prepare_retry=RetryPolicy(attempts_max=2))
+        await tx.step("east.peek", None, prepare_retry=replace(ONCE, attempts_max=2))
 
     rig.east = Reader("east", rig.urls[0])
     assert (rig.run(order).message, rig.east.calls) == ("", 1)

@@ -6,7 +6,8 @@ import pytest
 from sqlalchemy import Column, ForeignKey, Integer, Table, event, select
 from sqlalchemy.orm import Session, registry, relationship
 
-from raytx import DatabaseService, RetryPolicy
+from databases.banks import ONCE
+from raytx import DatabaseService
 
 
 @dataclass
@@ -66,8 +67,7 @@ class MappedBank(DatabaseService):
 @pytest.mark.parametrize("commits", [False, True])
 def test_a_result_may_contain_mapped_objects(rig, commits):
     async def order(tx):
-        once = RetryPolicy(attempts_max=1)
-        statement = await tx.step(rig.east.transact_add, commits, prepare_retry=once)
+        statement = await tx.step(rig.east.transact_add, commits, prepare_retry=ONCE)
         return [[one.balance, len(one.entries)] for one in statement.accounts["ann"]]
 
     rig.east = MappedBank(rig.urls[0])

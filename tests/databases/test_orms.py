@@ -16,21 +16,11 @@ from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy import make_url, text
 from sqlalchemy.orm import Session
 
-from databases.banks import PATIENCE_S, sql, transfer
+from databases.banks import ONCE, PATIENCE_S, sql, transfer
 from django_setup import model_of
 from postgres.owners import until
-from raytx import (
-    Abort,
-    DatabaseService,
-    DefiniteError,
-    DjangoService,
-    Refused,
-    RetryPolicy,
-    StepError,
-)
+from raytx import Abort, DatabaseService, DefiniteError, DjangoService, Refused, StepError
 from raytx.actors.runtime.databases.connection import DatabaseConnection
-
-ONCE = RetryPolicy(attempts_max=1)
 
 
 @cache
