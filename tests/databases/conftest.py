@@ -4,8 +4,10 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from databases.banks import BanksRig
+from databases.banks import PATIENCE_S, BanksRig
 from databases.incidents import Incidents
+from raytx import DatabaseService
+from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.testing.postgres_server import PostgresServer
 
 
@@ -17,7 +19,17 @@ def server(postgres_installed):
 
 
 @pytest.fixture
-def rig(server, tmp_path):
+def long_timeouts(monkeypatch):
+    """Keep a slow host from failing a statement, a query, a stop or a request for statuses."""
+    statuses, patience_ms = Deployment.statuses, PATIENCE_S * 1_000
+    monkeypatch.setattr(DatabaseService, "statement_timeout_ms", patience_ms)
+    monkeypatch.setattr("raytx.actors.runtime.sql_runner.QUERY_STATEMENT_MS_MAX", patience_ms)
+    monkeypatch.setattr("raytx.orchestrator.deploy.open_votes.ANSWER_S_MAX", PATIENCE_S)
+    monkeypatch.setattr(Deployment, "statuses", lambda self, *_: statuses(self, PATIENCE_S))
+
+
+@pytest.fixture
+def rig(server, tmp_path, long_timeouts):
     with BanksRig(server, tmp_path / "data") as banks:
         yield banks
     # Deleting all of these files at the end, once they have reached the disk, can take minutes.

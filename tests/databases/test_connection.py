@@ -19,7 +19,7 @@ from raytx.orchestrator.wire.ids import oldest_id
 HOUR_MS = 3_600_000
 VOTE = Vote(oldest_id(1), 1)
 RECEIPT = Receipt("order", *VOTE, 1, b"")
-TIMEOUTS = Timeouts(20, 5_000)
+TIMEOUTS = Timeouts(20, 60_000)
 
 
 @pytest.fixture

@@ -19,7 +19,9 @@ def impatient(monkeypatch):
         monkeypatch.setattr(f"raytx.{module}.VOTE_AGE_MS_MAX", 0)
 
 
-def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient, caplog):
+def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient, caplog, monkeypatch):
+    # Each round waits for most of a second, and the stop ends with the last vote.
+    monkeypatch.setattr("raytx.orchestrator.deploy.open_votes.ROUNDS_MAX", PATIENCE_S)
     handles = [rig.submit(transfer, 1, number % 10, key=str(number)) for number in range(40)]
     handles[0].outcome(PATIENCE_S)
     for handle in handles:

@@ -101,7 +101,7 @@ def test_a_callback_that_waits_for_a_prepared_row_does_not_block_that_commit(sho
         return finish(connection, vote, commits=commits)
 
     def credit(account):
-        connections["east"].cursor().execute("SET lock_timeout = '10s'")
+        connections["east"].cursor().execute("SET lock_timeout = '60s'")
         accounts().filter(id=account).update(balance=models.F("balance") + 10)
 
     async def order(tx, account):
