@@ -32,8 +32,12 @@ class Shell(ExitStack):
         self.port = 0
 
     def new_port(self) -> str:
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        """Reserve a port until the end of the session, so that no other test is given it."""
+        # A server that sets SO_REUSEADDR can use the port, because this socket does not listen.
+        reserved = self.enter_context(socket.socket())
+        reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reserved.bind(("127.0.0.1", 0))
+        self.port = reserved.getsockname()[1]
         return str(self.port)
 
     def follow(self, fragment: str, replacements: dict[str, str] | None = None) -> str:
