@@ -95,7 +95,7 @@ class ReceiptChecks:
     def on_reply(self, reply: Reply) -> None:
         check, service, question = self.asked[reply.step]
         if reply.status is not Status.YES:
-            if not check.is_patient:
+            if not (check.is_patient or reply.status is Status.WORKING):
                 self._close(reply.step, reply.message or f"{service} is not serving")
             return
         vote = _VOTE.decode(reply.result)

@@ -4,11 +4,14 @@ import pytest
 from psycopg import Connection
 
 from raytx import Abort, DatabaseService, Flow, StepError
+from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.orchestrator.core.receipt_checks import ANSWER_MS_MAX, RESEND_MS
 from raytx.orchestrator.definitions.saga import encode_plain
-from raytx.orchestrator.wire.messages import Kind
+from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.messages import Kind, Status
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Provider
 from unit.orchestrator.core.flows.function_bench import SOON, step
 
@@ -121,3 +124,17 @@ def test_an_abort_that_waits_for_a_database_keeps_no_locks(calls_provider):
     bench.submit(other=["left: put a 2"])
     bench.wait(2_000)
     assert bench.state("left") == {"a": 2}
+
+
+@pytest.mark.parametrize(("answers", "problem"), [(True, ""), (False, "credit does not answer")])
+def test_a_check_waits_for_a_database_that_is_slow(answers, problem):
+    bench = DatabaseBench(buy, {name: OneRow(name) for name in ("stock", "wallet", "credit")})
+    bench.holds, checks, receipts = lambda _: True, [], bench.core.receipts
+    bench.core.tick(bench.now_ms)
+    receipts.check_key(make_id(bench.now_ms, 0, 1, 1), "it", checks.append)
+    working = [ledger.answer(one, Status.WORKING) for _, _, one in receipts.asked.values()]
+    bench.core.receive(working, bench.now_ms)
+    assert checks == []
+    bench.holds = lambda _: not answers
+    bench.wait(ANSWER_MS_MAX + RESEND_MS)
+    assert [one.problem for one in checks] == [problem]
