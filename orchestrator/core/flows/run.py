@@ -166,6 +166,8 @@ class FlowRun:
         self._parts = _NO_PARTS
         # The names of the left-out steps that a replay is about to send after all.
         self._needed: Collection[str] = ()
+        # The names of the steps whose votes a replay reuses. Their services have entries for them.
+        self._voted: Collection[str] = ()
         self.stays_open = self.has_log = self._is_asleep = False
         self._limit, self._may_run_again = limit, True
 
@@ -303,6 +305,15 @@ class FlowRun:
         places = {step.name: place for place, step in enumerate(steps)}
         # A step that was left out appears in a `Send` only if it must be sent after all.
         locking = {one.name: one for one in steps if one.answer and not one.answer.is_left_out}
+        # A stage may have logged one of these steps as left out, but only for later executions.
+        outer, self._voted = self._voted, {*self._voted, *locking}
+        following = self._answer_again(locking, places, wall_ms)
+        self._voted = outer
+        return following
+
+    def _answer_again(
+        self, locking: Mapping[str, FlowStep], places: Mapping[str, int], wall_ms: int
+    ) -> Next:
         following = self.restart(wall_ms)
         while isinstance(following, Send) and any(step.name in locking for step in following.steps):
             # A step that is sent after all follows its siblings at its service, and so in the part.
@@ -523,7 +534,7 @@ class FlowRun:
         unsent = steps
         if self.left_out:
             for step in steps:
-                if step.name not in self._needed:
+                if step.name not in self._needed and step.name not in self._voted:
                     step.answer = self._left_out_answer(step)
             unsent = [step for step in steps if step.answer is None]
         # Within a part, the answers that abandon a step may still change, so they are not logged.

@@ -290,6 +290,23 @@ def test_a_sibling_that_is_needed_after_all_runs_before_the_next_steps_of_other_
     assert_clean(bench)
 
 
+def test_a_replay_after_a_provider_call_does_not_leave_out_a_step_that_was_sent():
+    interruptions = [TookTooLongError]
+
+    async def function(tx, _):
+        with suppress(StepError):
+            await step(tx, "right: take q 1")
+        await step(tx, "provider: charge")
+        if interruptions:
+            raise interruptions.pop()
+        await step(tx, "left: put a 1")
+
+    bench = run(function)
+    assert (bench.said("it"), bench.state("left")) == ([], {"a": 1})
+    assert bench.runners["right"].locks.holds.executions == {}
+    assert_clean(bench)
+
+
 def test_a_provider_between_locking_steps_ends_a_part():
     bench = ChainBench()
     bench.submit(it=["left: put a 1", "provider: charge", "right: put b 1", "left: get a"])
