@@ -8,12 +8,14 @@ can therefore end a process that is stuck in a library or in a function written 
 from __future__ import annotations
 
 import dis
+import gc
 import sys
 import time
 import traceback
 from collections.abc import Sequence
 from enum import IntEnum
 from itertools import takewhile
+from threading import get_ident
 from types import CodeType, FrameType
 from typing import Any, Final, NoReturn
 
@@ -77,6 +79,9 @@ class Interruption:
         self._stopped_cpu_s = self._stopped_s = 0.0
         # The frames that have one of this object's trace functions.
         self._traced: set[FrameType] = set()
+        # The thread in which the garbage collector is running, or 0.
+        self._collector = 0
+        gc.callbacks.append(self._note_collection)
 
     @property
     def is_armed(self) -> bool:
@@ -121,14 +126,24 @@ class Interruption:
         self._traced.clear()
         for frame in frames:
             frame.f_trace = None
+        gc.callbacks.remove(self._note_collection)
+
+    def _note_collection(self, phase: str, _details: dict[str, int]) -> None:
+        self._collector = get_ident() if phase == "start" else 0
+
+    def _is_collecting(self, frame: FrameType) -> bool:
+        """Whether the garbage collector has made a call, and would swallow the exception."""
+        return self._collector == get_ident() or frame.f_code is self._note_collection.__code__
 
     def _trap_call(self, frame: FrameType, _event: str, _argument: Any) -> Any:
-        if not self._stack.is_app_file(frame.f_code.co_filename):
+        if self._is_collecting(frame) or not self._stack.is_app_file(frame.f_code.co_filename):
             return None
         self._traced.add(frame)
         return _Trap(self._traced, frame)
 
     def _on_call(self, frame: FrameType, _event: str, _argument: Any) -> Any:
+        if self._is_collecting(frame):
+            return None
         is_app_file = self._stack.is_app_file
         if is_app_file(frame.f_code.co_filename):
             if self._force is Force.AT_RAYTX:

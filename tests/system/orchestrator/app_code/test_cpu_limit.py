@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bdb
 import copy
+import gc
 import logging
 import subprocess
 import sys
@@ -108,6 +109,31 @@ def test_every_form_of_endless_loop_is_interrupted(limit, monkeypatch, body) -> 
     with pytest.raises(TookTooLongError):
         limit.call(1_000, module["work"])
     assert sys.getrecursionlimit() == depth
+
+
+def test_a_finalizer_that_the_garbage_collector_runs_is_not_interrupted() -> None:
+    finalized, callbacks = [], gc.callbacks.copy()
+
+    class Garbage:
+        def __del__(self) -> None:
+            finalized.append(clipped("text"))
+
+    def work() -> None:
+        garbage = Garbage()
+        garbage.cycle = garbage
+        armed.apply(interruption.Force.AT_RAYTX)
+        del garbage
+        gc.collect()
+        clipped("text")
+
+    tracer, armed = sys.gettrace(), interruption.Interruption(sys._getframe().f_code)
+    try:
+        with pytest.raises(TookTooLongError):
+            work()
+    finally:
+        armed.end()
+        sys.settrace(tracer)
+    assert (finalized, gc.callbacks) == (["text"], callbacks)
 
 
 def test_a_renewed_call_has_its_whole_time_again(limit) -> None:
