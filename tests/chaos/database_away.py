@@ -1,6 +1,7 @@
 """Checks that orders in flight resume by themselves after PostgreSQL was down or full.
 
-Run as `python tests/chaos/database_away.py --seconds 600`; `--full` needs root for a tmpfs.
+Run as `PYTHONPATH=tests python tests/chaos/database_away.py --seconds 600`.
+`--full` needs root for a tmpfs.
 """
 
 # ruff: noqa: T201 - a command
@@ -19,6 +20,7 @@ import time
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 
+from polling import until
 from raytx import connect
 from raytx.loadgen.chaos.campaign import CliDeployment
 from raytx.loadgen.chaos.chaos_workload import make_workload
@@ -46,15 +48,6 @@ def raytx(command, place):
 def open_count(place):
     with closing(LogReader(place.read_log())) as log:
         return log.open_count()
-
-
-def until(what):
-    """Repeat a call until its result is true; returns the seconds that took."""
-    began_s = time.monotonic()
-    while not what():
-        assert time.monotonic() - began_s < WAIT_S_MAX, what
-        time.sleep(0.1)
-    return round(time.monotonic() - began_s, 1)
 
 
 class Orders:
@@ -93,6 +86,12 @@ def stopped(server):
     server.start()
 
 
+def seconds_until(condition):
+    began_s = time.monotonic()
+    until(condition)
+    return round(time.monotonic() - began_s, 1)
+
+
 def live_through(outage, seconds, place, orders):
     targets = Targets(place.path)
     processes = {name: targets.actor(name) for name in targets.actors()}
@@ -106,7 +105,7 @@ def live_through(outage, seconds, place, orders):
         stack.enter_context(outage)
         end_s = time.monotonic() + seconds
         os.kill(processes["payment"].pid, signal.SIGCONT)
-        print("refused after", until(lambda: orders.attempt(0.5).startswith(REFUSED)), "s")
+        print("refused after", seconds_until(lambda: orders.attempt(0.5).startswith(REFUSED)), "s")
         while (left_s := end_s - time.monotonic()) > 0:
             time.sleep(min(left_s, 10))
             assert orders.attempt(WAIT_S_MAX).startswith(REFUSED)
@@ -116,7 +115,9 @@ def live_through(outage, seconds, place, orders):
         assert "the database is unavailable or full" in status["advice"][0]["what"]
         assert {name: targets.actor(name) for name in processes} == processes, "one has restarted"
     print(
-        "a new order committed after", until(lambda: orders.attempt(WAIT_S_MAX) == "COMMITTED"), "s"
+        "a new order committed after",
+        seconds_until(lambda: orders.attempt(WAIT_S_MAX) == "COMMITTED"),
+        "s",
     )
 
 

@@ -7,7 +7,7 @@ from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from databases.banks import sql, transfer
-from postgres.owners import until
+from polling import until
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.cli.main import cli
 from raytx.console.queries import Queries

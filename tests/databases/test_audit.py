@@ -4,7 +4,7 @@ import pytest
 
 from databases.banks import PATIENCE_S, sql, transfer
 from databases.incidents import NOWHERE, purchase
-from postgres.owners import until
+from polling import until
 from raytx import IndefiniteError, ServiceAudit
 from raytx.orchestrator.admin.backup import copy_deployment
 from raytx.orchestrator.storage.engines import place_at

@@ -7,7 +7,7 @@ import psycopg
 import pytest
 
 from databases.banks import ONCE, PATIENCE_S, sql, transfer
-from postgres.owners import until
+from polling import until
 from raytx import DefiniteError, StepError
 
 END_SESSIONS = (

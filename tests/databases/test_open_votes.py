@@ -5,7 +5,7 @@ import pytest
 
 from databases.banks import PATIENCE_S, new_database, transfer
 from databases.incidents import purchase
-from postgres.owners import until
+from polling import until
 from raytx import App, DefiniteError, connect
 from raytx.doctor.own_databases import examine_own_databases
 from raytx.orchestrator.admin.waits import lock_waiters

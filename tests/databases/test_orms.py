@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 
 from databases.banks import ONCE, PATIENCE_S, sql, transfer
 from django_setup import model_of
-from postgres.owners import until
+from polling import until
 from raytx import Abort, DatabaseService, DefiniteError, DjangoService, Refused, StepError
 from raytx.actors.runtime.databases.connection import DatabaseConnection
 

@@ -6,7 +6,7 @@ import pytest
 
 from databases.banks import PATIENCE_S, sql, transfer
 from databases.incidents import NOWHERE, purchase
-from postgres.owners import until
+from polling import until
 from raytx import App, DefiniteError, Settings, connect
 
 RECEIPTS = "SELECT count(*) FROM raytx_receipts"

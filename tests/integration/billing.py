@@ -6,7 +6,6 @@ import json
 import shutil
 import time
 import uuid
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,6 @@ from typer.testing import CliRunner, Result
 from built_commands import build_cli
 from integration import billing_app
 from raytx import App, Client, Settings, TransactionQuery, connect
-from raytx.orchestrator.deploy.record import poll
 
 
 class Billing:
@@ -64,10 +62,6 @@ def billing(
 ) -> Billing:
     url = request.getfixturevalue("postgres").url if request.param == "postgres" else ""
     return Billing(tmp_path, url, monkeypatch)
-
-
-def until(read: Callable[[], Any], expected: Any) -> None:
-    assert poll(read, lambda found: found == expected, 60, 0.02) == expected
 
 
 def keys(client: Client, **filters: Any) -> list[str]:

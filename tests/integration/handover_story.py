@@ -14,10 +14,10 @@ from integration.releases import (
     finish,
     pids_of,
     release_of,
-    until,
 )
 from integration.two_machines import Site
 from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
+from polling import until
 from raytx import connect
 
 NAMED_ACTORS = """

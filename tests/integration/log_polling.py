@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -18,12 +16,3 @@ WAIT_S = 60
 def found(data: Path, **query: Any) -> list[Any]:
     with closing(LogReader(DataDirectory(data).read_log())) as log:
         return log.find(TransactionQuery(**query))
-
-
-def wait_until(is_so: Callable[[], Any]) -> Any:
-    """Poll until a condition holds, since no event signals a change to the log file."""
-    end_s = time.monotonic() + WAIT_S
-    while not (so := is_so()):
-        assert time.monotonic() < end_s
-        time.sleep(0.02)
-    return so

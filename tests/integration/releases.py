@@ -7,11 +7,12 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TypeVar
 
+from polling import until
 from raytx import Client, RaytxError
 from raytx.orchestrator.storage.engines import place_at
 
@@ -156,15 +157,6 @@ def finish(command: subprocess.Popen[str], expect: int = 0) -> dict:
     output, errors = command.communicate(timeout=WAIT_S_MAX)
     assert command.returncode == expect, f"{command.args}\n{output}\n{errors}"
     return json.loads(output or errors.splitlines()[-1])
-
-
-def until(read: Callable[[], T]) -> T:
-    """Poll for a true value, since no event signals what another process has done."""
-    end_s = time.monotonic() + WAIT_S_MAX
-    while not (value := read()):
-        assert time.monotonic() < end_s
-        time.sleep(0.02)
-    return value
 
 
 def release_of(client: Client) -> int:

@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 import pytest
 from pydantic import Field, PlainSerializer, create_model
 
-from integration.billing import until
+from polling import until
 from raytx import (
     App,
     Call,

@@ -18,9 +18,10 @@ from starlette.requests import ClientDisconnect, Request
 
 from child_processes import ChildProcess
 from integration import billing_app
-from integration.billing import Billing, billing, keys, until  # noqa: F401 - a fixture
+from integration.billing import Billing, billing, keys  # noqa: F401 - a fixture
 from integration.billing_app import Bill
 from manual import EXAMPLES, write_examples
+from polling import until
 from raytx import (
     App,
     Client,

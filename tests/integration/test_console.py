@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import ExitStack, closing
 
 import pytest
@@ -11,12 +10,12 @@ from integration.console_browser import (
     CHROMIUM,
     DESK,
     PHONE,
-    WAIT_MS,
     opened_page,
     running_browser,
     running_console,
 )
 from integration.shop import running
+from polling import until
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
@@ -35,13 +34,6 @@ pytestmark = pytest.mark.skipif(
 def found(data, **query):
     with closing(LogReader(DataDirectory(data).read_log())) as log:
         return log.find(TransactionQuery(**query))
-
-
-def wait_until(true):
-    end_s = time.monotonic() + WAIT_MS / 1_000
-    while not true():
-        assert time.monotonic() < end_s
-        time.sleep(0.05)
 
 
 def confirm(page, reason):
@@ -125,7 +117,7 @@ def test_an_operator_can_list_filter_open_retry_and_resolve(head, tmp_path):
             .transaction
             for to in ("ann", "nobody")
         }
-        wait_until(lambda: len(found(data, parked=True)) == len(letters))
+        until(lambda: len(found(data, parked=True)) == len(letters))
         with (
             running_console(data) as url,
             running_browser() as browser,
@@ -139,7 +131,7 @@ def test_an_operator_can_list_filter_open_retry_and_resolve(head, tmp_path):
 
             find_and_open(page, letters)
             retry_both(page, client, letters)
-            wait_until(lambda: found(data, key="to-ann")[0].ended_ms)
+            until(lambda: found(data, key="to-ann")[0].ended_ms)
             resolve_the_other(page, letters)
 
             deployment.close()

@@ -9,7 +9,8 @@ import httpx2
 import pytest
 
 from child_processes import ChildProcess
-from integration.releases import WAIT_S_MAX, Releases, until
+from integration.releases import WAIT_S_MAX, Releases
+from polling import until
 
 pytestmark = pytest.mark.slow
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from integration.billing import until
 from integration.project_commands import raytx
+from polling import until
 
 APP = """
 from pathlib import Path

@@ -25,8 +25,8 @@ from integration.releases import (
     finish,
     pids_of,
     release_of,
-    until,
 )
+from polling import until
 from raytx import connect
 from raytx.orchestrator.deploy.reload_requests import wanted_code
 

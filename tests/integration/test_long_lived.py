@@ -9,9 +9,10 @@ import pytest
 from typer.testing import CliRunner
 
 from integration.club_app import often
-from integration.log_polling import found, wait_until
+from integration.log_polling import found
 from integration.shop import running
 from integration.span_tree import spans_of
+from polling import until
 from raytx import Settings
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
@@ -47,9 +48,9 @@ def test_the_tools_follow_parents_children_and_ticks(head: None, tmp_path: Path)
     settings = Settings(shards=2, tracing="integration.traced_to_files:provider")
     with running(data, APP, settings) as client:
         parent = client.submit("enrolment", Entry(name="ada"), key="ada").outcome(30).transaction
-        wait_until(lambda: found(data, key="party ada", state="committed"))
-        wait_until(lambda: found(data, key="ada/1", sleeping=True))
-        (link,) = wait_until(lambda: found(data, key="ada/0", state="committed"))
+        until(lambda: found(data, key="party ada", state="committed"))
+        until(lambda: found(data, key="ada/1", sleeping=True))
+        (link,) = until(lambda: found(data, key="ada/0", state="committed"))
         assert f"step start: renewal, key ada/0: {link.transaction}" in raytx(data, "show", "ada")
         assert f"started by {link.transaction}, to run at" in raytx(data, "show", "ada/1")
         assert "booking ada" in raytx(data, "list", "--sleeping")
@@ -68,12 +69,12 @@ def test_the_tools_follow_parents_children_and_ticks(head: None, tmp_path: Path)
     miss_a_day(data)
     raytx(data, "backup", str(copy))
     with running(copy, APP) as client:
-        wait_until(lambda: schedule_of(copy)["code"] == "E_SCHEDULE_HELD")
+        until(lambda: schedule_of(copy)["code"] == "E_SCHEDULE_HELD")
         assert "raytx catch-up often" in " ".join(raytx(copy, "status").split())
         unknown = CliRunner().invoke(cli, ["catch-up", "rarely", "--data", str(copy)])
         assert "there is no 'rarely'" in unknown.output
         raytx(copy, "catch-up", "often", "--reason", "the clock is right")
-        wait_until(lambda: schedule_of(copy)["outcome"] == "COMMITTED")
+        until(lambda: schedule_of(copy)["outcome"] == "COMMITTED")
         assert "started by schedule often" in raytx(copy, "show", schedule_of(copy)["transaction"])
         assert "schedule often" in raytx(copy, "acts")
         assert client.cancel(key="booking ada").outcome(30).code == "E_CANCELLED"

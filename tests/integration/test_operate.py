@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from polling import until
 from raytx import connect
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.operator import ActionStatus, Operator
@@ -30,15 +30,6 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
     data = tmp_path_factory.mktemp("operate") / "data"
     with connect(data, app="integration.broken_app:app", in_process=True) as opened:
         yield opened
-
-
-def until(what: Callable[[], Any]) -> Any:
-    """Poll a condition, since no event signals a parked step or a settled ledger."""
-    end_s = time.monotonic() + WAIT_S
-    while not (found := what()):
-        assert time.monotonic() < end_s, "it does not come true"
-        time.sleep(0.05)
-    return found
 
 
 def audited(client: Client) -> AuditReport:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from pathlib import Path
 
 import pytest
@@ -12,17 +11,11 @@ import ray
 
 from integration.bank_app import NAMESPACE, SILENT, Bank
 from integration.shop import running
+from polling import until
 from raytx.orchestrator.admin.audit import audit
 
 APP = "integration.bank_app:app"
 WAIT_S = 30
-
-
-def until(reached) -> None:
-    end_s = time.monotonic() + WAIT_S
-    while not reached():
-        assert time.monotonic() < end_s
-        time.sleep(0.02)
 
 
 @pytest.mark.slow

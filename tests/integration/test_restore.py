@@ -11,8 +11,9 @@ from types import SimpleNamespace
 import pytest
 
 from integration import billing_app
-from integration.billing import Billing, billing, charges, keys, until  # noqa: F401 - a fixture
+from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
 from integration.billing_app import DAY, Bill, scheduled
+from polling import until
 from postgres.dumps import dump
 from raytx import App, Client, DefiniteError, Flow, IndefiniteError, Tx, connect
 from raytx.orchestrator.storage.engines import place_at

@@ -10,8 +10,9 @@ from copy import deepcopy
 import msgspec
 import pytest
 
-from integration.billing import Billing, billing, keys, until  # noqa: F401 - a fixture
+from integration.billing import Billing, billing, keys  # noqa: F401 - a fixture
 from integration.renewals_app import PERIOD, Books, Cards, Fee, app, approval, ticks
+from polling import until
 from raytx import TransactionQuery
 from raytx.orchestrator.admin import loss_advice
 from raytx.orchestrator.admin.deployed import open_log

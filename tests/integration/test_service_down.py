@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from integration.shop import Shop, order
+from polling import until
 from raytx.orchestrator import Outcome, Settings
 from raytx.orchestrator.admin.health import Severity, advise, observe
 from raytx.orchestrator.errors import RefusedForNowError
@@ -20,18 +21,9 @@ WAIT_S = 30
 SETTINGS = Settings(breaker_failures=5, breaker_silent_ms=300, breaker_probe_ms=200)
 
 
-def until(shop: Shop, fits: Callable[[dict[str, Any]], bool]) -> dict[str, Any]:
-    """Poll the payment breaker's report until it matches, and return it."""
-    end_s = time.monotonic() + WAIT_S
-    while True:
-        (shard,) = [
-            status for status in shop.deployment.statuses(0.5) if status["role"] == "orchestrator"
-        ]
-        report = shard.get("breakers", {}).get("payment")
-        if report is not None and fits(report):
-            return report
-        assert time.monotonic() < end_s, shard
-        time.sleep(0.05)
+def payment_breaker(shop: Shop) -> dict[str, Any]:
+    (shard,) = [s for s in shop.deployment.statuses(0.5) if s["role"] == "orchestrator"]
+    return shard.get("breakers", {}).get("payment", {})
 
 
 def once_it_may(shop: Shop, data: dict[str, object]) -> Outcome:
@@ -47,14 +39,14 @@ def once_it_may(shop: Shop, data: dict[str, object]) -> Outcome:
 def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[..., Shop]) -> None:
     shop = shop_of(SETTINGS)
     assert shop.client.submit("place_order", order()).outcome(WAIT_S).committed
-    assert until(shop, lambda report: True)["state"] == "closed"
+    assert until(lambda: payment_breaker(shop))["state"] == "closed"
     (pid,) = [status["pid"] for status in shop.statuses() if status["role"] == "payment"]
     first = order()
     os.kill(pid, signal.SIGSTOP)
     try:
         waiting = [shop.client.submit("place_order", order()) for _ in range(20)]
         waiting.append(shop.client.submit("place_order", first, key="mine"))
-        report = until(shop, lambda report: report["state"] != "closed")
+        report = until(lambda: (now := payment_breaker(shop)).get("state") != "closed" and now)
         assert (report["cause"], report["last_error"], report["retry_after_ms"]) == (
             "silent",
             "no answer",
@@ -74,6 +66,6 @@ def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[.
     finally:
         os.kill(pid, signal.SIGCONT)
     assert all(handle.outcome(WAIT_S).committed for handle in waiting)
-    until(shop, lambda report: report["state"] == "closed")
+    until(lambda: payment_breaker(shop).get("state"), "closed")
     assert once_it_may(shop, order()).committed
     assert shop.audit()["committed"] == 23

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import socket
-import time
 from pathlib import Path
 
 import pytest
 from pydantic import SecretStr
 
 from integration.shop import order
+from polling import until
 from providers.payment_provider import SECRET_KEY, PaymentProvider, every, serving
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.shop.card_payment import CardPayment
@@ -83,13 +83,6 @@ def test_the_providers_records_match_the_ledger(shop_of, payment_port: socket.so
         assert provider.captured_minor == sum(one["amount_minor"] for one in paid)
         assert provider.captured_minor == totals["captured_minor"]
         assert provider.refunded_minor == totals["refunded_minor"] == 255 * RETURNED
-
-
-def until(reached) -> None:
-    end_s = time.monotonic() + WAIT_S
-    while not reached():
-        assert time.monotonic() < end_s
-        time.sleep(0.01)
 
 
 def test_a_missing_setting_is_named_before_anything_is_created(tmp_path: Path) -> None:

@@ -6,10 +6,10 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from polling import until
 from raytx import App, DefiniteError, Operator, Schedule, connect
 from release.reading import raytx
 from simulation.club import Entry, booking, ledger, seats
-from stored_data.clinic import until
 
 NOW = datetime.now(UTC)
 

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from integration import versions_app
-from integration.log_polling import WAIT_S, found, wait_until
+from integration.log_polling import WAIT_S, found
 from integration.shop import running
+from polling import until
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.admin.timeline import timeline
 
@@ -24,11 +25,11 @@ def test_concurrent_saga_versions_each_finish_under_their_own_definition(
     data, gate = tmp_path / "data", tmp_path / "gate"
     with running(data, "integration.versions_app:old") as client:
         client.submit("book", {"gate": str(gate)}, key="one")
-        wait_until(lambda: found(data, state="preparing"))
+        until(lambda: found(data, state="preparing"))
     with running(data, "integration.versions_app:both") as client:
         # This submit uses the newest version.
         client.submit("book", {"gate": str(gate), "colour": "red"}, key="two")
-        wait_until(lambda: len(found(data, state="preparing")) == 2)
+        until(lambda: len(found(data, state="preparing")) == 2)
     assert sorted((one.key, one.version) for one in found(data, state="open")) == [
         ("one", 1),
         ("two", 2),
@@ -40,7 +41,7 @@ def test_concurrent_saga_versions_each_finish_under_their_own_definition(
             (True, {"text": {"what": "plain text"}}),
             (True, {"text": {"what": "red text"}, "cover": {"what": "red cover"}}),
         ]
-        wait_until(lambda: not found(data, state="open"))
+        until(lambda: not found(data, state="open"))
     steps = {
         one.version: [
             step["step"]

@@ -9,8 +9,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from integration import billing_app
-from integration.billing import Billing, billing, charges, keys, until  # noqa: F401 - a fixture
+from integration.billing import Billing, billing, charges, keys  # noqa: F401 - a fixture
 from integration.billing_app import DAY, Bill
+from polling import until
 from raytx import App, DefiniteError, Operator, connect
 from unit.serve.api import caller
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import time
 from contextlib import ExitStack, closing
 
 from raytx.orchestrator.storage.engines import place_at
@@ -98,11 +97,3 @@ class Stores(ExitStack):
 
     def losses(self):
         return [(one.turns, one.decisions, one.is_counted) for one in self.place.losses()]
-
-
-def until(condition):
-    """Poll a condition, since no event signals that a call is waiting for the server."""
-    end_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.005)

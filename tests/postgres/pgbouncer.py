@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from child_processes import ChildProcess
-from postgres.owners import until
+from polling import until
 
 PORT = 6432
 

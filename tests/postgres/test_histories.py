@@ -7,8 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from polling import until
 from postgres.dumps import dump
-from postgres.owners import PARTITION, Log, Service, Stores, until
+from postgres.owners import PARTITION, Log, Service, Stores
 from raytx import App
 from raytx.orchestrator.admin.backup import copy_deployment
 from raytx.orchestrator.errors import DefiniteError

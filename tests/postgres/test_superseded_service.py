@@ -7,9 +7,10 @@ from contextlib import closing
 
 import pytest
 
+from polling import async_until
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import SupersededError
-from unit.actors.runtime.actor_rig import OneLoop, P, message, purse, rig_of, until  # noqa: F401 - a fixture
+from unit.actors.runtime.actor_rig import OneLoop, P, message, purse, rig_of  # noqa: F401 - a fixture
 
 
 @pytest.mark.parametrize("operation", ["lend", "slow"])
@@ -26,10 +27,10 @@ async def test_a_superseded_service_does_not_send_its_queued_external_calls(
     monkeypatch.setattr(OneLoop, "end", lambda _, error: ends.append(error))
     rig = rig_of(postgres_url, outside_calls_max=1)
     sent = asyncio.create_task(rig.exchange(*(message(P, n, operation=operation) for n in (1, 2))))
-    await until(lambda: purse.asked)
+    await async_until(lambda: purse.asked)
     with closing(place_at(postgres_url).open_service("purse", "run")):
         purse.gate.set()
-        await until(lambda: ends)
+        await async_until(lambda: ends)
     sent.cancel()
     assert isinstance(ends[0], SupersededError)
     assert purse.asked == 1
@@ -38,7 +39,7 @@ async def test_a_superseded_service_does_not_send_its_queued_external_calls(
 async def test_the_current_owner_sends_its_queued_external_calls(rig_of, postgres_url):  # noqa: F811 - the fixture
     rig = rig_of(postgres_url, outside_calls_max=1)
     sent = asyncio.create_task(rig.exchange(*(message(P, n, operation="lend") for n in range(3))))
-    await until(lambda: purse.asked)
+    await async_until(lambda: purse.asked)
     purse.gate.set()
-    await until(lambda: purse.asked == 3)
+    await async_until(lambda: purse.asked == 3)
     assert await sent

@@ -6,7 +6,8 @@ import pytest
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from postgres.owners import NOW, Log, Service, Stores, until
+from polling import until
+from postgres.owners import NOW, Log, Service, Stores
 from raytx import App, Flow, SerializableService, State, connect
 from raytx.cli.main import cli
 from raytx.orchestrator.errors import DefiniteError

@@ -16,7 +16,6 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -24,6 +23,7 @@ from typing import Any
 import psycopg
 from starlette.testclient import TestClient
 
+from polling import until
 from raytx import Client, Operator, Settings, connect
 from raytx.orchestrator.deploy.deployment import start_deployment
 from raytx.orchestrator.storage.engines import place_at
@@ -40,13 +40,6 @@ DECIDED = ("ann", agency.NO_CAPTURE_ANSWER, agency.EXPIRED_CARD, agency.BUSY_PRI
 UNDECIDED = (agency.UNAPPROVED, agency.NO_VISA_ANSWER, agency.NO_CARD_ANSWER)
 
 
-def wait_for(condition: Callable[[], Any]) -> None:
-    end_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.05)
-
-
 def write(client: Client) -> list[Any]:
     """Leave one trip at each place where it can stop; returns the outcomes, which no webhook has delivered."""
     place, data = client.deployment.place, client.deployment.data_dir
@@ -54,16 +47,16 @@ def write(client: Client) -> list[Any]:
         refusing.bind(("127.0.0.1", 0))
         webhooks = {"*": f"http://127.0.0.1:{refusing.getsockname()[1]}/"}
         with TestClient(create_app(client, webhooks=webhooks, webhook_secret=WEBHOOK_SECRET)):
-            wait_for(lambda: place.read_note("webhooks.json"))
+            until(lambda: place.read_note("webhooks.json"))
             trips = [*map(agency.trip_of, DECIDED), agency.trip_of("crowd", agency.SEATS + 1)]
             outcomes = [client.submit("trip", trip, key=trip["traveller"]).outcome(WAIT_S) for trip in trips]
-            wait_for(lambda: len(place.read_note("webhooks.json")["waiting"]) == len(trips))
+            until(lambda: len(place.read_note("webhooks.json")["waiting"]) == len(trips))
     Operator(client).pause(service="cards", who="ann", reason="outage")
     Operator(client).resume(service="cards", who="ann")
     for traveller in UNDECIDED:
         client.submit("trip", agency.trip_of(traveller), key=traveller, deadline_ms=DEADLINE_MS)
-    wait_for(lambda: len(raytx(data, "list", "--parked")["transactions"]) == 2)
-    wait_for(lambda: sum(step["state"] == "ASKED" for one in contents(data, every=True)["shown"] for step in one["steps"]) == 2)
+    until(lambda: len(raytx(data, "list", "--parked")["transactions"]) == 2)
+    until(lambda: sum(step["state"] == "ASKED" for one in contents(data, every=True)["shown"] for step in one["steps"]) == 2)
     return [[one.key, one.transaction, str(one.status), one.results] for one in outcomes]
 
 

@@ -12,11 +12,11 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
+from polling import until
 from raytx import Client, Settings, connect
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.testing.postgres_server import PostgresServer
@@ -41,13 +41,6 @@ def write(client: Client, data: Path) -> None:
     until(lambda: is_asked(data))
     os.kill(seats, signal.SIGSTOP)
     until(lambda: raytx(data, "list", "--key", "locked")["transactions"][0]["state"] == "committing")
-
-
-def until(condition: Callable[[], bool]) -> None:
-    end_s = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < end_s
-        time.sleep(0.05)
 
 
 def write_and_kill(data: Path | str, app: str, write: Callable[[Client, Path], None]) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import lzma
 import tarfile
-import time
 from pathlib import Path
 from typing import Any
 
 from typer.testing import CliRunner
 
 from loadgen.cli import cli
+from polling import until
 
 DIRECTORIES = {"shop_finished": 1, "shop_killed": 1, "bank": 1, "library": 1, "hotel": 2}  # stored ones, with their data format
 OF_BC56C65 = ("agency", "sql_agency")  # a directory of format 2 and a dump of format 3
@@ -19,7 +19,6 @@ OF_2762885 = ("gallery", "sql_gallery")  # a directory of format 4 and a dump of
 OF_9EE530C = ("club", "sql_club")  # a directory of format 8 and a dump of format 9
 OF_315714B = ("campsite", "sql_campsite")  # a directory of format 12 and a dump of format 13
 WEBHOOK_SECRET = "whsec_" + "A" * 32
-END_S_MAX = 120
 AUDITED = ("ok", "violations", "committed", "aborted", "open", "parked", "by_saga", "totals")
 
 
@@ -51,10 +50,7 @@ def changes(data: Path, app: str, *arguments: str) -> list[dict[str, Any]]:
 
 def wait_until_ended(data: Path, *, parked_too: bool = False) -> None:
     """Until nothing is open but what waits for an operator; the end of a transaction is told to nobody."""
-    end_s = time.monotonic() + END_S_MAX
-    while going := [row for row in raytx(data, "list", "--state", "open")["transactions"] if parked_too or not row["parked"]]:
-        assert time.monotonic() < end_s, going
-        time.sleep(0.1)
+    until(lambda: [row for row in raytx(data, "list", "--state", "open")["transactions"] if parked_too or not row["parked"]], [])
 
 
 def folder(name: str) -> Path:

@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from polling import until
 from raytx import connect
 from release import kiosk
-from release.make_format_4 import until
 from release.reading import raytx, unpack
 from release.stored_formats import WAIT_S
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import closing
 from datetime import timedelta
 from decimal import Decimal
@@ -152,14 +151,6 @@ def settle(client) -> None:
 def assert_audit_passes(place, of: App = app) -> None:
     report = audit(place.path, of)
     assert report.ok, report.examples
-
-
-def until(condition):
-    end_s = time.monotonic() + 30
-    while not (found := condition()):
-        assert time.monotonic() < end_s, "it does not come true"
-        time.sleep(0.01)
-    return found
 
 
 def read_log(place):

@@ -13,6 +13,7 @@ import pytest
 from pydantic import SecretStr
 from typer.testing import CliRunner
 
+from polling import until
 from raytx import App, Call, DefiniteError, Service, connect
 from raytx.actors.runtime.batch import BatchRunner
 from raytx.cli.main import cli
@@ -20,7 +21,7 @@ from raytx.orchestrator.admin.export import export
 from raytx.orchestrator.values.exported import JsonValues
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import clinic
-from stored_data.clinic import ANN, BOB, ROOMS, Note, Visit, asleep, until, visit
+from stored_data.clinic import ANN, BOB, ROOMS, Note, Visit, asleep, visit
 from stored_data.exporting import exported
 
 

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
+from polling import until
 from raytx import (
     App,
     DefiniteError,
@@ -31,7 +32,7 @@ from raytx.orchestrator.transaction_log import erasures
 from raytx.orchestrator.wire.erasure import REPLACEMENTS
 from raytx.orchestrator.wire.records import Record
 from stored_data import clinic
-from stored_data.clinic import ANN, BOB, answered, asleep, assert_audit_passes, settle, until, visit
+from stored_data.clinic import ANN, BOB, answered, asleep, assert_audit_passes, settle, visit
 from stored_data.erasing import OF_ANN, forget, on_sqlite, places_of
 from unit.serve.api import caller
 

@@ -6,6 +6,7 @@ from contextlib import nullcontext, suppress
 
 import pytest
 
+from polling import until
 from raytx import App, DefiniteError, Service
 from raytx.actors.runtime import migrator
 from raytx.orchestrator.core import executions
@@ -13,7 +14,7 @@ from raytx.orchestrator.deploy.check import check_process
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import theatre
-from stored_data.clinic import assert_audit_passes, until
+from stored_data.clinic import assert_audit_passes
 from stored_data.theatre import app_with, asleep, hall, lock_rows, pay, run, start, state_of
 
 only_sqlite = pytest.mark.parametrize("data", ["sqlite"], indirect=True)

@@ -7,6 +7,7 @@ import io
 import pytest
 from rich.console import Console
 
+from polling import until
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.orchestrator.admin.health import advise, observe
@@ -16,7 +17,6 @@ from raytx.orchestrator.client.changes import read_page
 from raytx.orchestrator.client.json_forms import json_commit
 from raytx.orchestrator.storage.engines import place_at
 from stored_data import theatre
-from stored_data.clinic import until
 from stored_data.theatre import asleep, lock_rows, pay, run, start
 
 pytestmark = pytest.mark.parametrize("data", ["sqlite"], indirect=True)

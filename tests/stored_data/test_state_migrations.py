@@ -9,6 +9,7 @@ from decimal import Decimal
 import pytest
 from msgspec.structs import replace
 
+from polling import until
 from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_compatible, connect
 from raytx.actors.runtime import migrator
 from raytx.actors.runtime.batch import BatchRunner
@@ -21,7 +22,7 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.wire.messages import Caution, Kind
 from raytx.testing import ServiceBench
 from stored_data import clinic
-from stored_data.clinic import ANN, BOB, ROOMS, Note, Visit, answered, asleep, until, visit
+from stored_data.clinic import ANN, BOB, ROOMS, Note, Visit, answered, asleep, visit
 
 
 def to_cents(key, value):

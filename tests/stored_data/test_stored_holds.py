@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 from msgspec.structs import replace
 
+from polling import until
 from raytx import IndefiniteError, Operator
 from raytx.actors.runtime.store import decode_lock, lock_columns
 from raytx.orchestrator.admin.audit import audit
@@ -16,7 +17,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log import eraser
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import theatre
-from stored_data.clinic import ANN, assert_audit_passes, read_log, settle, until
+from stored_data.clinic import ANN, assert_audit_passes, read_log, settle
 from stored_data.erasing import forget, on_sqlite, places_of
 from stored_data.exporting import exported
 from stored_data.theatre import asleep, lock_rows, pay, run, start, state_of

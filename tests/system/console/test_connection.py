@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from contextlib import closing
 
 import msgspec
 import pytest
 
+from polling import until
 from raytx.console import connection as module
 from raytx.console.connection import ConnectionState, ConsoleConnection
 from raytx.orchestrator.admin.operator import Operator
@@ -31,22 +31,13 @@ def link(tmp_path, monkeypatch):
     found._sampler.join()
 
 
-def until(link, true) -> None:
-    pace = threading.Event()
-    for _ in range(int(WAIT_S / 0.01)):
-        if true():
-            return
-        pace.wait(0.01)
-    raise AssertionError(link.status)
-
-
 def reaches(link, state: ConnectionState) -> None:
-    until(link, lambda: link.status.state is state)
+    until(lambda: link.status.state, state)
 
 
 def samples_again(link) -> None:
     before = link.latest()
-    until(link, lambda: link.latest() not in (None, before))
+    until(lambda: link.latest() not in (None, before))
 
 
 def test_the_console_follows_a_reload_a_stop_and_a_new_start(link, tmp_path, monkeypatch):

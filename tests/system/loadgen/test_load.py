@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
+from polling import until
 from raytx.loadgen import load, place
 from raytx.loadgen.chaos import during_load
 from raytx.loadgen.clients.arrivals import Arrivals
@@ -89,13 +90,6 @@ def raises(error):
         raise error
 
     return act
-
-
-def wait_until(done, limit_s):
-    end_s = time.monotonic() + limit_s
-    while not done() and time.monotonic() < end_s:
-        time.sleep(0.01)
-    return done()
 
 
 @pytest.fixture
@@ -239,7 +233,7 @@ def test_faults_begin_with_the_first_outcome(tmp_path):
         assert summary.faults == []
         outcome_ns = time.perf_counter_ns()
         outcomes.watch("key", outcome_ns - 5, outcome_ns)
-        assert wait_until(lambda: summary.faults, pause_s + 5)
+        until(lambda: summary.faults)
     assert summary.faults[0].at_ns > outcome_ns
 
 

@@ -10,6 +10,7 @@ import json
 import msgspec
 import pytest
 
+from polling import async_until
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.definitions.saga import encode_plain
@@ -110,8 +111,7 @@ async def nothing_waits(log):
 async def test_only_outcomes_decided_after_the_first_start_are_sent(log, receiver):
     log.decide(0)
     async with sender(log, {"*": receiver.url}):
-        while not (log.directory.path / "webhooks.json").exists():
-            await asyncio.sleep(0.002)
+        await async_until(lambda: (log.directory.path / "webhooks.json").exists())
         log.decide(1, 2)
         await receiver.wait_for(2)
     assert sorted(receiver.transactions()) == [transaction_id(1), transaction_id(2)]
@@ -130,8 +130,7 @@ async def test_only_outcomes_decided_after_the_first_start_are_sent(log, receive
 async def test_an_outcome_is_resent_until_it_is_accepted(log, receiver, caplog):
     receiver.statuses = [500, 302, 404]
     async with sender(log, {"*": receiver.url}) as webhooks:
-        while not webhooks._log:
-            await asyncio.sleep(0.002)
+        await async_until(lambda: webhooks._log)
         log.decide(1)
         await receiver.wait_for(4)
         await asyncio.sleep(0.05)
@@ -144,8 +143,7 @@ async def test_an_outcome_is_resent_until_it_is_accepted(log, receiver, caplog):
 async def test_a_restart_loses_no_outcome(log, receiver):
     receiver.statuses = [500] * 10_000
     async with sender(log, {"*": receiver.url}) as webhooks:
-        while not webhooks._log:
-            await asyncio.sleep(0.002)
+        await async_until(lambda: webhooks._log)
         log.decide(1)
         await receiver.wait_for(3)
     log.decide(2)
@@ -160,8 +158,7 @@ async def test_a_restart_loses_no_outcome(log, receiver):
 async def test_a_backlog_is_read_in_parts(log, receiver, monkeypatch):
     monkeypatch.setattr(module, "WAITING_MAX", 3)
     async with sender(log, {"*": receiver.url}) as webhooks:
-        while not webhooks._log:
-            await asyncio.sleep(0.002)
+        await async_until(lambda: webhooks._log)
         log.decide(*range(1, 21))
         await receiver.wait_for(20)
         await nothing_waits(log)
@@ -171,8 +168,7 @@ async def test_a_backlog_is_read_in_parts(log, receiver, monkeypatch):
 async def test_webhooks_are_sent_during_the_applications_lifespan(log, receiver):
     api = create_app(Client(log.directory), webhooks={"*": receiver.url}, webhook_secret=SECRET)
     async with api.router.lifespan_context(api):
-        while not log.directory.webhooks_path.exists():
-            await asyncio.sleep(0.002)
+        await async_until(lambda: log.directory.webhooks_path.exists())
         log.decide(1)
         await receiver.wait_for(1)
     assert receiver.transactions() == [transaction_id(1)]
@@ -181,8 +177,7 @@ async def test_webhooks_are_sent_during_the_applications_lifespan(log, receiver)
 async def test_each_saga_may_have_its_own_url(log, receiver):
     urls = {"open_books": f"{receiver.url}/books"}
     async with sender(log, urls) as webhooks:
-        while not webhooks._log:
-            await asyncio.sleep(0.002)
+        await async_until(lambda: webhooks._log)
         log.decide(1, saga="place_order")
         log.decide(2)
         await receiver.wait_for(1)
@@ -194,8 +189,7 @@ async def test_each_saga_may_have_its_own_url(log, receiver):
 async def test_each_saga_may_have_its_own_secret(log, receiver):
     secrets = {"*": SECRET, "open_books": "whsec_" + "A" * 32}
     async with Webhooks(Client(log.directory), {"*": receiver.url}, secrets) as webhooks:
-        while not webhooks._log:
-            await asyncio.sleep(0.002)
+        await async_until(lambda: webhooks._log)
         log.decide(1, saga="place_order")
         log.decide(2)
         await receiver.wait_for(2)
@@ -207,8 +201,7 @@ async def test_each_saga_may_have_its_own_secret(log, receiver):
 
 async def test_only_one_process_sends_webhooks_until_another_takes_over(log, receiver):
     async with sender(log, {"*": receiver.url}) as second:
-        while not second._log:
-            await asyncio.sleep(0.002)
+        await async_until(lambda: second._log)
         async with sender(log, {"*": receiver.url}) as first:
             log.decide(1)
             await receiver.wait_for(1)
@@ -220,8 +213,7 @@ async def test_only_one_process_sends_webhooks_until_another_takes_over(log, rec
 async def test_outcomes_purged_from_the_log_are_skipped(log, receiver):
     state = module.WebhookState(1, "", 0, [transaction_id(9)])
     async with sender(log, {"*": receiver.url}) as webhooks:
-        while not webhooks._log:
-            await asyncio.sleep(0.002)
+        await async_until(lambda: webhooks._log)
         uuid = webhooks._log
     path = log.directory.path / "webhooks.json"
     path.write_bytes(msgspec.json.encode(msgspec.structs.replace(state, log=uuid)))
@@ -249,12 +241,6 @@ def test_an_unusable_webhook_setting_is_refused(directory, urls, secret, code):
     assert refused.value.code == code
 
 
-async def until(reached):
-    async with asyncio.timeout(10):
-        while not reached():
-            await asyncio.sleep(0.002)
-
-
 def note(log):
     return log.directory.read_note("webhooks.json") or {}
 
@@ -275,19 +261,19 @@ async def test_a_receiver_that_hangs_delays_no_other_saga(log, receiver, monkeyp
         monkeypatch.setattr(module, name, limit)
     urls = {"open_books": f"{receiver.url}/slow", "*": receiver.url}
     async with sender(log, urls):
-        await until(lambda: note(log))
+        await async_until(lambda: note(log))
         for first in (1, 11):
             log.decide(*range(first, first + 9))
             log.decide(first + 9, saga="place_order")
         await receiver.wait_for(2)
-        await until(lambda: waiting_after(log, 20) == ids(1, 2, 3, 4))
+        await async_until(lambda: waiting_after(log, 20) == ids(1, 2, 3, 4))
         assert sorted(receiver.transactions()) == ids(10, 20)
         if not restarts:
             receiver.released.set()
-            await until(lambda: not note(log)["waiting"] and not note(log)["behind"])
+            await async_until(lambda: not note(log)["waiting"] and not note(log)["behind"])
     async with sender(log, {"*": receiver.url}):
         await receiver.wait_for(20)
-        await until(lambda: not note(log)["waiting"] and not note(log)["behind"])
+        await async_until(lambda: not note(log)["waiting"] and not note(log)["behind"])
     assert sorted(receiver.transactions()) == ids(*range(1, 21))
 
 
@@ -299,7 +285,7 @@ async def test_outcomes_that_wait_for_a_service_do_not_delay_other_outcomes(
     client = Client(log.directory)
     client.outcomes = dict.fromkeys(ids(1, 2, *range(4, 10)))
     async with Webhooks(client, {"*": receiver.url}, SECRET):
-        await until(lambda: note(log))
+        await async_until(lambda: note(log))
         log.decide(*range(1, 10))
         log.decide(10, saga="place_order")
         await receiver.wait_for(2)
@@ -318,11 +304,11 @@ async def test_retry_after_pauses_all_requests_to_the_url(log, receiver, monkeyp
 
     monkeypatch.setattr(asyncio, "sleep", watched)
     async with sender(log, {"*": receiver.url}):
-        await until(lambda: note(log))
+        await async_until(lambda: note(log))
         log.decide(1)
-        await until(lambda: pauses_s)
+        await async_until(lambda: pauses_s)
         log.decide(2)
-        await until(lambda: len(pauses_s) == 2)
+        await async_until(lambda: len(pauses_s) == 2)
     assert receiver.transactions() == ids(1)
     assert all(270 < pause_s <= 300 for pause_s in pauses_s)
 
@@ -331,13 +317,13 @@ async def test_a_410_response_disables_a_url_and_keeps_its_outcomes(log, receive
     receiver.statuses = [410]
     gone = receiver.url.replace("//", "//ann:hunter2@")
     async with sender(log, {"open_books": gone, "*": receiver.url}):
-        await until(lambda: note(log))
+        await async_until(lambda: note(log))
         log.decide(1)
-        await until(lambda: "answered 410 Gone and is disabled" in caplog.text)
+        await async_until(lambda: "answered 410 Gone and is disabled" in caplog.text)
         log.decide(2)
         log.decide(3, saga="place_order")
         await receiver.wait_for(2)
-        await until(lambda: waiting_after(log, 3) == ids(1, 2))
+        await async_until(lambda: waiting_after(log, 3) == ids(1, 2))
     assert receiver.transactions() == ids(1, 3)
     logins = [headers.get("Authorization") for _, headers, _ in receiver.got]
     assert logins == ["Basic YW5uOmh1bnRlcjI=", None]
@@ -351,7 +337,7 @@ async def test_different_outcomes_get_different_webhook_ids(log, receiver):
     client, transaction = Client(log.directory), transaction_id(1)
     receiver.statuses = [500] * 10_000
     async with Webhooks(client, {"*": receiver.url}, SECRET):
-        await until(lambda: note(log))
+        await async_until(lambda: note(log))
         log.decide(1)
         await receiver.wait_for(2)
         for code in ("E_TIMEOUT", "sold out. ü"):
@@ -370,8 +356,7 @@ async def test_results_have_the_json_form_of_their_model(log, receiver):
         transaction_id(1), "", OutcomeKind.COMMITTED, encoded=results
     )
     async with Webhooks(client, {"*": receiver.url}, SECRET):
-        while not (log.directory.path / "webhooks.json").exists():
-            await asyncio.sleep(0.002)
+        await async_until(lambda: (log.directory.path / "webhooks.json").exists())
         log.decide(1, saga="pay")
         await receiver.wait_for(1)
     sent = json.loads(receiver.got[0][2])["data"]["results"]
@@ -381,11 +366,11 @@ async def test_results_have_the_json_form_of_their_model(log, receiver):
 async def test_connections_are_closed_at_the_end(log, receiver):
     webhooks = sender(log, {"*": receiver.url})
     async with webhooks:
-        await until(lambda: note(log))
+        await async_until(lambda: note(log))
         log.decide(1)
-        await until(lambda: waiting_after(log, 1) == [])
+        await async_until(lambda: waiting_after(log, 1) == [])
     (transport,) = receiver.transports
-    await until(transport.is_closing)
+    await async_until(transport.is_closing)
 
 
 @pytest.mark.parametrize(

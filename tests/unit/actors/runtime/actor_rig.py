@@ -183,11 +183,3 @@ def txn(number):
 def message(kind, number=1, *, amount=10, operation="hold", epoch=1, attempt=1):
     request = encode_plain({"amount": amount}) if kind is P else b""
     return Command(txn(number), "pay", kind, attempt, epoch, operation, request)
-
-
-async def until(condition):
-    """Wait until other tasks of this event loop have made a condition true."""
-    async with asyncio.timeout(10):
-        # Poll, because the condition has no event and the product gets no hooks just for tests.
-        while not condition():
-            await asyncio.sleep(0.005)

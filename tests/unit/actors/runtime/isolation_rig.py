@@ -125,9 +125,3 @@ async def start():
     yield make
     for rig in made:
         await rig.actor.close()
-
-
-async def until(condition) -> None:
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.002)

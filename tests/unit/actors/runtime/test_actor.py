@@ -10,6 +10,7 @@ from contextlib import closing
 import msgspec
 import pytest
 
+from polling import async_until
 from raytx.actors.runtime import actor as host_module
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batch import run_batch
@@ -27,18 +28,7 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.wire.messages import CommandBatch, ReplyBatch, Status
 from raytx.orchestrator.wire.records import encode
-from unit.actors.runtime.actor_rig import (
-    C,
-    OneLoop,
-    P,
-    Purse,
-    R,
-    message,
-    purse,
-    rig_of,  # noqa: F401 - a fixture
-    txn,
-    until,
-)
+from unit.actors.runtime.actor_rig import C, OneLoop, P, Purse, R, message, purse, rig_of, txn  # noqa: F401 - a fixture
 
 
 def stored_rows(rig, transaction: str) -> list[LedgerRow]:
@@ -77,7 +67,7 @@ async def test_the_status_says_whether_a_migration_is_running(rig_of, monkeypatc
     monkeypatch.setattr(Purse, "state_migrations", [slowly])
     rig = rig_of()
     try:
-        await until(began.is_set)
+        await async_until(began.is_set)
         assert (await rig.status())["is_migrating"]
     finally:
         may_end.set()
@@ -101,7 +91,7 @@ async def test_nothing_is_served_before_the_database_is_registered_at_the_log(ri
     rig = rig_of()
     rig.owner.silent = 3
     exchange = asyncio.create_task(rig.one(message(P)))
-    await until(lambda: rig.owner.silent < 3)
+    await async_until(lambda: rig.owner.silent < 3)
     assert (await rig.status())["state"] == "recovering"
     assert not exchange.done()
     assert (await exchange).status is Status.YES
@@ -169,7 +159,7 @@ async def test_damage_found_while_serving_stops_the_service(rig_of, tmp_path):
         connection.execute("UPDATE ledger SET attempts = 77")
     connection.close()
     pending = asyncio.create_task(rig.exchange(message(R)))
-    await until(lambda: rig.host._state == "refused")
+    await async_until(lambda: rig.host._state == "refused")
     reply = await rig.one(message(R), sender="shard-1")
     assert reply.code == "E_STORE_REFUSED"
     pending.cancel()
@@ -210,10 +200,10 @@ async def test_a_service_asks_about_a_step_in_doubt_until_it_gets_a_decision(rig
     rig = rig_of(in_doubt_after_ms=100)
     await rig.exchange(message(P, 1), message(P, 2), message(P, 3))
     await rig.one(message(C, 3))
-    await until(lambda: len(set(rig.owner.asked)) == 2)
+    await async_until(lambda: len(set(rig.owner.asked)) == 2)
     rig.owner.decisions = {txn(1): C, txn(2): R}
     await rig.owner.answered.wait()
-    await until(lambda: len(rig.host._in_doubt) == 0)
+    await async_until(lambda: len(rig.host._in_doubt) == 0)
     assert txn(3) not in rig.owner.asked
     rows = [stored_rows(rig, txn(n))[0].state for n in (1, 2)]
     assert rows == ["COMMITTED", "ROLLED_BACK"]
@@ -224,7 +214,7 @@ async def test_a_woken_sleeper_keeps_the_row_that_an_inquiry_has_committed(rig_o
     await rig.one(message(P))
     await rig.one(message(R, 9_000), watermark_ms=5_000)
     rig.owner.decisions, rig.owner.retention = {txn(1): C}, (5_000, [txn(1)])
-    await until(lambda: len(rig.host._in_doubt) == 0)
+    await async_until(lambda: len(rig.host._in_doubt) == 0)
     await rig.host.close()
     again = rig_of()
     await again.one(message(R, 9_001), watermark_ms=5_000)
@@ -237,8 +227,8 @@ async def test_a_service_asks_about_steps_in_doubt_after_a_restart(rig_of):
     await rig.host.close()
     again = rig_of(in_doubt_after_ms=100)
     again.owner.decisions = {txn(1): C}
-    await until(lambda: again.owner.asked)
-    await until(lambda: len(again.host._in_doubt) == 0)
+    await async_until(lambda: again.owner.asked)
+    await async_until(lambda: len(again.host._in_doubt) == 0)
     assert (await again.one(message(C))).status is Status.ACK
     assert (await again.status())["restarts"] == 1
 
@@ -248,7 +238,7 @@ async def test_a_retry_shares_the_external_call_that_is_already_running(rig_of):
     await rig.one(message(R, 9))
     first = asyncio.create_task(rig.exchange(message(P, operation="slow"), sender="s0"))
     second = asyncio.create_task(rig.exchange(message(P, operation="slow", attempt=2), sender="s1"))
-    await until(lambda: len(rig.host._async_calls._calls.waiting((txn(1), "pay"))) == 2)
+    await async_until(lambda: len(rig.host._async_calls._calls.waiting((txn(1), "pay"))) == 2)
     purse.gate.set()
     replies = [*await first, *await second]
     assert [(r.status, r.attempt) for r in replies] == [(Status.YES, 1), (Status.YES, 2)]
@@ -260,9 +250,9 @@ async def test_a_retry_shares_the_external_call_that_is_already_running(rig_of):
 async def test_rollback_waits_for_the_external_call_and_undoes_it(rig_of, occurred):
     rig = rig_of()
     waiting = asyncio.create_task(rig.exchange(message(P, operation="slow"), sender="s0"))
-    await until(lambda: purse.asked == 1)
+    await async_until(lambda: purse.asked == 1)
     undoing = asyncio.create_task(rig.exchange(message(R, operation="slow"), sender="s1"))
-    await until(lambda: len(rig.host._async_calls._calls.waiting((txn(1), "pay"))) == 2)
+    await async_until(lambda: len(rig.host._async_calls._calls.waiting((txn(1), "pay"))) == 2)
     purse.gate.set()
     assert [reply.status for reply in await undoing] == [Status.ACK]
     assert [reply.code for reply in await waiting] == ["E_LATE_PREPARE"]
@@ -296,12 +286,12 @@ async def test_a_retry_that_races_with_the_answer_makes_no_second_call(rig_of, m
 
     monkeypatch.setattr(host_module, "run_batch", slow)
     first = asyncio.create_task(rig.exchange(message(P, operation="lend"), sender="s0"))
-    await until(lambda: purse.asked == 1)
+    await async_until(lambda: purse.asked == 1)
     repeat = message(P, operation="lend", attempt=2)
     second = asyncio.create_task(rig.exchange(repeat, sender="s1"))
-    await until(ran.is_set)
+    await async_until(ran.is_set)
     purse.gate.set()
-    await until(lambda: rig.host._pending)
+    await async_until(lambda: rig.host._pending)
     release.set()
     assert [reply.code for reply in [*await first, *await second]] == ["LATER", "LATER"]
     assert purse.asked == 1
@@ -319,13 +309,13 @@ async def test_a_retry_in_the_same_batch_as_the_refusal_makes_no_call(rig_of, mo
     monkeypatch.setattr(host_module, "run_batch", slow)
     monkeypatch.setattr(host_module, "SHORT_MAX", 0)
     first = asyncio.create_task(rig.exchange(message(P, operation="lend"), sender="s0"))
-    await until(lambda: purse.asked == 1)
+    await async_until(lambda: purse.asked == 1)
     other = asyncio.create_task(rig.exchange(message(P, 2), sender="s2"))
-    await until(ran.is_set)
+    await async_until(ran.is_set)
     second = asyncio.create_task(rig.exchange(message(P, operation="lend", attempt=2), sender="s1"))
-    await until(lambda: len(rig.host._pending) == 1)
+    await async_until(lambda: len(rig.host._pending) == 1)
     purse.gate.set()
-    await until(lambda: len(rig.host._pending) == 2)
+    await async_until(lambda: len(rig.host._pending) == 2)
     release.set()
     await other
     assert [reply.code for reply in [*await first, *await second]] == ["LATER", "LATER"]
@@ -336,7 +326,7 @@ async def test_a_retry_in_the_same_batch_as_the_refusal_makes_no_call(rig_of, mo
 async def test_other_steps_do_not_wait_for_a_slow_external_call(rig_of, occurred):
     rig = rig_of()
     slow = asyncio.create_task(rig.exchange(message(P, 1, operation="slow")))
-    await until(lambda: purse.asked == 1)
+    await async_until(lambda: purse.asked == 1)
     quick = asyncio.create_task(rig.exchange(message(P, 2)))
     done, _ = await asyncio.wait([slow, quick], return_when=asyncio.FIRST_COMPLETED, timeout=5)
     assert [r.transaction for call in done for r in call.result()] == [txn(2)]
@@ -374,7 +364,7 @@ async def test_the_sequence_is_registered_again_after_it_changes(rig_of, monkeyp
     monkeypatch.setattr(host_module, "REGISTER_S", 0.02)
     rig = rig_of()
     await rig.one(message(P))
-    await until(lambda: len(rig.owner.registered) == 2)
+    await async_until(lambda: len(rig.owner.registered) == 2)
     (first, before), (second, after) = rig.owner.registered
     assert first == second
     assert after == before + 1
@@ -406,7 +396,7 @@ async def test_a_slow_call_is_reported_as_working_and_not_as_in_doubt(rig_of):
     (reply,) = msgspec.msgpack.decode(await rig.host.exchange(payload), type=ReplyBatch).replies
     assert (reply.status, reply.calls) == (Status.WORKING, 1)
     await rig.one(message(P, 2))
-    await until(lambda: txn(2) in rig.owner.asked)
+    await async_until(lambda: txn(2) in rig.owner.asked)
     assert txn(1) not in rig.owner.asked
     purse.gate.set()
     replies = await rig.exchange(message(P, operation="slow", attempt=2))

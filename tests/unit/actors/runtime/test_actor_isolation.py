@@ -9,16 +9,14 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from polling import async_until
 from raytx.actors.runtime import actor as actor_module
 from raytx.actors.runtime import inquirer, query_server, views
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.wire.messages import Committing, Inquiry, Position
-from unit.actors.runtime.isolation_rig import (
-    start,  # noqa: F401 - a fixture
-    until,
-)
+from unit.actors.runtime.isolation_rig import start  # noqa: F401 - a fixture
 from unit.actors.scripted_services import (
     NOW_MS,
     Script,
@@ -47,7 +45,7 @@ async def test_a_wound_is_repeated_until_the_holder_releases_its_lock(start, eve
     rig = await start(Vault())
     await rig.send(prepare(2, "put a 2"))
     assert await rig.send(prepare(1, "get a")) == [(1, "waits", "a", 2)]
-    await until(lambda: len(rig.routine) >= 2)
+    await async_until(lambda: len(rig.routine) >= 2)
     assert {(one.transaction, one.execution, one.wound) for one in rig.routine} == {
         (txn(2), 1, True)
     }
@@ -55,7 +53,7 @@ async def test_a_wound_is_repeated_until_the_holder_releases_its_lock(start, eve
     assert (await rig.status())["lock_waits"] == [wait]
     assert [await rig.metric(name) for name in ("lock_holders", "lock_waiters")] == [1, 1]
     rig.decisions[txn(2)] = rollback(2, execution=1)
-    await until(lambda: not rig.actor._runner.locks.waiting)
+    await async_until(lambda: not rig.actor._runner.locks.waiting)
     assert await rig.send() == [(1, "yes", None)]
     assert ((await rig.status())["lock_waits"], rig.overdue, events) == ([], [], ["serving"])
 
@@ -72,10 +70,10 @@ async def test_an_inquiry_removes_an_orphaned_lock_row_that_nobody_waits_for(
     rig.sleeping.add(txn(1))
     if restarts:
         await rig.start(in_doubt_after_ms=100)
-    await until(lambda: rig.overdue)
+    await async_until(lambda: rig.overdue)
     assert rig.overdue[0] == Inquiry(txn(1), "s", 1, 2, wound=False, key="a")
     rig.decisions[txn(1)] = rollback(1)
-    await until(lambda: not rig.actor._in_doubt)
+    await async_until(lambda: not rig.actor._in_doubt)
     assert list(rig.service.local_reader(rig.journal).locks()) == []
 
 
@@ -143,7 +141,7 @@ async def test_a_service_ahead_of_the_snapshot_undoes_its_later_commits(start) -
     # Commit with a lower stamp from another shard, and then through the reply to an inquiry.
     await rig.send(hold(4, "d"), stamp=1)
     rig.stamp, rig.decisions = 3, {txn(2): commit(2, execution=0, attempt=0)}
-    await until(lambda: txn(2) not in {key[0] for key in rig.actor._store.open_keys()})
+    await async_until(lambda: txn(2) not in {key[0] for key in rig.actor._store.open_keys()})
     seen = [await rig.read(sequence, "get held", "get done") for sequence in range(4)]
     assert seen == [[None, None], [[], None], [[], ["a"]], [[], ["a", "b"]]]
     assert await rig.read(1, "get done", committing=[Committing(txn(2))]) == [["b"]]
@@ -250,7 +248,7 @@ async def test_a_sleepers_hold_is_no_longer_tracked_and_causes_no_warning(start,
     rig = await start(Stack(), in_doubt_after_ms=100)
     rig.sleeping.add(txn(1))
     await rig.send(hold(1, "a"))
-    await until(lambda: not rig.actor._in_doubt and not rig.actor._store._prepared)
+    await async_until(lambda: not rig.actor._in_doubt and not rig.actor._store._prepared)
     assert (await rig.metric("held"), await rig.metric("in_doubt"), events) == (1, 0, ["serving"])
     assert (len(rig.overdue), len(rig.actor._runner._prepared)) == (1, 0)
     assert await rig.send(commit(1, execution=0)) == [(1, "ack")]
@@ -267,10 +265,10 @@ async def test_open_steps_are_read_in_pages_and_none_is_missed(start, monkeypatc
     await rig.start(in_doubt_after_ms=100)
     assert len(rig.actor._in_doubt) == 2
     # The shards give no answers during the first pass. After that, all flows but one are asleep.
-    await until(lambda: txn(29) in {inquiry.transaction for inquiry in rig.routine})
+    await async_until(lambda: txn(29) in {inquiry.transaction for inquiry in rig.routine})
     assert len(rig.actor._in_doubt) == 5
     rig.sleeping = {txn(number) for number in range(30) if number != 20}
     rig.decisions = {txn(20): replace(rollback(20), attempt=0, execution=0)}
-    await until(lambda: len(rig.actor._store.open_keys()) == 29 and not rig.actor._in_doubt)
+    await async_until(lambda: len(rig.actor._store.open_keys()) == 29 and not rig.actor._in_doubt)
     assert (txn(20), "s") not in rig.actor._store.open_keys()
     assert await rig.metric("held") == 29

@@ -7,12 +7,13 @@ import asyncio
 import msgspec
 import pytest
 
+from polling import async_until
 from raytx.actors.runtime import query_server, views
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Position, QueryBatch, QueryReplyBatch, QueryRequest
 from raytx.orchestrator.wire.records import encode
-from unit.actors.runtime.isolation_rig import IsolationRig, start, until
+from unit.actors.runtime.isolation_rig import IsolationRig, start
 from unit.actors.scripted_services import Script, Seen, Vault, commit, prepare
 
 __all__ = ["start"]
@@ -58,7 +59,7 @@ async def test_the_view_of_a_disconnected_client_is_dropped(rig: IsolationRig, m
     monkeypatch.setattr(query_server, "VIEW_KEPT_S", 0)
     await ask(rig, 4)
     await write(rig, 2, "put a 2")
-    await until(lambda: not rig.actor._stamps.undo.views)
+    await async_until(lambda: not rig.actor._stamps.undo.views)
     assert await ask(rig, 4) == [ErrorCode.EXPIRED] * 4
 
 

@@ -6,6 +6,7 @@ import asyncio
 from operator import attrgetter
 from typing import NamedTuple
 
+from polling import async_until
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
@@ -72,12 +73,6 @@ def caller_of(
     return BatchingClient(port, channel)
 
 
-async def until(condition) -> None:
-    async with asyncio.timeout(5):
-        while not condition():
-            await asyncio.sleep(0)
-
-
 async def test_operations_accumulate_while_a_call_is_in_flight() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
@@ -87,10 +82,10 @@ async def test_operations_accumulate_while_a_call_is_in_flight() -> None:
         await asyncio.sleep(0)
     assert port.calls == [[Op("a")]]
     port.responder.put("peer", [Op("a")])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     assert port.calls[1] == [Op("b"), Op("c")]
     port.responder.put("peer", [Op("b"), Op("c")])
-    await until(lambda: not caller.outstanding)
+    await async_until(lambda: not caller.outstanding)
     assert delivered == [Op("a"), Op("b"), Op("c")]
     await caller.close()
 
@@ -100,10 +95,10 @@ async def test_accumulated_operations_are_sent_if_the_current_call_is_slow() -> 
     caller = caller_of(port, delivered)
     port.responder.busy = True
     caller.send([Op("slow")])
-    await until(lambda: len(port.calls) == 1)
+    await async_until(lambda: len(port.calls) == 1)
     caller.send([Op("b")])
     caller.send([Op("c")])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     assert port.calls[1] == [Op("b"), Op("c")]
     await caller.close()
 
@@ -118,14 +113,14 @@ async def test_operations_do_not_wait_for_a_call_whose_results_have_already_arri
     # This operation stays outstanding, like a step that waits for a lock, so one call is always
     # collecting results.
     caller.send([Op("waiter", 2)])
-    await until(lambda: port.calls)
+    await async_until(lambda: port.calls)
     port.responder.put("peer", [Op("waiter", 1)])
-    await until(lambda: port.calls[-1] == [])
+    await async_until(lambda: port.calls[-1] == [])
     for operation in map(Op, "abc"):
         caller.send([operation])
-        await until(lambda operation=operation: port.calls[-1] == [operation])
+        await async_until(lambda operation=operation: port.calls[-1] == [operation])
         port.responder.put("peer", [operation])
-        await until(lambda operation=operation: operation in delivered)
+        await async_until(lambda operation=operation: operation in delivered)
     assert len(port.calls) == 5
     await caller.close()
 
@@ -137,16 +132,16 @@ async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeyp
     caller = caller_of(port, delivered, gather_s_max=60)
     port.responder.busy = True
     caller.send([Op("a"), Op("b"), Op("c")])
-    await until(lambda: len(port.calls) == 1)
+    await async_until(lambda: len(port.calls) == 1)
     caller.send([Op("d"), Op("e")])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     assert port.calls == [[Op("a"), Op("b")], [Op("c"), Op("d")]]
     port.responder.put("peer", [Op("a"), Op("b")])
     await asyncio.sleep(0.01)
     # One operation does not fill a batch
     assert len(port.calls) == 2
     port.responder.put("peer", [Op("c"), Op("d")])
-    await until(lambda: len(port.calls) == 3)
+    await async_until(lambda: len(port.calls) == 3)
     assert port.calls[2] == [Op("e")]
     await caller.close()
 
@@ -158,7 +153,7 @@ async def test_two_full_batches_are_sent_at_once(monkeypatch) -> None:
     caller = caller_of(port, [], gather_s_max=60)
     port.responder.busy = True
     caller.send([Op(name) for name in "abcdef"])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     assert port.calls == [[Op("a"), Op("b")], [Op("c"), Op("d")]]
     await caller.close()
 
@@ -170,12 +165,12 @@ async def test_a_lazy_operation_is_sent_with_others_or_after_a_short_delay() -> 
     await asyncio.sleep(0)
     assert port.calls == []
     caller.send([Op("urgent")])
-    await until(lambda: port.calls)
+    await async_until(lambda: port.calls)
     assert port.calls == [[Op("patient-1"), Op("urgent")]]
     port.responder.put("peer", [Op("patient-1"), Op("urgent")])
-    await until(lambda: not caller.outstanding)
+    await async_until(lambda: not caller.outstanding)
     caller.send([Op("patient-2")])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     assert port.calls[1] == [Op("patient-2")]
     await caller.close()
 
@@ -186,13 +181,13 @@ async def test_finishing_operations_are_sent_before_new_work(monkeypatch) -> Non
     caller = caller_of(port, delivered, finishes=lambda op: op.key.startswith("commit"))
     port.responder.busy = True
     caller.send([Op("a")])
-    await until(lambda: len(port.calls) == 1)
+    await async_until(lambda: len(port.calls) == 1)
     caller.send([Op("b"), Op("c"), Op("commit-1"), Op("d"), Op("commit-2")])
     port.responder.put("peer", [Op("a")])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     assert port.calls[1] == [Op("commit-1"), Op("commit-2"), Op("b")]
     port.responder.put("peer", port.calls[1])
-    await until(lambda: len(port.calls) == 3)
+    await async_until(lambda: len(port.calls) == 3)
     assert port.calls[2] == [Op("c"), Op("d")]
     await caller.close()
 
@@ -203,11 +198,11 @@ async def test_large_operations_are_split_across_several_calls(monkeypatch) -> N
     caller = caller_of(port, delivered, size=lambda op: len(op.key))
     caller.send([Op("four"), Op("five5"), Op("x"), Op("longer than a call may be"), Op("y")])
     for carried in (["four", "five5", "x"], ["longer than a call may be"], ["y"]):
-        await until(
+        await async_until(
             lambda carried=carried: port.calls and [op.key for op in port.calls[-1]] == carried
         )
         port.responder.put("peer", port.calls[-1])
-    await until(lambda: not caller.outstanding)
+    await async_until(lambda: not caller.outstanding)
     assert len(delivered) == 5
     await caller.close()
 
@@ -229,12 +224,12 @@ async def test_a_newer_call_makes_an_idle_server_answer_the_older_call() -> None
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("slow")])
-    await until(lambda: len(port.calls) == 1)
+    await async_until(lambda: len(port.calls) == 1)
     caller.send([Op("next")])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     # The first call has returned empty, so there is room for another
     caller.send([Op("third")])
-    await until(lambda: len(port.calls) == 3)
+    await async_until(lambda: len(port.calls) == 3)
     assert not delivered
     await caller.close()
 
@@ -243,10 +238,10 @@ async def test_a_result_of_an_older_attempt_does_not_settle_a_newer_attempt() ->
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("a", 1)])
-    await until(lambda: port.calls)
+    await async_until(lambda: port.calls)
     caller.send([Op("a", 2)])
     port.responder.put("peer", [Op("a", 1)])
-    await until(lambda: delivered)
+    await async_until(lambda: delivered)
     assert caller.outstanding == 1
     await caller.close()
 
@@ -256,14 +251,14 @@ async def test_after_an_outage_everything_outstanding_is_sent_again() -> None:
     caller = caller_of(port, delivered, lost)
     port.down = True
     caller.send([Op("a"), Op("b")])
-    await until(lambda: lost)
+    await async_until(lambda: lost)
     caller.send([Op("c")])
     port.down = False
-    await until(lambda: {o.key for call in port.calls for o in call} >= {"a"})
+    await async_until(lambda: {o.key for call in port.calls for o in call} >= {"a"})
     port.responder.put("peer", [Op("a")])
-    await until(lambda: {o.key for call in port.calls for o in call} == {"a", "b", "c"})
+    await async_until(lambda: {o.key for call in port.calls for o in call} == {"a", "b", "c"})
     port.responder.put("peer", [Op("b"), Op("c")])
-    await until(lambda: not caller.outstanding)
+    await async_until(lambda: not caller.outstanding)
     assert len(lost) == 1
     await caller.close()
 
@@ -288,17 +283,17 @@ async def test_a_slow_operation_does_not_hold_the_others_back_after_an_outage() 
     port, delivered, lost = Port(), [], []
     caller = caller_of(port, delivered, lost)
     caller.send([Op("slow")])
-    await until(lambda: port.calls)
+    await async_until(lambda: port.calls)
     port.down = True
     caller.send([Op("fast")])
     # The open call ends, and the next ones fail
     port.responder.drop("peer")
-    await until(lambda: lost)
+    await async_until(lambda: lost)
     port.down = False
     # The pending probe carries only the slow operation.
-    await until(lambda: any(Op("fast") in call for call in port.calls))
+    await async_until(lambda: any(Op("fast") in call for call in port.calls))
     port.responder.put("peer", [Op("fast")])
-    await until(lambda: delivered == [Op("fast")])
+    await async_until(lambda: delivered == [Op("fast")])
     await caller.close()
 
 
@@ -318,13 +313,13 @@ async def test_everything_is_resent_to_a_successor_that_answers() -> None:
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
-    await until(lambda: port.calls)
+    await async_until(lambda: port.calls)
     predecessor, port.responder = port.responder, BatchingServer()
     predecessor.put("peer", [Op("a")])
-    await until(lambda: len(port.calls) == 3)
+    await async_until(lambda: len(port.calls) == 3)
     assert port.calls == [[Op("a"), Op("b")], [], [Op("b")]]
     port.responder.put("peer", [Op("b")])
-    await until(lambda: not caller.outstanding)
+    await async_until(lambda: not caller.outstanding)
     assert delivered == [Op("a"), Op("b")]
     await caller.close()
 
@@ -333,13 +328,13 @@ async def test_earlier_operations_are_resent_when_a_successor_answers_a_new_oper
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
-    await until(lambda: port.calls)
+    await async_until(lambda: port.calls)
     predecessor, port.responder = port.responder, BatchingServer()
     caller.send([Op("c")])
     predecessor.put("peer", [Op("a")])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     port.responder.put("peer", [Op("c")])
-    await until(lambda: len(port.calls) == 3)
+    await async_until(lambda: len(port.calls) == 3)
     assert port.calls[1:] == [[Op("c")], [Op("b")]]
     await caller.close()
 
@@ -348,12 +343,12 @@ async def test_everything_is_resent_to_a_server_that_has_forgotten_its_caller(mo
     port, delivered = Port(), []
     caller = caller_of(port, delivered)
     caller.send([Op("a"), Op("b")])
-    await until(lambda: port.calls)
+    await async_until(lambda: port.calls)
     port.responder.put("peer", [Op("a")])
-    await until(lambda: len(port.calls) == 2)
+    await async_until(lambda: len(port.calls) == 2)
     # Drop the client, as the server does after a long silence.
     port.responder.drop("peer")
-    await until(lambda: [Op("b")] in port.calls)
+    await async_until(lambda: [Op("b")] in port.calls)
     await caller.close()
 
 
@@ -362,15 +357,15 @@ async def test_an_operation_is_resent_if_its_result_went_to_an_abandoned_call(mo
     port, delivered, lost = Port(), [], []
     caller = caller_of(port, delivered, lost)
     caller.send([Op("a")])
-    await until(lambda: port.calls)
+    await async_until(lambda: port.calls)
     # A call that failed long ago arrives now, and displaces the waiting call.
     abandoned = asyncio.create_task(port.responder.collect("peer"))
     await asyncio.sleep(0)
     port.responder.put("peer", [Op("a")])
     assert await abandoned == [Op("a")]
-    await until(lambda: port.calls.count([Op("a")]) == 2)
+    await async_until(lambda: port.calls.count([Op("a")]) == 2)
     port.responder.put("peer", [Op("a")])
-    await until(lambda: delivered)
+    await async_until(lambda: delivered)
     assert (delivered, lost, caller.outstanding) == ([Op("a")], [], 0)
     await caller.close()
 
@@ -389,11 +384,11 @@ async def test_a_result_in_an_overtaken_answer_is_not_treated_as_lost() -> None:
     caller = caller_of(port, delivered)
     for name in ("first", "second"):
         caller.send([Op(name)])
-        await until(lambda name=name: [Op(name)] in port.calls)
+        await async_until(lambda name=name: [Op(name)] in port.calls)
         port.responder.put("peer", [Op(name)])
-    await until(lambda: len(caller._calls) == 1)
+    await async_until(lambda: len(caller._calls) == 1)
     arrives.set()
-    await until(lambda: not caller._calls)
+    await async_until(lambda: not caller._calls)
     assert delivered == [Op("second"), Op("first")]
     assert port.calls == [[Op("first")], [Op("second")]]
     await caller.close()

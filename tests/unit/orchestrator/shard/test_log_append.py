@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from polling import async_until
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.shard import log_append
 from raytx.orchestrator.shard.log_append import Appender
@@ -62,19 +63,13 @@ def appender_of(log: Log, told: list) -> Appender:
     )
 
 
-async def until(condition) -> None:
-    async with asyncio.timeout(5):
-        while not condition():
-            await asyncio.sleep(0.001)
-
-
 async def test_an_early_begun_waits_for_the_next_record_or_for_a_caller() -> None:
     log, told = Log(), []
     writer = appender_of(log, told)
     writer.add([begun(1)], {begun(1).transaction})
     await asyncio.sleep(0)
     writer.add([decided(1)])
-    await until(lambda: len(told) == 2)
+    await async_until(lambda: len(told) == 2)
     writer.add([begun(2)], {begun(2).transaction})
     writer.hurry()
     await asyncio.sleep(0)
@@ -92,7 +87,7 @@ async def test_records_that_arrive_during_an_append_are_sent_together() -> None:
         log_append.add([decided(number)])
         await asyncio.sleep(0)
     log.gate.set()
-    await until(lambda: len(told) == 4)
+    await async_until(lambda: len(told) == 4)
     assert [len(r.records) for r in log.requests] == [1, 3]
     assert [r.sequence for r in log.requests] == [1, 2]
     assert {item.epoch for r in log.requests for item in r.records} == {7}
@@ -104,7 +99,7 @@ async def test_records_are_resent_under_a_new_sequence_number_after_an_unknown_o
     log_append = appender_of(log, told)
     log_append.add([decided(1)])
     log_append.add([decided(2)])
-    await until(lambda: len(told) == 2)
+    await async_until(lambda: len(told) == 2)
     first = log.requests[0]
     assert [r.records for r in log.requests[:4]] == [first.records] * 4
     assert [r.sequence for r in log.requests] == [1, 2, 3, 4]
@@ -117,10 +112,10 @@ async def test_a_lazy_record_waits_a_limited_time_for_other_records() -> None:
     await asyncio.sleep(0)
     assert not log.requests
     log_append.add([decided(2)])
-    await until(lambda: len(told) == 2)
+    await async_until(lambda: len(told) == 2)
     assert len(log.requests) == 1
     log_append.add([Ended(txn(2), 5)])
-    await until(lambda: len(told) == 3)
+    await async_until(lambda: len(told) == 3)
 
 
 async def test_records_of_a_partition_that_was_dropped_come_back_fenced() -> None:
@@ -128,7 +123,7 @@ async def test_records_of_a_partition_that_was_dropped_come_back_fenced() -> Non
     log_append = appender_of(log, told)
     gone = Decided(txn(1, partition=4), Decision.COMMIT, 5)
     log_append.add([gone, decided(2)])
-    await until(lambda: len(told) == 2)
+    await async_until(lambda: len(told) == 2)
     assert {record.transaction: result.status for record, result in told} == {
         gone.transaction: AppendStatus.FENCED,
         txn(2): AppendStatus.STORED,
@@ -146,7 +141,7 @@ async def test_long_inputs_are_appended_a_few_at_a_time(monkeypatch) -> None:
         begun(4, b"y"),
     ]
     appender_of(log, told).add(records)
-    await until(lambda: len(told) == len(records))
+    await async_until(lambda: len(told) == len(records))
     assert [[item.record for item in request.records] for request in log.requests] == [
         records[:3],
         records[3:4],

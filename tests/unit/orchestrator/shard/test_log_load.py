@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from polling import async_until
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.shard.log_load import Loader
@@ -49,23 +50,17 @@ class Log:
         ]
 
 
-async def until(condition) -> None:
-    async with asyncio.timeout(5):
-        while not condition():
-            await asyncio.sleep(0.001)
-
-
 async def test_all_pending_loads_are_sent_in_one_call() -> None:
     log, told = Log(), []
     loader = Loader(log, told.extend)
     log.gate.clear()
     loader.add([by_key(1)])
-    await until(lambda: log.calls)
+    await async_until(lambda: log.calls)
     for number in range(2, 500):
         loader.add([by_key(number)])
     loader.add([by_id(8), by_id(9), by_key(8)])
     log.gate.set()
-    await until(lambda: len(told) == 502)
+    await async_until(lambda: len(told) == 502)
     assert len(log.calls) == 2
     assert {lookup for lookup, found in told if found is not None} == {
         *(by_key(number) for number in range(2, 500, 2)),
@@ -80,7 +75,7 @@ async def test_a_failed_call_is_retried() -> None:
     log, told = Log(), []
     log.fail = 2
     Loader(log, told.extend).add([by_key(4)])
-    await until(lambda: told)
+    await async_until(lambda: told)
     assert told == [(by_key(4), stored(4))]
     assert len(log.calls) == 3
 
@@ -90,9 +85,9 @@ async def test_loads_that_do_not_fit_are_returned_to_the_caller() -> None:
     log.gate.clear()
     loader = Loader(log, told.extend, waiting_max=3)
     assert not loader.add([by_key(1)])
-    await until(lambda: log.calls)
+    await async_until(lambda: log.calls)
     assert loader.add([by_key(number) for number in range(2, 7)]) == [by_key(5), by_key(6)]
     assert loader.add([by_key(7)]) == [by_key(7)]
     log.gate.set()
-    await until(lambda: len(told) == 4)
+    await async_until(lambda: len(told) == 4)
     assert not loader.add([by_key(5)])

@@ -4,10 +4,10 @@ import threading
 
 from pydantic import BaseModel
 
+from polling import until
 from raytx import App, Call, Saga, Service, Settings, Step, connect
 from raytx.orchestrator.telemetry.metrics import total
 from release.reading import raytx
-from stored_data.clinic import until
 
 outage = threading.Event()
 
