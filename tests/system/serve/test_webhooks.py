@@ -111,7 +111,7 @@ async def nothing_waits(log):
 async def test_only_outcomes_decided_after_the_first_start_are_sent(log, receiver):
     log.decide(0)
     async with sender(log, {"*": receiver.url}):
-        await async_until(lambda: (log.directory.path / "webhooks.json").exists())
+        await async_until((log.directory.path / "webhooks.json").exists)
         log.decide(1, 2)
         await receiver.wait_for(2)
     assert sorted(receiver.transactions()) == [transaction_id(1), transaction_id(2)]
@@ -168,7 +168,7 @@ async def test_a_backlog_is_read_in_parts(log, receiver, monkeypatch):
 async def test_webhooks_are_sent_during_the_applications_lifespan(log, receiver):
     api = create_app(Client(log.directory), webhooks={"*": receiver.url}, webhook_secret=SECRET)
     async with api.router.lifespan_context(api):
-        await async_until(lambda: log.directory.webhooks_path.exists())
+        await async_until(log.directory.webhooks_path.exists)
         log.decide(1)
         await receiver.wait_for(1)
     assert receiver.transactions() == [transaction_id(1)]
@@ -356,7 +356,7 @@ async def test_results_have_the_json_form_of_their_model(log, receiver):
         transaction_id(1), "", OutcomeKind.COMMITTED, encoded=results
     )
     async with Webhooks(client, {"*": receiver.url}, SECRET):
-        await async_until(lambda: (log.directory.path / "webhooks.json").exists())
+        await async_until((log.directory.path / "webhooks.json").exists)
         log.decide(1, saga="pay")
         await receiver.wait_for(1)
     sent = json.loads(receiver.got[0][2])["data"]["results"]
