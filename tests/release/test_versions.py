@@ -35,7 +35,7 @@ def test_the_doctor_says_nothing_about_data_that_does_not_exist(tmp_path: Path) 
     assert examine_data(place_at(tmp_path / "new")) == []
 
 
-@pytest.mark.parametrize(("name", "before", "after"), [("gallery", 4, 16), ("sql_gallery", 5, 17)])
+@pytest.mark.parametrize(("name", "before", "after"), [("gallery", 4, 18), ("sql_gallery", 5, 19)])
 def test_an_upgrade_stores_the_version_and_status_shows_it(name: str, before: int, after: int, request, tmp_path: Path) -> None:
     server = request.getfixturevalue("postgres") if name.startswith("sql") else None
     place = place_at(restore(name, server, reading.folder(name)) if server else reading.unpack(name, tmp_path))

@@ -225,7 +225,8 @@ CREATE UNIQUE INDEX raytx_keys_identity ON keys (digest, txn);
 """,
         service="",
     ),
-    # Format 17 changes no table, but earlier releases would misread its holds.
+    # Formats 17 and 19 change no table, but earlier releases would misread their holds and stages.
+    Migration(log="", service=""),
     Migration(log="", service=""),
 )
 SCHEMA_VERSION: Final = FIRST_VERSION + len(MIGRATIONS)
