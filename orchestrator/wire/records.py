@@ -106,7 +106,7 @@ class Begun(Wire, frozen=True, tag="begun"):
 
     @property
     def receipt_identity(self) -> str:
-        """The order's name in receipts, which stays the same if a restore makes it begin again."""
+        """The order's name in the receipts that release 0.3.0 wrote; see `receipt_names`."""
         origin = self.origin and self.origin.identity
         return origin or receipt_prefix(self.key) + self.fingerprint[:16].hex()
 
@@ -470,6 +470,8 @@ class Act(Wire, frozen=True, tag="act"):
     version: int = 0
     # Set by the log for a retry: the time of the latest loss of commits, in Unix ms.
     loss_ms: int = 0
+    # For a retry, all steps that providers served in the lost period; None if it does not say.
+    served: tuple[str, ...] | None = None
 
 
 FlowRecord = Staged | Woken | Signalled | Sent
@@ -587,7 +589,7 @@ class StoredTransaction(Wire, frozen=True):
     # `LoadRequest`. The stamp is needed because a fenced shard can load decisions that its
     # successor made.
     stamp: int = 0
-    # Set in the reply to a `Woken` if an operator has retried the transaction after an E_FAILOVER.
+    # Set in the log's replies if a lost run may have got further, even if an operator has retried.
     retried_after_loss: bool = False
     # When a delayed saga woke, in Unix ms; 0 for any other transaction.
     woken_ms: int = 0
@@ -595,6 +597,8 @@ class StoredTransaction(Wire, frozen=True):
     may_be_performed: bool = False
     # The highest `Act.loss_ms` of an open transaction.
     checked_loss_ms: int = 0
+    # The `Act.served` that is in force for an open transaction.
+    served: tuple[str, ...] | None = None
 
     @property
     def sleeper(self) -> FlowRecords | None:
@@ -700,6 +704,8 @@ class Pauses(Wire, frozen=True):
     version: int = 0
     paused: list[Pause] = []  # noqa: RUF012
     pins: list[Pin] = []  # noqa: RUF012
+    # The times of the losses of commits that operators have closed; set only for the shards.
+    closed_losses: list[int] = []  # noqa: RUF012
 
 
 NOTHING_PAUSED = Pauses()
@@ -862,8 +868,10 @@ class TakeReply(Wire, frozen=True):
     has_sleepers: bool = False
     # See `DEPLOYMENT_ID`.
     deployment: str = ""
-    # When the latest loss of commits was noticed, in Unix ms, or 0.
+    # When the latest loss of commits was noticed, in Unix ms; 0 if it is closed.
     loss_ms: int = 0
+    # When the earliest period began whose loss is still open.
+    lost_since_ms: int = 0
 
 
 def encode(value: Wire) -> bytes:

@@ -367,7 +367,7 @@ KEPT = {
     *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
     *("any_of", "schedule", "target", "relies_on", "lane", "undone", "unsettled"),
     # These are derived from keys, and from the names of sagas and fields.
-    *("identity", "doubted_sagas", "marks"),
+    *("identity", "doubted_sagas", "served", "marks"),
     # The log removes carried votes from a decision before it stores the record.
     "rows",
 }
