@@ -8,11 +8,12 @@ current name does. Classes and errors are therefore identical under both names.
 from __future__ import annotations
 
 import sys
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
-from importlib.machinery import ModuleSpec
-from importlib.util import find_spec
+from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec, module_from_spec
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -89,6 +90,8 @@ MOVED = {
         for name in ("claims", "contests", "keys_used", "locks", "wounds")
     },
 }
+# The packages of the user's project that have one of the old names; see `alias`.
+_SHARED: dict[str, ModuleType] = {}
 
 
 def install() -> None:
@@ -100,13 +103,50 @@ def install() -> None:
 
 
 def alias(name: str) -> None:
-    """Make an old top-level name refer to its package in raytx.
+    """Make an old top-level name refer to its package in raytx, unless the project uses that name.
+
+    Python prefers raytx's module to a project's folder without `__init__.py`, and to any package
+    that comes later on the import path. Such a package is imported here instead. Names that it
+    lacks still come from raytx, since an old program may have a folder of scripts with this name.
 
     Args:
         name: one of `OLD_NAMES`. The module of that name calls this function while it is being
             imported.
     """
-    sys.modules[name] = import_module(f"raytx.{name}")
+    spec = _project_spec(name)
+    if spec is None:
+        sys.modules[name] = import_module(f"raytx.{name}")
+        return
+    sys.modules[name] = module = _SHARED[name] = module_from_spec(spec)
+    vars(module)["__getattr__"] = partial(_old_attribute, name)
+    assert spec.loader is not None
+    spec.loader.exec_module(module)
+    vars(module).setdefault("__path__", [])
+
+
+def _project_spec(name: str) -> ModuleSpec | None:
+    """Find the code that has this name outside of any installation or checkout of raytx."""
+    entries = [entry for entry in sys.path if not Path(entry, "raytx", "old_names.py").exists()]
+    # An editable installation has only the aliases in site-packages.
+    entries = [entry for entry in entries if not any(Path(entry).glob("raytx-*.dist-info"))]
+    spec = PathFinder.find_spec(name, entries)
+    if spec is None or spec.origin is not None:
+        return spec
+    folders = map(Path, spec.submodule_search_locations or ())
+    return spec if any(any(folder.rglob("*.py")) for folder in folders) else None
+
+
+def _old_attribute(package: str, name: str) -> object:
+    # A bare folder has no names of its own for `import *`.
+    is_special = name.startswith("__") and (name != "__all__" or _SHARED[package].__file__)
+    if is_special or _is_projects(package, name):
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return getattr(import_module(f"raytx.{package}"), name)
+
+
+def _is_projects(package: str, module: str) -> bool:
+    folders = getattr(_SHARED[package], "__path__", ())
+    return PathFinder.find_spec(f"{package}.{module}", folders) is not None
 
 
 class _OldNames(MetaPathFinder):
@@ -116,7 +156,7 @@ class _OldNames(MetaPathFinder):
         self, fullname: str, _path: Sequence[str] | None, _target: ModuleType | None = None
     ) -> ModuleSpec | None:
         package, _, rest = fullname.partition(".")
-        if not rest or (package != "raytx" and not _is_ours(package)):
+        if not rest or (package != "raytx" and not _is_ours(package, rest)):
             return None
         current = current_name(_old_name(fullname))
         found = None if current == fullname else find_spec(current)
@@ -173,6 +213,8 @@ def _in_current_packages() -> dict[str, str]:
     return {f"{current_name(package)}.{last}": f"{package}.{last}" for package, _, last in parts}
 
 
-def _is_ours(package: str) -> bool:
+def _is_ours(package: str, rest: str) -> bool:
     module = sys.modules.get(package) if package in OLD_NAMES else None
+    if module is not None and module is _SHARED.get(package):
+        return not _is_projects(package, rest.partition(".")[0])
     return module is not None and module is sys.modules.get(f"raytx.{package}")

@@ -125,6 +125,25 @@ def test_a_users_module_with_an_old_name_does_not_shadow_raytx(
     assert run_each(codes) == ["1 True"] * len(codes)
 
 
+@pytest.mark.parametrize("is_installed", [False, True], ids=["no __init__", "later on the path"])
+def test_a_projects_folder_comes_before_the_old_names(is_installed: bool, tmp_path: Path) -> None:
+    for name in ("actors", "orchestrator", "loadgen"):
+        (folder := tmp_path / "project" / name).mkdir(parents=True)
+        for module in ("worker", "models", *["__init__"] * is_installed):
+            (folder / f"{module}.py").write_text("MINE = 1\n")
+    code = """
+import sys, raytx.actors.models
+sys.path.append("project")
+import actors.worker, orchestrator.worker, loadgen.worker
+from actors import models
+from actors.service import Service
+from orchestrator import connect
+print(actors.worker.MINE + orchestrator.worker.MINE + loadgen.worker.MINE + models.MINE)
+print(Service is raytx.Service, connect is raytx.connect)
+"""
+    assert run(code, tmp_path if is_installed else tmp_path / "project") == "4\nTrue True"
+
+
 @pytest.mark.parametrize(
     ("one", "other", "same"),
     [
