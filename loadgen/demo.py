@@ -16,7 +16,7 @@ from raytx.loadgen.chaos.find_processes import require_unused
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
 from raytx.loadgen.clients.cpu_usage import Statuses
 from raytx.loadgen.evidence import Evidence
-from raytx.loadgen.load import STATUS_TIMEOUT_S, LoadSession
+from raytx.loadgen.load import LoadSession
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.results.summary import Summary
 from raytx.orchestrator.deploy.attachment import Deployment
@@ -91,7 +91,7 @@ def run_demo(
         console.print(_panel_of_plan(prepared))
         began_s = time.monotonic()
         with LoadSession(plan, console, evidence) as session:
-            statuses = session.deployment.statuses(STATUS_TIMEOUT_S)
+            statuses = session.deployment.statuses()
             console.print(_panel_of_actors(statuses, time.monotonic() - began_s))
             recovery = KillAndRecover(session.deployment, statuses, console)
             session.run(plan, prepared, recovery.watch)

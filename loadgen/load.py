@@ -32,10 +32,10 @@ from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError, config_error
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
-STATUS_TIMEOUT_S = 2.0
 END_WAIT_S_MAX = 30.0
 EARLY_END_WAIT_S_MAX = 5.0
 LINE_EVERY_S: Final = 5.0
@@ -162,14 +162,14 @@ class LoadSession:
         # Stop measuring only the clients, which are idle by now. The actors' work after the last
         # outcome is still part of an order's cost.
         meter.end_clients()
-        self._all_ended = self._wait_until_ended(END_WAIT_S_MAX, began_ms)
+        self._all_ended = self._wait_until_ended(stretched(END_WAIT_S_MAX), began_ms)
         self._usage = meter.stop()
         for _ in range(self._usage.restarts):
             history.note(RECOVERED)
         return self._placed
 
     def _actor_statuses(self) -> Statuses:
-        statuses = self.deployment.statuses(STATUS_TIMEOUT_S)
+        statuses = self.deployment.statuses()
         if not self.deployment.record.in_process:
             return statuses
         # The actors share one process, so their CPU times cannot be told apart.

@@ -72,9 +72,13 @@ class Targets:
         return None
 
     def all_processes(self) -> list[ProcessId]:
-        """Return all processes of the deployment, its supervisor first."""
+        """Return all processes of the deployment, those that would restart the others first."""
         record = self.record()
-        return [record.owner, *processes_of_head(Path(record.temp_dir))]
+        return [
+            *filter(None, [record.guardian]),
+            record.owner,
+            *processes_of_head(Path(record.temp_dir)),
+        ]
 
     def successor(self, name: str, before: ProcessId | None, limit_s: float) -> ProcessId | None:
         """Wait for the process that replaces `before`; return None after the time limit."""

@@ -134,8 +134,11 @@ class FaultInjector:
             case FaultKind.DRIVER:
                 self._record(step, "driver", at_ns, missed=not self._load.kill())
             case FaultKind.KEEPER:
-                self._kill(step, "keeper", targets.record().owner)
-                self._bring_up()
+                self._kill(step, "keeper", (record := targets.record()).owner)
+                if record.guardian is None:
+                    self._bring_up()
+                else:
+                    targets.wait_serving(record.run, SERVING_S_MAX)
             case FaultKind.ALL:
                 self._kill(step, "deployment", *targets.all_processes())
                 self._load.kill()

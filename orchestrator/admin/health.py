@@ -40,6 +40,7 @@ from raytx.orchestrator.wire.sends import OWN_SERVICE
 FREE_BYTES_MIN = 1 << 30
 RESTARTS_MAX = 5
 REFUSAL_SHOWN_MS = 60_000
+CRASH_SHOWN_MS = 24 * 3_600_000
 LOCK_WAIT_MS_MAX = 10_000
 MESSAGE_CHARS_SHOWN = 500
 # The number of days for which lost commits are shown. Older losses are reported only by the audit.
@@ -95,6 +96,9 @@ class Observed:
     previous_release: str = ""
     # See `reload_in_progress`.
     deploying: str | None = None
+    # See `DeploymentRecord`.
+    crash: str = ""
+    restarted_ms: int = 0
 
 
 def observe(
@@ -131,6 +135,8 @@ def observe(
         if previous and previous.files and not record.in_process
         else "",
         deploying=deploying,
+        crash=record.crash,
+        restarted_ms=record.restarted_ms,
         is_inspected=bool(record.all_settings.get("paused")),
     )
 
@@ -481,6 +487,12 @@ def unfinished(observed: Observed) -> Iterator[Advice]:
 
 
 def restarting(observed: Observed) -> Iterator[Advice]:
+    if observed.crash and observed.now_ms - observed.restarted_ms < CRASH_SHOWN_MS:
+        yield warning(
+            f"the deployment crashed ({observed.crash}), and restarted by itself at "
+            f"{iso(observed.restarted_ms)}",
+            "find the cause in logs/keeper.log, logs/ray and the system's log",
+        )
     for actor in observed.actors:
         if (actor.get("restarts") or 0) >= RESTARTS_MAX:
             yield warning(

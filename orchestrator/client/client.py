@@ -70,6 +70,7 @@ from raytx.orchestrator.errors import (
     unreachable_error,
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_encodable
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
 from raytx.orchestrator.runtime.app import App, app_module_being_loaded, decimals_of
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
@@ -749,7 +750,7 @@ def _connect(
 ) -> Client:
     if not _runs_here(directory, address, in_process=in_process):
         return _connect_to_other_process(directory, app, settings, address)
-    until_s = time.monotonic() + END_S_MAX
+    until_s = time.monotonic() + stretched(END_S_MAX)
     while True:
         try:
             return connect_in_process(directory, app, settings)
@@ -853,7 +854,7 @@ def _connect_to_other_process(
     directory: Path, app: str | App | None, settings: Settings | None, address: str | None
 ) -> Client:
     app_path, found = named_app(app)
-    until_s = time.monotonic() + END_S_MAX
+    until_s = time.monotonic() + stretched(END_S_MAX)
     while True:
         deployment = attach_or_start(directory, app_path, found, settings, address=address)
         use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import sys
 import threading
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -38,6 +39,7 @@ from raytx.orchestrator.errors import (
     RaytxError,
     config_error,
 )
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.framing import Payload, encode
 from raytx.orchestrator.rpc.gateway import ForwardedCall
 from raytx.orchestrator.runtime.app import App, load_app, not_importable, same_app
@@ -52,6 +54,8 @@ END_S_MAX = 40.0
 # The maximum number of consecutive starts that may fail because another program has locked the
 # directory.
 ATTEMPTS_MAX = 5
+# A start that takes longer than this shows its stages on a terminal.
+QUIET_S = 8.0
 # The extra time allowed for the gateway's answer, beyond the timeout for the slowest actor.
 _ANSWER_S = 1.0
 
@@ -148,12 +152,16 @@ class Deployment:
         """
         return self._ask([("call", encode(ForwardedCall(*call))) for call in calls], timeout_s)
 
-    def statuses(self, timeout_s: float = STATUS_S) -> list[dict[str, Any]]:
+    def statuses(self, timeout_s: float | None = None) -> list[dict[str, Any]]:
         """Return {role, name, pid, node, epoch, state, restarts, detail} for each actor.
 
-        An actor that does not answer in time has the state "unreachable".
+        An actor that does not answer in time has the state "unreachable". By default, the
+        actors get 5 s, or longer on a busy machine.
         """
-        (answer,) = self._ask([("statuses", int(timeout_s * 1000))], timeout_s + _ANSWER_S)
+        timeout_s = stretched(STATUS_S) if timeout_s is None else timeout_s
+        (answer,) = self._ask(
+            [("statuses", int(timeout_s * 1000))], timeout_s + stretched(_ANSWER_S)
+        )
         found: list[dict[str, Any]] = [] if answer is None else msgspec.msgpack.decode(answer)
         return found or [
             unreachable(name, silence_of(self.record, "the deployment"))
@@ -165,7 +173,7 @@ class Deployment:
 
         A failure to read a node's metrics is reported as a comment in the text.
         """
-        (answer,) = self._ask([("scrape", int(timeout_s * 1000))], timeout_s + _ANSWER_S)
+        (answer,) = self._ask([("scrape", int(timeout_s * 1000))], timeout_s + stretched(_ANSWER_S))
         return "# no answer from the supervisor\n" if answer is None else answer.decode()
 
     def serves(self) -> bool:
@@ -174,7 +182,7 @@ class Deployment:
         return record is not None and (record.state, record.run) == ("serving", self.run)
 
     def wait_for_end(self) -> None:
-        wait_for_exit(self.record.owner, END_S_MAX)
+        wait_for_exit(self.record.owner, stretched(END_S_MAX))
 
     def server_pids(self) -> dict[str, int]:
         """Return the pids of a private head's GCS and raylet, or nothing on a joined cluster."""
@@ -327,18 +335,32 @@ def _start(
 ) -> Deployment:
     app_path, app, code = app_to_start(place, app_path, app)
     settings = settings or make_settings(**place.settings())
-    _announce("starting Ray" if address is None else f"joining Ray at {address}")
-    record, supervisor = bring_up(
-        place, app_path, settings, address=address, dashboard=False, embedded=True, code=code
+    action = "starting Ray" if address is None else f"joining Ray at {address}"
+    _announce(f"{action}, which takes a few seconds")
+    quiet_until_s = time.monotonic() + QUIET_S
+
+    def progress(text: str) -> None:
+        if time.monotonic() > quiet_until_s:
+            _announce(text)
+
+    record, guardian = bring_up(
+        place,
+        app_path,
+        settings,
+        address=address,
+        dashboard=False,
+        embedded=True,
+        code=code,
+        progress=progress,
     )
-    # Reap the supervisor when it exits, so that it does not remain a zombie.
-    threading.Thread(target=supervisor.wait, name="raytx-supervisor", daemon=True).start()
+    # Reap the guardian when it exits, so that it does not remain a zombie.
+    threading.Thread(target=guardian.wait, name="raytx-supervisor", daemon=True).start()
     return Deployment(place, record, app, owned=True)
 
 
-def _announce(action: str) -> None:
+def _announce(text: str) -> None:
     """Tell a person at a terminal why the program pauses. Logs and pipes get nothing."""
     # A program may have closed or replaced its stderr.
     with contextlib.suppress(AttributeError, OSError, ValueError):
         if sys.stderr.isatty():
-            sys.stderr.write(f"raytx: {action}, which takes a few seconds\n")
+            sys.stderr.write(f"raytx: {text}\n")

@@ -10,6 +10,7 @@ from contextlib import suppress
 from raytx.orchestrator.app_code.import_path import code_path, import_path
 from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.runtime.app import App, decimals_of, load_app
 from raytx.orchestrator.runtime.app_decimals import context_with, settings_of
 
@@ -38,7 +39,7 @@ def _import_afresh(app_path: str) -> decimal.Context | None:
         try:
             poller = select.poll()
             poller.register(answer, select.POLLIN)
-            if poller.poll(IMPORT_S_MAX * 1_000) and (text := read_result(answer)):
+            if poller.poll(stretched(IMPORT_S_MAX) * 1_000) and (text := read_result(answer)):
                 return context_with(json.loads(text))
         finally:
             child.kill()

@@ -14,6 +14,7 @@ from functools import partial
 import msgspec
 
 from raytx.orchestrator.deploy.attachment import Deployment
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.transport import shard_actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.queries import (
@@ -102,7 +103,9 @@ def _wait(deployment: Deployment, timeout_s: float, progress: Callable[[str], No
 def _renew_leases(deployment: Deployment, lease_ms: int) -> int | None:
     """Renew every shard's lease; return the number of open transactions, or None if unknown."""
     shards = [shard_actor(index) for index in range(deployment.settings.shards)]
-    answers = deployment.ask([(shard, "drain", lease_ms) for shard in shards], ANSWER_S_MAX)
+    answers = deployment.ask(
+        [(shard, "drain", lease_ms) for shard in shards], stretched(ANSWER_S_MAX)
+    )
     counts: list[int | None] = [
         msgspec.msgpack.decode(answer) for answer in answers if answer is not None
     ]

@@ -16,6 +16,7 @@ import msgspec
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.deploy.record import RecordWatch
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.connection import CONNECT_S_MAX, Session, open_session
 from raytx.orchestrator.rpc.framing import (
     RESPONSES,
@@ -110,7 +111,7 @@ class GatewayTransport:
         ends = False
         if self._session is not None and self._session.open and self._presence is not None:
             with suppress(IndefiniteError, TimeoutError):
-                async with asyncio.timeout(LEAVE_S_MAX):
+                async with asyncio.timeout(stretched(LEAVE_S_MAX)):
                     ends = msgspec.msgpack.decode(await self._session.call("leave", os.getpid()))
         self.close()
         return ends
@@ -130,7 +131,7 @@ class GatewayTransport:
         assert record.gateway is not None
         session = Session("gateway", Counter(), FRAME_BYTES_MAX, self._lost)
         try:
-            async with asyncio.timeout(CONNECT_S_MAX):
+            async with asyncio.timeout(stretched(CONNECT_S_MAX)):
                 await open_session(record.gateway, session)
                 if self._stays and not record.keeper:
                     await self._register(session)

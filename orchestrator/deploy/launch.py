@@ -1,6 +1,7 @@
 """The steps of starting a deployment that are the same on Ray and in the caller's process."""
 
 import os
+import time
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
@@ -29,7 +30,7 @@ from raytx.orchestrator.storage.place import (
     Place,
     split_settings,
 )
-from raytx.orchestrator.storage.processes import this_process
+from raytx.orchestrator.storage.processes import ProcessId, this_process
 from raytx.orchestrator.telemetry.tracer import check_tracing
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.names import check_faults
@@ -44,6 +45,8 @@ class Supervision(NamedTuple):
         code: the copy of the code that this process imports from, or None for the original files.
         reload_error: why the last reload failed.
         must_stop: see `Place.acquire`.
+        guardian: the process that restarts this supervisor.
+        crash: how the previous run ended, if this one is an automatic restart.
     """
 
     stays: bool = False
@@ -51,6 +54,8 @@ class Supervision(NamedTuple):
     code: DeployedCode | None = None
     reload_error: str = ""
     must_stop: Callable[[], None] = lambda: None
+    guardian: ProcessId | None = None
+    crash: str = ""
 
 
 class Launch(NamedTuple):
@@ -112,6 +117,9 @@ def new_record(
         owner=this_process(),
         host=os.uname().nodename,
         keeper=supervision.stays,
+        guardian=supervision.guardian,
+        crash=supervision.crash,
+        restarted_ms=time.time_ns() // 1_000_000 if supervision.crash else 0,
         code=supervision.code.digest if supervision.code else "",
         reload_error=supervision.reload_error,
         previous_code=last.previous_code if (last := place.record()) else "",

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import psutil
 
+from raytx.orchestrator.deploy.ray_logs import keep_logs
 from raytx.orchestrator.deploy.supervisor.ray_worker import HEAD_PREFIX
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, stopped
@@ -32,6 +33,7 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
     if record.owner != this_process():
         left = end_all(record.processes)
         if record.temp_dir and record.own_head:
+            keep_logs(Path(record.temp_dir), directory.path)
             left += remove_head(Path(record.temp_dir))
     if left:
         pids = ", ".join(str(process.pid) for process in left)
@@ -39,9 +41,10 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
             ErrorCode.DATA_DIR_IN_USE,
             f"processes from an earlier run could not be killed: {pids}; stop them, then try again",
         )
-    # If this process owns the record, do not mark the deployment as stopped, because it is about to
-    # restart and clients are waiting for it.
-    if record.owner != this_process():
+    # A deployment that is restarting by itself is not marked as stopped, because clients are
+    # waiting for it.
+    is_guarded = record.guardian is not None and record.guardian == identify(os.getppid())
+    if record.owner != this_process() and not is_guarded:
         directory.write_record(stopped(record))
     return record
 
@@ -76,7 +79,8 @@ def processes_of_head(temp_dir: Path) -> list[ProcessId]:
 def remove_head(temp_dir: Path) -> list[ProcessId]:
     """Kill a head's processes and remove its directory; return the processes that survive."""
     left: list[ProcessId] = []
-    if temp_dir.name.startswith(HEAD_PREFIX) and temp_dir.is_dir() and not temp_dir.is_symlink():
+    # The processes may outlive the directory, if the temporary files have been cleaned up.
+    if temp_dir.name.startswith(HEAD_PREFIX) and not temp_dir.is_symlink():
         # Repeat, because a raylet may start one more worker while the raylet is being killed.
         for _ in range(3):
             found = processes_of_head(temp_dir)

@@ -3,6 +3,7 @@
 A vote is a prepared transaction, which keeps its rows locked for every program.
 """
 
+import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -11,16 +12,18 @@ import msgspec
 
 from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.own_databases import ServiceDatabases
+from raytx.orchestrator.deploy.record import POLL_S
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.patience import Patience, stretched
 from raytx.orchestrator.rpc.gateway import ForwardedCall
 from raytx.orchestrator.rpc.transport import service_actor, shard_actor
 from raytx.orchestrator.shard.waiting_submits import Freeze
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import log_event
 
-# A shard waits for its votes for most of a second in each round.
-ROUNDS_MAX: Final = 8
-ANSWER_S_MAX: Final = 3.0
+# How long a stop waits for the votes, and for an actor's answer; see `Patience`.
+VOTES_S_MAX: Final = 7.0
+ANSWER_S_MAX: Final = 5.0
 _FREEZE: Final = msgspec.msgpack.encode(Freeze(60_000, None, delays_seals=True))
 _NOTE: Final = "votes.json"
 
@@ -57,7 +60,8 @@ def finish_votes(place: Place, record: DeploymentRecord) -> None:
 
 
 def live_reports(record: DeploymentRecord) -> dict[str, Mapping[str, Any]]:
-    (answer,) = ask(record.gateway, [("statuses", int(ANSWER_S_MAX * 1_000))], 2 * ANSWER_S_MAX)
+    limit_s = stretched(ANSWER_S_MAX)
+    (answer,) = ask(record.gateway, [("statuses", int(limit_s * 1_000))], 2 * limit_s)
     return database_reports(msgspec.msgpack.decode(answer) if answer else ())
 
 
@@ -96,15 +100,18 @@ def noted_votes(place: Place) -> dict[str, list[str]]:
 
 
 def _stop_sealing(record: DeploymentRecord) -> bool:
-    for _ in range(ROUNDS_MAX):
+    patience = Patience(VOTES_S_MAX)
+    while True:
+        # A shard waits for its votes for most of a second before it answers.
         answers = _call(record, map(shard_actor, range(record.shards)), "freeze", _FREEZE)
-        if None in answers or not any(answers):
-            return None not in answers
-    return False
+        is_quiet = None not in answers and not any(answers)
+        if is_quiet or patience.is_over():
+            return is_quiet
+        time.sleep(POLL_S)
 
 
 def _call(
     record: DeploymentRecord, actors: Iterable[str], method: str, payload: bytes
 ) -> list[bytes | None]:
     calls = (msgspec.msgpack.encode(ForwardedCall(one, method, payload)) for one in actors)
-    return ask(record.gateway, [("call", one) for one in calls], ANSWER_S_MAX)
+    return ask(record.gateway, [("call", one) for one in calls], stretched(ANSWER_S_MAX))

@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -57,9 +58,9 @@ class RecordWatch:
 def poll(
     read: Callable[[], T], is_done: Callable[[T], bool], wait_s: float, every_s: float = POLL_S
 ) -> T:
-    """Poll until the expected value appears or the timeout expires; return the last value."""
-    until_s = time.monotonic() + wait_s
-    while not is_done(value := read()) and time.monotonic() < until_s:
+    """Poll until the expected value appears or `Patience` runs out; return the last value."""
+    patience = Patience(wait_s)
+    while not is_done(value := read()) and not patience.is_over():
         time.sleep(every_s)
     return value
 
@@ -74,10 +75,21 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
             else ", and none has ever run there: check the location (--data), or start one "
             "(`raytx up`)"
         )
+        if (last := place.record()) and last.keeper and last.state == "serving":
+            advice = f", because it crashed or its machine restarted{advice}"
         raise unreachable_error(f"no deployment runs on {place.data}{advice}")
+    if record.crash and record.state != "serving":
+        raise unreachable_error(describe_restart(place, record))
     if record.state != "serving":
         raise still_starting(place)
     return record
+
+
+def describe_restart(place: Place, record: DeploymentRecord) -> str:
+    return (
+        f"the deployment on {place.data} crashed ({record.crash}), and is starting again: if it "
+        f"does not come back, see {place.path}/logs/keeper.log"
+    )
 
 
 def still_starting(place: Place) -> IndefiniteError:

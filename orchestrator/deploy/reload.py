@@ -28,6 +28,7 @@ from raytx.orchestrator.deploy.record import (
 )
 from raytx.orchestrator.deploy.reload_requests import reload_turn, request_here, wanted_code
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
+from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.runtime.app import not_importable
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
 from raytx.orchestrator.storage.processes import is_alive, is_local
@@ -247,8 +248,8 @@ def _check(place: Place, checker: Checker, warn: Report) -> None:
 
 
 def _await_here(place: Place, before: DeploymentRecord) -> DeploymentRecord:
-    until_s = time.monotonic() + RELOAD_S_MAX
-    while time.monotonic() < until_s and is_alive(before.owner):
+    patience = Patience(RELOAD_S_MAX)
+    while not patience.is_over() and is_alive(before.owner):
         is_answered, record = not wanted_code(place.path), place.running()
         if is_answered and record is not None and record.state == "serving":
             return record
@@ -257,5 +258,5 @@ def _await_here(place: Place, before: DeploymentRecord) -> DeploymentRecord:
         raise still_reloading(place)
     raise unreachable_error(
         f"the deployment on {place.data} stopped during the reload: see {place.path}/logs, and run "
-        "`raytx up`"
+        "`raytx up` unless `raytx status` shows that it has come back"
     )

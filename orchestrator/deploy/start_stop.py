@@ -17,12 +17,15 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.child_process import Child, python_path, read_result, start_child
 from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.ray_logs import keep_logs
 from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
+from raytx.orchestrator.deploy.supervisor import guardian
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.runtime.app import not_importable
 from raytx.orchestrator.storage.place import DeploymentRecord, Place
-from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_local
+from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_alive, is_local
 from raytx.orchestrator.storage.system import require_ray_support
 
 USERS_S_MAX = 2.0
@@ -48,7 +51,8 @@ def bring_up(
     The options are described in `supervisor`.
 
     The supervisor outlives this process and logs to `DIR/logs/keeper.log`. With `foreground`, the
-    supervisor shares this terminal and logs to stderr instead.
+    supervisor shares this terminal and logs to stderr instead. The returned process is the
+    supervisor's `guardian`, if it has one.
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED; nothing runs.
@@ -58,6 +62,16 @@ def bring_up(
     if not app_path:
         raise not_importable()
     place.prepare()
+    if (
+        not embedded
+        and (last := place.running())
+        and last.crash
+        and last.state == "starting"
+        and last.guardian
+        and is_local(last.guardian)
+    ):
+        progress("replacing the deployment that is restarting after a crash")
+        _stop_here(last, progress)
     command = supervisor_command(
         data=place.path,
         app=app_path,
@@ -68,9 +82,18 @@ def bring_up(
         embedded=embedded,
         code=code,
     )
-    supervisor, pipe = _start([*command, "--report-fd"], place, foreground=foreground)
+    # A service manager restarts the first kind, and a cluster can have standby supervisors.
+    if foreground or (place.is_shared and address and not embedded):
+        command.append("--report-fd")
+    else:
+        mode = guardian.DETACH if embedded else guardian.RESTART
+        command = [sys.executable, "-I", "-S", guardian.__file__, mode, *command]
+    supervisor, pipe = _start(command, place, foreground=foreground)
     if not _await_serving(supervisor, pipe, progress):
         status, why = supervisor.wait(), "" if foreground else _end_of_log(place)
+        # Ray ends every connected process when its raylet fails.
+        if (left := place.record()) and left.temp_dir and place.running() is None:
+            why += keep_logs(Path(left.temp_dir), place.path)
         raise unreachable_error(
             f"the supervisor exited with code {status} before it began serving{why}"
         )
@@ -107,10 +130,7 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
 
             stop_remotely(place, progress)
             return True
-        progress(f"stopping supervisor {record.owner.pid}")
-        if not ask_to_end(record.owner, STOP_S_MAX):
-            progress(f"supervisor {record.owner.pid} has not exited: killing it")
-            end_process(record.owner, KILL_S_MAX)
+        _stop_here(record, progress)
     if not place.path.is_dir():
         return False
     lock = place.lock()
@@ -125,11 +145,28 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
     return record is not None or left is not None
 
 
+def _stop_here(record: DeploymentRecord, progress: Callable[[str], None]) -> None:
+    """Stop a supervisor on this machine through its guardian, which then starts no other."""
+    progress(f"stopping supervisor {record.owner.pid}")
+    processes = [process for process in (record.guardian, record.owner) if process]
+    if not all(ask_to_end(process, STOP_S_MAX) for process in processes):
+        progress(f"supervisor {record.owner.pid} has not exited: killing it")
+        if record.guardian and is_alive(record.guardian):
+            _kill_group(record.guardian.pid)
+        for process in processes:
+            end_process(process, stretched(KILL_S_MAX))
+
+
+def _kill_group(leader: int) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(leader, signal.SIGKILL)
+
+
 def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
     """Raise E_DATA_DIR_IN_USE for an embedded deployment, naming the programs that use it."""
     if record.keeper:
         return
-    (answer,) = ask(record.gateway, [("users", 0)], USERS_S_MAX)
+    (answer,) = ask(record.gateway, [("users", 0)], stretched(USERS_S_MAX))
     pids = ", ".join(map(str, msgspec.msgpack.decode(answer))) if answer is not None else ""
     raise DefiniteError(
         ErrorCode.DATA_DIR_IN_USE,
@@ -166,8 +203,10 @@ def _await_serving(supervisor: Child, pipe: BinaryIO, progress: Callable[[str], 
         # A supervisor that has reported an error is already cleaning up.
         if not isinstance(error, RaytxError):
             supervisor.terminate()
-        with suppress(subprocess.TimeoutExpired):
-            supervisor.wait(STOP_S_MAX)
+        try:
+            supervisor.wait(stretched(STOP_S_MAX))
+        except subprocess.TimeoutExpired:
+            _kill_group(supervisor.pid)
         supervisor.kill()
         supervisor.wait()
         raise

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from raytx.orchestrator.errors import unreachable_error
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.rpc.server import Endpoint
@@ -91,7 +92,7 @@ class Gateway:
     async def _open(self) -> ActorAddress:
         self._make_port = self._transport()
         if self._unused is not None:
-            self._loop.call_later(FIRST_USER_S_MAX, self._end_if_unused)
+            self._loop.call_later(stretched(FIRST_USER_S_MAX), self._end_if_unused)
         address: ActorAddress = ADDRESSES.decode(await self._endpoint.address(self._clients_host))
         return address
 

@@ -27,6 +27,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
+from raytx.orchestrator.telemetry.printed_output import keep_printed_output
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.wire.runs import is_reload, of_start
 
@@ -80,7 +81,10 @@ class Process:
         return port_maker(deployment, transport, refused)
 
     def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
-        configure_logging(role, place_at(data).path, level)
+        configure_logging(role, folder := place_at(data).path, level)
+        # Only Ray's workers have this variable. Any other process keeps its own output.
+        if "RAY_RAYLET_PID" in os.environ:
+            keep_printed_output(role, folder / "logs")
 
     def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
         return Writer(name, failed)

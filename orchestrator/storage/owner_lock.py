@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.processes import ProcessId, end_process, this_process
 from raytx.orchestrator.storage.system import boot_id
 
@@ -60,7 +61,7 @@ class OwnerLock:
         os.close(self._fd)
 
     def _acquire(self, path: Path) -> None:
-        end_s = time.monotonic() + ACQUIRE_S_MAX
+        end_s = time.monotonic() + stretched(ACQUIRE_S_MAX)
         seen: ProcessId | None = None
         while not try_lock(self._fd):
             holder = read_holder(self._fd)

@@ -174,6 +174,11 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     later_settings: dict[str, Any] = {}
     # If true, the owner is a user's program that runs the actors itself. Never signal that owner.
     in_process: bool = False
+    # The process that replaces the owner after a crash; see `supervisor.guardian`.
+    guardian: ProcessId | None = None
+    # If this run follows a crash: what happened, and when the run began (Unix ms).
+    crash: str = ""
+    restarted_ms: int = 0
 
     @property
     def json_styles(self) -> JsonStyles:
@@ -206,6 +211,8 @@ def stopped(record: DeploymentRecord) -> DeploymentRecord:
         gateway=None,
         servers={},
         on_cluster=False,
+        guardian=None,
+        crash="",
     )
 
 
@@ -214,8 +221,18 @@ def of_copy(record: DeploymentRecord) -> DeploymentRecord:
     return msgspec.structs.replace(stopped(record), namespace="")
 
 
-def starting_again(record: DeploymentRecord) -> DeploymentRecord:
-    return msgspec.structs.replace(stopped(record), state="starting")
+def starting_again(record: DeploymentRecord, crash: str = "") -> DeploymentRecord:
+    return msgspec.structs.replace(
+        stopped(record), state="starting", guardian=record.guardian, crash=crash
+    )
+
+
+def awaiting_restart(record: DeploymentRecord | None) -> DeploymentRecord | None:
+    """Describe a deployment whose owner has exited; None unless its guardian will restart it."""
+    if record is None or record.guardian is None or not is_alive(record.guardian):
+        return None
+    crash = record.state == "starting" and record.crash
+    return starting_again(record, crash or "the supervisor exited")
 
 
 class Place(ABC):
@@ -413,10 +430,10 @@ class Place(ABC):
         return {name: value for name, value in found.items() if name in known}
 
     def running(self) -> DeploymentRecord | None:
-        """Return the record of a starting or serving deployment; None if its owner has exited."""
+        """Return the record of a starting or serving deployment; None if there is none."""
         record = self.record()
         if record is None or record.state == "stopped" or not self._has_owner(record):
-            return None
+            return awaiting_restart(record)
         return record
 
     def _has_owner(self, record: DeploymentRecord) -> bool:

@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 
 import msgspec
 
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.system import HAS_PROC, boot_id, pid_namespace, state_and_start
 
 # Python wraps these system calls only if it was built with recent kernel headers, and conda-forge's
@@ -58,7 +59,7 @@ def is_local(process: ProcessId) -> bool:
 
 def ask_to_end(process: ProcessId, wait_s: float) -> bool:
     """Send SIGTERM to this exact process, and return whether it exits in time."""
-    return wait_for_exit(process, wait_s, send=signal.SIGTERM)
+    return wait_for_exit(process, stretched(wait_s), send=signal.SIGTERM)
 
 
 def wait_for_exit(
@@ -104,7 +105,7 @@ def end_process(
 
 def end_all(processes: Iterable[ProcessId], wait_s: float = 5.0) -> list[ProcessId]:
     """Send SIGKILL to these exact processes, except the caller; return any survivors."""
-    end_s = time.monotonic() + wait_s
+    end_s = time.monotonic() + stretched(wait_s)
     others = [process for process in processes if process.pid != os.getpid() and is_alive(process)]
     return [
         process

@@ -81,7 +81,8 @@ EVENTS: Final = {
         "client_failed": "a client failed internally; its callers get `E_UNREACHABLE`",
         "actor_moved": "an actor moved to a node that can reach the database",
         "actor_replaced": "the supervisor replaced an actor that Ray did not restart",
-        "head_lost": "Ray's GCS or raylet exited, so the deployment restarts",
+        "head_lost": "Ray lost its GCS, its raylet or its sockets, so the deployment restarts",
+        "restarting": "the deployment starts again after a crash",
         "start_failed": "a deployment did not start",
         "fatal": "a process exits because of a disk or database error",
     },
@@ -153,7 +154,7 @@ class EventSink:
         self.threshold = _LEVELS.get(level.value, _OFF)
         if self.threshold != _OFF:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-            _drop_old(_IN_PROCESS, directory)
+            drop_old_files(_IN_PROCESS, directory, "jsonl")
         path = directory / f"{_IN_PROCESS}-{os.getpid()}.jsonl"
         self._file = _PrivateFile(path, "a", FILE_BYTES_MAX, FILES_KEPT, delay=True)
         self._file.namer = lambda name: re.sub(r"\.jsonl(\.\d+)$", r"\1.jsonl", name)
@@ -333,7 +334,7 @@ def _to_stderr(line: str) -> None:
 
 def _add_file(role: str, directory: Path, level: LogLevel) -> int:
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    _drop_old(role, directory)
+    drop_old_files(role, directory, "jsonl")
     return _add_sink(
         # loguru treats the path as a format string.
         str(directory / f"{role}-{os.getpid()}.jsonl").replace("{", "{{").replace("}", "}}"),
@@ -345,9 +346,9 @@ def _add_file(role: str, directory: Path, level: LogLevel) -> int:
     )
 
 
-def _drop_old(role: str, directory: Path) -> None:
+def drop_old_files(role: str, directory: Path, suffix: str) -> None:
     """Delete the oldest files of a role's exited processes, as every restart starts a new file."""
-    own = re.compile(rf"{re.escape(role)}-(\d+)(?:\..+)?\.jsonl")
+    own = re.compile(rf"{re.escape(role)}-(\d+)(?:\..+)?\.{suffix}")
     old = []
     for path in directory.iterdir():
         match = own.fullmatch(path.name)

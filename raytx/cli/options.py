@@ -19,6 +19,7 @@ from raytx.orchestrator.app_code.import_path import named_path
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError, invalid_input
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.postgres.url import find_url, has_password, is_url
@@ -93,7 +94,12 @@ AnswerTimeout = Annotated[
     float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for the answer.")
 ]
 ActorTimeout = Annotated[
-    float, typer.Option(min=0.1, max=SECONDS_MAX, help="Seconds to wait for each actor.")
+    float | None,
+    typer.Option(
+        min=0.1,
+        max=SECONDS_MAX,
+        help="Seconds to wait for each actor (5, or more on a busy machine).",
+    ),
 ]
 TransactionId = Annotated[
     str, typer.Argument(metavar="ID", help="Transaction id, id prefix or key.")
@@ -222,7 +228,7 @@ def open_client(data: Path) -> Client:
     return Client(attach(data))
 
 
-def actor_statuses(data: Path, timeout_s: float) -> list[dict[str, Any]]:
+def actor_statuses(data: Path, timeout_s: float | None) -> list[dict[str, Any]]:
     deployment = attach(data)
     try:
         return deployment.statuses(timeout_s)
@@ -233,7 +239,7 @@ def actor_statuses(data: Path, timeout_s: float) -> list[dict[str, Any]]:
 def statuses_if_running(place: Place) -> list[dict[str, Any]]:
     """Return the actors' statuses for a command that also works without a running deployment."""
     try:
-        return actor_statuses(place.path, _STATUS_S) if place.running() else []
+        return actor_statuses(place.path, stretched(_STATUS_S)) if place.running() else []
     except RaytxError as error:
         print_note(f"lock waits and failing steps are unknown: {error.message}")
         return []

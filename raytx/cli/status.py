@@ -30,6 +30,7 @@ from raytx.orchestrator.deploy.app_folder import switched_link
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.deploy.code_copy import DeployedCode, read_code
 from raytx.orchestrator.deploy.open_votes import database_reports
+from raytx.orchestrator.deploy.record import describe_restart
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
@@ -45,7 +46,7 @@ GRAFANA, ALERTS = "grafana.json", "alerts.yaml"
 
 
 def status(
-    *, data: Data = DATA_DEFAULT, timeout: ActorTimeout = 5.0, as_json: Json = False
+    *, data: Data = DATA_DEFAULT, timeout: ActorTimeout = None, as_json: Json = False
 ) -> None:
     """Show the state of every actor and any problems; exit 3 if nothing is running.
 
@@ -107,9 +108,12 @@ def status(
     print_result(result, text, as_json=as_json)
 
 
-def _statuses(data: Path, timeout_s: float) -> list[dict[str, Any]]:
+def _statuses(data: Path, timeout_s: float | None) -> list[dict[str, Any]]:
     """Ask the actors. If none are running, the error also names the rows that stay locked."""
     try:
+        record = (place := place_at(data)).running()
+        if record and record.crash and record.state == "starting":
+            output.print_note(describe_restart(place, record))
         return actor_statuses(data, timeout_s)
     except RaytxError as error:
         locked = []

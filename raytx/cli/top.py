@@ -105,7 +105,7 @@ def top(
         float, typer.Option(min=0.1, max=3_600, help="Seconds between updates.")
     ] = 2.0,
     once: Annotated[bool, typer.Option("--once", help="Print one update, then exit.")] = False,
-    timeout: ActorTimeout = 5.0,
+    timeout: ActorTimeout = None,
     as_json: Json = False,
 ) -> None:
     """Show live rates, latencies and states until Ctrl-C; exit 3 if nothing is running.
@@ -131,7 +131,7 @@ def top(
 class StatusReader:
     """Reads a deployment's statuses repeatedly, even across restarts of the deployment."""
 
-    def __init__(self, data: Path, timeout_s: float) -> None:
+    def __init__(self, data: Path, timeout_s: float | None) -> None:
         self.place, self._timeout_s = place_at(data), timeout_s
         self._deployment = attach(self.place.path)
 

@@ -15,6 +15,7 @@ from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
@@ -118,7 +119,7 @@ class ConsoleConnection:
         if self._deployment is None or not self._deployment.serves():
             self._attach()
         if self._deployment is not None:
-            statuses = self._deployment.statuses(STATUS_S_MAX)
+            statuses = self._deployment.statuses(stretched(STATUS_S_MAX))
             self.metrics.add(ChartSample(_now_ms(), statuses))
 
     def _attach(self) -> None:

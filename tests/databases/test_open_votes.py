@@ -21,7 +21,6 @@ def impatient(monkeypatch):
 
 def test_a_stop_under_load_leaves_no_vote(rig, ops, impatient, caplog, monkeypatch):
     # Each round waits for most of a second, and the stop ends with the last vote.
-    monkeypatch.setattr("raytx.orchestrator.deploy.open_votes.ROUNDS_MAX", PATIENCE_S)
     handles = [rig.submit(transfer, 1, number % 10, key=str(number)) for number in range(40)]
     handles[0].outcome(PATIENCE_S)
     for handle in handles:
@@ -59,7 +58,7 @@ def test_a_flow_that_returns_during_a_stop_is_not_sealed(rig, ops, impatient):
 
 
 def test_an_old_vote_is_named_everywhere(rig, ops, impatient, caplog, monkeypatch):
-    monkeypatch.setattr("raytx.orchestrator.deploy.open_votes.ROUNDS_MAX", 1)
+    monkeypatch.setattr("raytx.orchestrator.deploy.open_votes.VOTES_S_MAX", 0)
     with ops.stalled("west") as transaction:
         status = ops.command("status")
         assert (status["healthy"], status["databases"]["west"]["prepared"]) == (False, 1)

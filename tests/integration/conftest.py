@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import socket
 from collections.abc import Callable, Iterator
@@ -36,12 +35,7 @@ def payment_port() -> Iterator[socket.socket]:
 @pytest.fixture(scope="session")
 def head(tmp_path_factory: pytest.TempPathFactory, payment_port: socket.socket) -> Iterator[None]:
     tests = str(Path(__file__).parent.parent)
-    # Test processes start their heads one at a time, because Ray gives up on a head that takes 30 s
-    # to start.
-    with (tmp_path_factory.getbasetemp().parent / "head.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        token = tmp_path_factory.mktemp("head") / "token"
-        open_head(token, [tests], dashboard=False, preload=MODULES)
+    open_head(tmp_path_factory.mktemp("head") / "token", [tests], dashboard=False, preload=MODULES)
     yield
     leave()
 

@@ -78,7 +78,12 @@ def running_market(data):
 def kill_deployment(data):
     record = DataDirectory(data).running()
     children = psutil.Process(record.owner.pid).children(recursive=True)
-    processes = [record.owner, *record.processes, *(identify(one.pid) for one in children)]
+    processes = [
+        record.guardian,
+        record.owner,
+        *record.processes,
+        *(identify(one.pid) for one in children),
+    ]
     for process in filter(None, processes):
         with suppress(ProcessLookupError):
             os.kill(process.pid, signal.SIGKILL)

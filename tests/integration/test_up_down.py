@@ -10,12 +10,14 @@ import contextlib
 import ipaddress
 import json
 import os
+import shutil
 import signal
 import socket
 import stat
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
 
 import psutil
@@ -23,6 +25,8 @@ import pytest
 
 from child_processes import ChildProcess
 from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
+from polling import until
+from raytx import connect
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
@@ -84,11 +88,8 @@ def record(raytx):
     return raytx.directory.running()
 
 
-def gone(processes, within_s=10.0):
-    end_s = time.monotonic() + within_s
-    while any(map(is_alive, processes)) and time.monotonic() < end_s:
-        time.sleep(0.05)
-    return [process for process in processes if is_alive(process)] == []
+def gone(processes):
+    return until(lambda: [process for process in processes if is_alive(process)], []) == []
 
 
 def read_proc(process, name):
@@ -192,15 +193,35 @@ def test_an_actor_that_dies_is_restarted_by_the_fork_server(raytx, record):
 def test_a_ray_head_is_restarted_if_one_of_its_server_processes_dies(raytx, record, occurred):
     raylet = next(p for p in record.processes if read_proc(p, "comm").strip() == b"raylet")
     os.kill(raylet.pid, signal.SIGKILL)
-    end_s = time.monotonic() + UP_S_MAX
-    while raytx.directory.record().run == record.run and time.monotonic() < end_s:
-        time.sleep(0.05)
+    until(lambda: raytx.directory.record().run != record.run)
     # This waits until the deployment serves
     status = raytx.json("status")
     assert status["healthy"]
     assert status["deployment"]["pid"] == record.owner.pid
     assert gone(record.processes)
+    assert "crashed (raylet exited)" in str(status["advice"])
+    assert (raytx.data / "logs/ray/raylet.out").exists()
     occurred("head_crash")
+
+
+def test_a_ray_head_is_restarted_if_its_temporary_files_are_deleted(raytx, record):
+    shutil.rmtree(record.temp_dir, ignore_errors=True)
+    until(lambda: raytx.directory.record().run != record.run)
+    assert "temporary directory" in str(raytx.json("status")["advice"])
+    assert gone(record.processes)
+
+
+def test_every_order_gets_its_outcome_after_the_supervisor_is_killed(raytx, record):
+    with connect(raytx.data) as client:
+        orders = [{**ORDER, "order_id": f"crash-{number}"} for number in range(600)]
+        submit = partial(client.submit, "place_order", deadline_ms=600_000)
+        handles = [*map(submit, orders[:500])]
+        handles[0].outcome(UP_S_MAX)
+        os.kill(record.owner.pid, signal.SIGKILL)
+        assert gone(record.processes)
+        handles += map(submit, orders[500:])
+        assert all(handle.outcome(UP_S_MAX).committed for handle in handles)
+    assert "the supervisor was killed by signal 9" in str(raytx.json("status")["advice"])
 
 
 DRIVER = """
@@ -249,7 +270,12 @@ def told_in(path):
 def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_path, occurred):
     acknowledged = tmp_path / "acknowledged"
     with acknowledging(raytx, acknowledged, 300) as driver:
-        for pid in [record.owner.pid, *(process.pid for process in record.processes), driver.pid]:
+        for pid in [
+            record.guardian.pid,
+            record.owner.pid,
+            *(process.pid for process in record.processes),
+            driver.pid,
+        ]:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
     told = told_in(acknowledged)
@@ -271,7 +297,7 @@ def test_up_recovers_after_everything_is_killed_under_load(raytx, record, tmp_pa
     # Kill only the supervisor. `raytx down` must stop the processes that it leaves behind.
     os.kill(record.owner.pid, signal.SIGKILL)
     assert raytx.json("down")["stopped"]
-    assert gone(record.processes)
+    assert gone([record.guardian, *record.processes])
     assert not Path(record.temp_dir).exists()
     assert not raytx.json("down")["stopped"]
     assert raytx.json("audit")["committed"] == audit["committed"]
@@ -284,7 +310,7 @@ def test_down_under_load_keeps_acknowledged_orders_and_leaves_no_process(
     acknowledged = tmp_path / "acknowledged"
     with acknowledging(raytx, acknowledged, 100) as driver:
         raytx("down")
-        assert gone([record.owner, *record.processes])
+        assert gone([record.guardian, record.owner, *record.processes])
         # An order is still open, so there was load until the end
         assert driver.poll() is None
     assert not Path(record.temp_dir).exists()

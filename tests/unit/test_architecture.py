@@ -76,6 +76,7 @@ LAYERS = (
     "orchestrator.version",
     "orchestrator.errors",
     "orchestrator.limits",
+    "orchestrator.patience",
     "orchestrator.values",
     "orchestrator.app_code.import_path",
     "orchestrator.app_code.user_code",

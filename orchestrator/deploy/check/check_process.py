@@ -56,6 +56,7 @@ from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_
 from raytx.orchestrator.deploy.open_votes import noted_votes
 from raytx.orchestrator.deploy.record import START_S_MAX
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.input_shape import Shape, shape_of
 from raytx.orchestrator.runtime.participant import NOT_ON_A_DIRECTORY, refuse_own_tables
@@ -421,7 +422,7 @@ def _limit_time(seconds: float) -> None:
     # Rely on the default action of SIGALRM, which kills the process even while the app's code holds
     # the GIL in a loop.
     signal.signal(signal.SIGALRM, signal.SIG_DFL)
-    signal.setitimer(signal.ITIMER_REAL, seconds)
+    signal.setitimer(signal.ITIMER_REAL, seconds and stretched(seconds))
 
 
 def _main(data: str, app_path: str, digest: str, pipe: str) -> None:

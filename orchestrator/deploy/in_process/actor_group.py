@@ -23,6 +23,7 @@ from raytx.orchestrator.deploy.in_process.loop import LIFETIME, ActorEnded, Shar
 from raytx.orchestrator.deploy.launch import Launch, refusal_of
 from raytx.orchestrator.deploy.record import START_S_MAX, unreachable
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
@@ -147,7 +148,7 @@ class ActorGroup:
             self._halted = self._submit(self._halt_all())
             self._halted.add_done_callback(lambda _: self.loop.finish())
             self._halted.add_done_callback(lambda _: self.clock.close())
-        if not self._wait_for_threads(RELEASE_S_MAX):
+        if not self._wait_for_threads(stretched(RELEASE_S_MAX)):
             # An exception ends a loop in Python code, but not a call that is blocked in C code.
             for ident in self._threads() - {one.ident for one in self.calls.values()}:
                 interrupt_thread(ident, ActorEnded)
@@ -195,7 +196,7 @@ class ActorGroup:
     async def _start_all(self) -> None:
         for name in self._launches:
             self._create(name)
-        self._start_until_s = self.loop.time() + START_S_MAX
+        self._start_until_s = self.loop.time() + stretched(START_S_MAX)
         for name in self._launches:
             while not await self._serves(name):
                 if self.loop.time() > self._start_until_s:
@@ -213,7 +214,7 @@ class ActorGroup:
                 if status["state"] == "refused":
                     raise refusal_of(name, status)
                 if status.get("is_migrating"):
-                    self._start_until_s = self.loop.time() + START_S_MAX
+                    self._start_until_s = self.loop.time() + stretched(START_S_MAX)
         return incarnation.has_served
 
     async def _reopen(self, ended: Incarnation, error: BaseException) -> None:
@@ -222,7 +223,7 @@ class ActorGroup:
             0 if ended.has_served else self._failed_starts[name] + 1
         )
         await _close_endpoint(ended)
-        if not await asyncio.to_thread(ended.release, RELEASE_S_MAX):
+        if not await asyncio.to_thread(ended.release, stretched(RELEASE_S_MAX)):
             self._fail(f"{name} ended ({why}), and a handler or commit still uses its database")
         elif failures >= FAILED_STARTS_MAX:
             self._fail(f"{name} ends whenever it is opened: {why}")

@@ -1,9 +1,11 @@
 """The supervisor, which owns a deployment's Ray head and holds the lock of the data directory.
 
-If the head loses its GCS or raylet, the supervisor stops everything and re-executes itself with the
-same pid and data. The supervisor can join and leave a user's cluster, but never repairs such a
-cluster. The supervisor of an embedded deployment (`connect`) exits when the last program that uses
-the deployment is gone. For PostgreSQL on a joined cluster, see `cluster`.
+If the head loses its GCS, its raylet or its sockets, the supervisor stops everything and
+re-executes itself with the same pid and data. If the supervisor crashes, `guardian` replaces it.
+
+The supervisor can join and leave a user's cluster, but never repairs such a cluster. The supervisor
+of an embedded deployment (`connect`) exits when the last program that uses the deployment is gone.
+For PostgreSQL on a joined cluster, see `cluster`.
 
 A supervisor of an earlier release re-executes this module, so the module's name and options must
 not change.
@@ -44,10 +46,12 @@ from raytx.orchestrator.deploy.open_votes import finish_votes
 from raytx.orchestrator.deploy.record import log_serving
 from raytx.orchestrator.deploy.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
+from raytx.orchestrator.deploy.supervisor.guardian import SERVING_SIGNAL, STABLE_S, backoff_s
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.storage.place import DirectoryLock, Place
-from raytx.orchestrator.storage.processes import open_pidfd, wait_for_end
+from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
+from raytx.orchestrator.storage.processes import ProcessId, identify, open_pidfd, wait_for_end
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
@@ -55,19 +59,16 @@ if TYPE_CHECKING:
     from raytx.orchestrator.deploy.supervisor.deployment import HostedDeployment
 
 EXIT_REFUSED, EXIT_FAILED = 2, 3
-BACKOFF_S_MAX = 30.0
 # While the database is unavailable, the delay between starts stops growing after this many
 # failures.
-AWAY_FAILURES = 2
+AWAY_FAILURES = 3
 # How long to wait for the services to apply decided transactions. Any that remain are finished at
 # the next start.
 FINISH_S_MAX = 5.0
-# A head that ran this long does not count as a failed start.
-STABLE_S = 60.0
+# How often the supervisor checks that the head's sockets still exist.
+SOCKETS_CHECK_S = 1.0
 # How long a stop waits for a reload to be cancelled.
 CANCEL_S_MAX = 10.0
-# The event that the supervisor waits for, in addition to the exit of a Ray server.
-UNUSED = "unused"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -77,8 +78,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     reporter = Reporter(options.report_fd)
     try:
         if options.failures:
-            time.sleep(min(2.0**options.failures, BACKOFF_S_MAX))
+            time.sleep(backoff_s(options.failures))
         place = place_at(options.data)
+        if options.crash and options.lock_fd is None:
+            last = place.record()
+            # The data has been deleted, or its deployment stopped or taken over, since the crash.
+            if last is None or last.guardian is None or last.guardian != _guardian(options):
+                return 0
+            options.code = last.code
         place.prepare()
         # Take the lock before doing anything slow, so that if several supervisors start together,
         # all but one fail immediately.
@@ -107,6 +114,9 @@ def _supervise(
 ) -> None:
     settings = Settings.model_validate_json(options.settings)
     configure_logging("keeper", options.data, settings.log_level)
+    if options.crash:
+        log_event("restarting", level="WARNING", message=options.crash)
+    reporter.progress("importing Ray and the app")
     code = _deployed_code(options, place.path)
     from raytx.orchestrator.deploy.supervisor.deployment import start_deployment  # noqa: PLC0415 - `_deployed_code` has imported it
 
@@ -130,6 +140,8 @@ def _supervise(
                     code,
                     options.reload_error,
                     partial(signal.pthread_kill, threading.get_ident(), signal.SIGTERM),
+                    None if options.embedded else _guardian(options),
+                    options.crash,
                 ),
                 progress=reporter.progress,
             )
@@ -142,18 +154,20 @@ def _supervise(
             log_event("reload_failed", level="WARNING", message=options.reload_error)
         remove_other_code(place.path, code.digest, deployment.record.previous_code)
         stack.callback(_Reloads(deployment, place, reload).close)
+        if guardian := _guardian(options):
+            os.kill(guardian.pid, SERVING_SIGNAL)
         reporter.result()
         deployment.start_dashboard()
         began_s = time.monotonic()
-        event = _wait(deployment.record.servers, {UNUSED: unused})
-        if event == UNUSED:
-            wait_until_finished(place, FINISH_S_MAX)
+        if not (crash := _await_crash(deployment.record, unused)):
+            wait_until_finished(place, stretched(FINISH_S_MAX))
             return
         stack.pop_all()
         lock_fd = lock.pass_on()
-        log_event("head_lost", level="ERROR", message=f"{event} exited: restarting the deployment")
+        log_event("head_lost", level="ERROR", message=f"{crash}: restarting the deployment")
         failures = 1 if time.monotonic() - began_s > STABLE_S else options.failures + 1
-        deployment.abandon()
+        deployment.abandon(crash)
+    options.crash = crash
     _restart(options, lock_fd, deployment.record.code, failures=failures)
 
 
@@ -224,29 +238,37 @@ def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
     return code
 
 
-def _wait(servers: dict[str, int], events: dict[str, int | None]) -> str:
-    """Wait until a server exits or an event's file descriptor becomes readable.
+def _guardian(options: argparse.Namespace) -> ProcessId | None:
+    return identify(options.guardian) if options.guardian == os.getppid() else None
 
-    Returns the name of that server or event.
-    """
+
+def _await_crash(record: DeploymentRecord, unused: int | None) -> str:
+    """Wait until the head fails and return how, or return "" once the eventfd is written to."""
+    # Without these files, the running actors keep working, but none can be restarted.
+    session = Path(record.temp_dir, "session_latest")
+    needed = ("sockets/raylet", "sockets/plasma_store", "logs") if record.temp_dir else ()
     with ExitStack() as stack:
-        names = {}
-        for name, pid in servers.items():
-            fd = open_pidfd(pid)
-            stack.callback(os.close, fd)
-            names[fd] = name
-        names |= {fd: name for name, fd in events.items() if fd is not None}
-        return names[wait_for_end(names)[0]]
+        events = {} if unused is None else {unused: ""}
+        for name, pid in record.servers.items():
+            stack.callback(os.close, fd := open_pidfd(pid))
+            events[fd] = f"{name} exited"
+        while not (ready := wait_for_end(events, SOCKETS_CHECK_S)):
+            if not all((session / name).exists() for name in needed):
+                return f"Ray's files in the temporary directory {record.temp_dir} were deleted"
+        return events[ready[0]]
 
 
 def _end(deployment: HostedDeployment) -> None:
+    # A supervisor that is killed from here on is not restarted.
+    with suppress(RaytxError):
+        deployment.write(guardian=None)
     finish_votes(deployment.place, deployment.record)
     deployment.stop()
     log_event("stopped", status="stopped")
 
 
 def _restart(options: argparse.Namespace, lock: int, code: str, **more: object) -> NoReturn:
-    names = ("data", "app", "settings", "dashboard", "embedded", "address")
+    names = ("data", "app", "settings", "dashboard", "embedded", "address", "guardian", "crash")
     kept = {name: getattr(options, name) for name in names}
     # The signal stays ignored until a deployment runs again.
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
@@ -289,6 +311,8 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--lock-fd", type=int, help="the file descriptor that holds the data directory's lock"
     )
+    parser.add_argument("--guardian", type=int, help="the pid of this process's guardian")
+    parser.add_argument("--crash", default="", help="how the previous run ended, if it crashed")
     parser.add_argument("--report-fd", type=int)
     parser.add_argument(
         "--failures", type=int, default=0, help="the number of consecutive failed starts"

@@ -37,6 +37,7 @@ from raytx.orchestrator.deploy.launch import (
     refusal_of,
 )
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.ray_logs import keep_logs
 from raytx.orchestrator.deploy.record import (
     START_S_MAX,
     STATUS_S,
@@ -70,6 +71,7 @@ from raytx.orchestrator.errors import (
     config_error,
     unreachable_error,
 )
+from raytx.orchestrator.patience import Patience, stretched
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.rpc.ray_calls import RayTransport, namespace_of
 from raytx.orchestrator.rpc.transport import LOG_ACTOR
@@ -213,12 +215,13 @@ class HostedDeployment(ServingDeployment):
         except RaytxError as error:
             log_event("dashboard_failed", level="WARNING", code=error.code, message=error.message)
 
-    def abandon(self) -> None:
+    def abandon(self, crash: str) -> None:
         """Kill a private head that has lost a server. This process must then re-execute itself."""
         atexit.unregister(self.stop)
         self._end_writes()
+        keep_logs(Path(self.record.temp_dir), self.place.path)
         abandon()
-        self.place.write_record(starting_again(self.record))
+        self.place.write_record(starting_again(self.record, crash))
         if self._lock is not None:
             self._lock.release()
 
@@ -267,9 +270,13 @@ def start_deployment(
         record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
         place.begin_run(record.run)
         place.write_record(record)
-        undo.callback(place.write_record, stopped(record))
+        is_retried = record.guardian and record.crash
+        undo.callback(
+            place.write_record,
+            starting_again(record, record.crash) if is_retried else stopped(record),
+        )
         progress("starting Ray" if address is None else f"joining Ray at {address}")
-        head = _connect(place, record, app, address, dashboard=dashboard)
+        head = _connect(place, record, app, address, progress, dashboard=dashboard)
         undo.callback(leave)
         launcher = Launcher(
             place, record := on_head(record, head, warnings), app, head, definitions
@@ -358,7 +365,7 @@ def run_on_nodes(
         ).remote()
         for node in nodes
     }
-    end_s, found = time.monotonic() + timeout_s, dict[str, _T | RayError]()
+    end_s, found = time.monotonic() + stretched(timeout_s), dict[str, _T | RayError]()
     for node, answer in asked.items():
         try:
             found[node] = ray.get(answer, timeout=max(end_s - time.monotonic(), 0))
@@ -368,13 +375,24 @@ def run_on_nodes(
 
 
 def _connect(
-    place: Place, record: DeploymentRecord, app: App, address: str | None, *, dashboard: bool
+    place: Place,
+    record: DeploymentRecord,
+    app: App,
+    address: str | None,
+    progress: Callable[[str], None],
+    *,
+    dashboard: bool,
 ) -> Head:
     if address:
         return join(address, None)
     entries, preload = [*code_path(), *record.app_path], _modules(app, record.app)
     return open_head(
-        place.token_path, entries, dashboard=dashboard, preload=preload, app_path=record.app
+        place.token_path,
+        entries,
+        dashboard=dashboard,
+        preload=preload,
+        app_path=record.app,
+        progress=progress,
     )
 
 
@@ -483,19 +501,25 @@ class Launcher:
         self._await("standby", progress, polled)
 
     def _await(self, state: str, progress: Callable[[str], None], polled: Polled) -> None:
-        end_s, waiting, answer = time.monotonic() + START_S_MAX, dict(self._handles), None
+        patience, waiting, answer = Patience(START_S_MAX), dict(self._handles), None
         with contextlib.ExitStack() as stack:
             while True:
+                count = len(waiting)
                 last = dict(self._ask_waiting(waiting, state, progress))
                 polled(waiting.keys())
                 if not waiting:
                     return
-                if self._report_migrations(last, progress):
-                    end_s = time.monotonic() + START_S_MAX
-                if time.monotonic() > end_s:
+                if self._report_migrations(last, progress) or len(waiting) < count:
+                    patience.renew()
+                if patience.is_over():
                     slow = ", ".join(f"{one} ({_describe(last.get(one, {}))})" for one in waiting)
                     raise unreachable_error(
                         f"these actors are not serving after {START_S_MAX:.0f} s: {slow}"
+                        + (
+                            keep_logs(self.head.temp_dir, self.place.path)
+                            if self.head.temp_dir
+                            else ""
+                        )
                     )
                 is_silent = any(n not in last or last[n]["state"] == "unreachable" for n in waiting)
                 if answer is None and is_silent:
@@ -527,7 +551,7 @@ class Launcher:
 
         The other actors are removed from `waiting`.
         """
-        for name, status in _ask(waiting, STATUS_S):
+        for name, status in _ask(waiting, stretched(STATUS_S)):
             if status["state"] == "refused":
                 raise _refusal(name, status)
             if status["state"] == "failed":
@@ -535,7 +559,8 @@ class Launcher:
             if status["state"] == state:
                 del waiting[name]
                 count = len(self._handles)
-                progress(f"{name} is serving ({count - len(waiting)} of {count})")
+                rest = f"; waiting for {next(iter(waiting))}" if waiting else ""
+                progress(f"{name} is serving ({count - len(waiting)} of {count}){rest}")
             else:
                 yield name, status
 

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from raytx.orchestrator.deploy.supervisor import ray_worker
+from raytx.orchestrator.patience import stretched
 
 # Variables with these prefixes are read at process startup, so a worker that needs different values
 # cannot be forked.
@@ -136,7 +137,7 @@ def _is_fork(connection: socket.socket) -> bool:
 
     If forking fails, the requesting process becomes the worker itself.
     """
-    connection.settimeout(_REQUEST_S_MAX)
+    connection.settimeout(stretched(_REQUEST_S_MAX))
     with ExitStack() as received, suppress(OSError, ValueError):
         _, files, _, _ = socket.recv_fds(connection, 1, 3)
         for file in files:

@@ -32,6 +32,12 @@ SETTINGS = {
     # Ray would otherwise kill the largest workers when 95 % of the machine's memory is in use, even
     # if other programs are using that memory.
     "RAY_memory_monitor_refresh_ms": "0",
+    # Ray's limits for the start of a process suit only an idle machine. raytx has its own.
+    "RAY_worker_register_timeout_seconds": "1200",
+    "RAY_agent_register_timeout_ms": "1200000",
+    "RAY_DASHBOARD_STARTUP_TIMEOUT_S": "1200",
+    "RAY_gcs_rpc_server_connect_timeout_s": "30",
+    "RAY_raylet_client_num_connect_attempts": "60",
     # Under `uv run` Ray would copy the working directory, databases included, to every worker.
     _UV: "0",
     # Disable Ray's OpenTelemetry exporter. Up to Ray 2.5x, the exporter lacks the token for Ray's

@@ -6,16 +6,15 @@ keeps its token, sockets and logs readable by this user only. It writes no "curr
 because that file would redirect other programs to the private head.
 """
 
+import fcntl
 import logging
 import os
 import secrets
 import signal
-import site
-import socket
 import tempfile
 import threading
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -27,8 +26,6 @@ import ray
 from ray._private import services
 from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
 from ray._private.grpc_utils import init_grpc_channel
-from ray._private.node import Node
-from ray._private.parameter import RayParams
 from ray._private.runtime_env.working_dir import upload_working_dir_if_needed
 from ray._raylet import (  # type: ignore[attr-defined]
     AuthenticationMode,
@@ -43,22 +40,22 @@ from ray.exceptions import RayError
 from raytx.orchestrator.deploy.child_process import python_path
 from raytx.orchestrator.deploy.leftovers import processes_of_head, remove_head
 from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.deploy.ray_logs import keep_logs
 from raytx.orchestrator.deploy.record import actor_names
-from raytx.orchestrator.deploy.supervisor import ray_worker, worker_setup
+from raytx.orchestrator.deploy.supervisor import ray_worker
 from raytx.orchestrator.deploy.supervisor.fork_server import ForkServer
 from raytx.orchestrator.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
+from raytx.orchestrator.deploy.supervisor.ray_servers import LOOPBACK, RayServers, ReservedPorts
 from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.ray_calls import namespace_of
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import ProcessId
 from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
 from raytx.orchestrator.wire.runs import of_start
 
-# How many consecutive ports to try, starting at the preferred port.
-_TRIES = 100
-# The object store can be small, because it stays empty. Ray inlines every message of raytx.
-OBJECT_STORE_BYTES = 100 * 1024 * 1024
 PROBE_S_MAX = 10.0
+STARTS_MAX = 3
 # Ray's default port. If it is taken, the next free port is used.
 DASHBOARD_PORT = 8265
 
@@ -71,51 +68,11 @@ _BASE_LENGTH_MAX = (
 )
 _PRELOAD_APP = "raytx.orchestrator.deploy.supervisor.preload_app"
 _AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
-# With any other address, even one on loopback, Ray's servers listen on all interfaces.
-_LOOPBACK = "127.0.0.1"
 # Clients use this form of the loopback address. `ray.init` and Ray's commands would replace the
 # plain form with the default route's address, on which a private head does not listen.
-_LOOPBACK_MAPPED = f"[::ffff:{_LOOPBACK}]"
+_LOOPBACK_MAPPED = f"[::ffff:{LOOPBACK}]"
 # Ignore HTTP_PROXY, as Ray's own processes do.
 _CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
-
-
-class ReservedPorts:
-    """Keeps ports free for a head's servers, which take several seconds to start listening."""
-
-    def __init__(self) -> None:
-        self._resources = ExitStack()
-
-    def reserve_any(self) -> int:
-        """Reserve and return a free port, so that the kernel gives it to no other socket.
-
-        A server with SO_REUSEADDR can still listen on the port, since the reserving socket does not
-        listen.
-        """
-        holder = self._resources.enter_context(_reusing_socket())
-        holder.bind(("", 0))
-        return int(holder.getsockname()[1])
-
-    def reserve_from(self, preferred: int) -> int:
-        """Return the first free port from this number up that no head has reserved, or else 0."""
-        for port in range(preferred, preferred + _TRIES):
-            with ExitStack() as attempt, _reusing_socket() as probe, suppress(OSError):
-                # Two heads could both bind the port, but only one can bind this abstract name; see
-                # unix(7).
-                attempt.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0raytx-port-{port}")
-                probe.bind(("127.0.0.1", port))
-                self._resources.push(attempt.pop_all())
-                return port
-        return 0
-
-    def release(self) -> None:
-        self._resources.close()
-
-
-def _reusing_socket() -> socket.socket:
-    made = socket.socket()
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    return made
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,68 +90,6 @@ class Head:
     dashboard: str = ""
 
 
-class _Servers(Node):  # type: ignore[misc]  # Ray is untyped
-    """The servers of a private head, which are a subset of the servers that `ray.init` starts.
-
-    The autoscaler, log monitor and API server would take a third of the startup time. The API
-    server, which is also the dashboard, takes longer to start than everything else. It is therefore
-    started last, if at all.
-    """
-
-    def __init__(self, temp_dir: Path, ports: ReservedPorts, dashboard_port: int) -> None:
-        self._ports = ports
-        parameters = RayParams(
-            # The CPU count also limits how many workers start at once.
-            num_cpus=min(max(os.cpu_count() or 1, 2), 4),
-            node_ip_address=_LOOPBACK,
-            # Ray would mistake any VFIO device for a TPU and query Google's metadata server about
-            # it.
-            resources={"TPU": 0},
-            worker_path=ray_worker.__file__,
-            setup_worker_path=worker_setup.__file__,
-            object_store_memory=OBJECT_STORE_BYTES,
-            temp_dir=str(temp_dir),
-            dashboard_port=dashboard_port,
-            dashboard_agent_listen_port=0,
-            no_monitor=True,
-            include_log_monitor=False,
-        )
-        super().__init__(
-            parameters, head=True, shutdown_at_exit=False, spawn_reaper=True, ray_init_cluster=True
-        )
-
-    def start_api_server(self, **_options: Any) -> None:
-        self._webui_url = ""
-
-    def start_dashboard(self) -> None:
-        """Start the API server now and wait until it listens.
-
-        Even with usage statistics off, the API server queries cloud metadata addresses to find out
-        where it runs, unless `~/ray_bootstrap_config.yaml` exists. The API server therefore gets
-        its own home directory that contains this file. Ray offers no argument for setting the API
-        server's environment.
-        """
-        home = Path(self.get_session_dir_path(), "dashboard_home")
-        home.mkdir(exist_ok=True)
-        (home / "ray_bootstrap_config.yaml").write_text("{}")
-        # Packages from `pip install --user` must still be found in the real home directory.
-        variables = {"HOME": str(home), "PYTHONUSERBASE": site.getuserbase()}
-        start_process = services.start_ray_process
-        services.start_ray_process = partial(start_process, env_updates=variables)
-        try:
-            super().start_api_server(include_dashboard=True, raise_on_failure=True)
-        finally:
-            services.start_ray_process = start_process
-
-    def _get_unused_port(self, _allocated_ports: object = None) -> int:
-        """Choose a port and reserve it.
-
-        Ray 2.52 does not reserve the port, and loses its metrics if another program takes the port
-        first.
-        """
-        return self._ports.reserve_any()
-
-
 class _Connection:
     """The process's connection and its number of users.
 
@@ -204,7 +99,7 @@ class _Connection:
 
     lock = threading.RLock()
     head: Head | None = None
-    servers: _Servers | None = None
+    servers: RayServers | None = None
     users = 0
     ours = False
     undo = ExitStack()
@@ -217,18 +112,25 @@ def open_head(
     dashboard: bool,
     preload: Sequence[str] = (),
     app_path: str = "",
+    progress: Callable[[str], None] = lambda _: None,
 ) -> Head:
     """Use this process's existing connection to Ray, or start a private head.
 
     Call this function in the main thread, because the kernel kills the head when the thread that
     started the head exits (PR_SET_PDEATHSIG). Workers import from `entries` first. Before a worker
     gets an actor, it imports the modules in `preload` and then the app. `dashboard` does not start
-    the dashboard, but only reserves an address. If Ray does not start, this function cleans up and
-    raises E_UNREACHABLE.
+    the dashboard, but only reserves an address. If Ray fails to start several times, this function
+    cleans up and raises E_UNREACHABLE.
     """
     with _Connection.lock:
-        if not ray.is_initialized():
-            _start(token_path, entries, preload, app_path, dashboard=dashboard)
+        failures = 0
+        while not ray.is_initialized():
+            try:
+                _start(token_path, entries, preload, app_path, dashboard=dashboard)
+            except IndefiniteError as error:
+                if (failures := failures + 1) == STARTS_MAX or ray.is_initialized():
+                    raise
+                progress(f"starting Ray again ({error.message})")
         return _use()
 
 
@@ -304,9 +206,7 @@ def scrape_nodes(timeout_s: float) -> str:
 def server_pids() -> dict[str, int]:
     """Return the pids of the private head's GCS and raylet. The cluster is lost if either exits."""
     servers = _Connection.servers
-    if servers is None:
-        return {}
-    return {name: servers.all_processes[name][0].process.pid for name in ("gcs_server", "raylet")}
+    return {} if servers is None else servers.pids()
 
 
 def write_private(path: Path, text: str) -> None:
@@ -350,6 +250,10 @@ def _start(
     undo.callback(targets.unlink, missing_ok=True)
     undo.callback(ports.release)
     undo.callback(remove_head, temp_dir)
+    # systemd-tmpfiles spares a directory that is locked; see tmpfiles.d(5).
+    undo.callback(os.close, descriptor := os.open(temp_dir, os.O_RDONLY))
+    with suppress(OSError):
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
     port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
     try:
         with ExitStack() as stack, warnings.catch_warnings():
@@ -360,19 +264,21 @@ def _start(
             # Up to Ray 2.5x the head leaves a file open.
             warnings.simplefilter("ignore", ResourceWarning)
             fork_server = undo.enter_context(closing(ForkServer(temp_dir)))
-            _Connection.servers = servers = _Servers(temp_dir, ports, port)
+            _Connection.servers = servers = RayServers(
+                temp_dir, ports, port, partial(fork_server.start, modules=preload)
+            )
             undo.callback(
                 servers.kill_all_processes, check_alive=False, allow_graceful=False, wait=True
             )
-            fork_server.start(server_pids()["raylet"], preload)
-        address = servers.gcs_address.replace(_LOOPBACK, _LOOPBACK_MAPPED)
+        address = servers.gcs_address.replace(LOOPBACK, _LOOPBACK_MAPPED)
         _init(address)
         write_targets(targets, agents_of(ray.nodes()))
     except Exception as error:
+        details = keep_logs(temp_dir, token_path.parent)
         abandon()
-        raise unreachable_error(f"Ray did not start: {first_line(error)}") from error
+        raise unreachable_error(f"Ray did not start: {first_line(error)}{details}") from error
     _Connection.ours = True
-    url = f"http://{_LOOPBACK}:{port}" if port else ""
+    url = f"http://{LOOPBACK}:{port}" if port else ""
     _Connection.head = Head(address, True, temp_dir, token_path, url)
 
 
@@ -404,7 +310,7 @@ def cluster_id(address: str) -> bytes:
     with init_grpc_channel(found, _CHANNEL_OPTIONS) as channel:
         try:
             ask = NodeInfoGcsServiceStub(channel).GetClusterId
-            return bytes(ask(GetClusterIdRequest(), timeout=PROBE_S_MAX).cluster_id)
+            return bytes(ask(GetClusterIdRequest(), timeout=stretched(PROBE_S_MAX)).cluster_id)
         except grpc.RpcError as error:
             raise unreachable_error(f"Ray at {address} {_refusal(error)}") from None
 

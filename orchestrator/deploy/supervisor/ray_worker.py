@@ -19,8 +19,9 @@ from pathlib import Path
 HEAD_PREFIX = "raytx-"
 # The name of the fork server's socket in a head's directory.
 FORK_SOCKET = "fork"
-# How long a worker waits for the fork server, which may still be importing.
-FORK_S_MAX = 20.0
+# How long a worker waits for the fork server, which may still be importing. On a busy machine,
+# giving up sooner would only make every worker repeat those imports.
+FORK_S_MAX = 300.0
 # Ray sets this score so that the kernel kills workers first when memory runs out.
 OOM_SCORE = Path("/proc/self/oom_score_adj")
 _TEMP_DIR = "--temp-dir="

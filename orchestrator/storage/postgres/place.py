@@ -16,6 +16,7 @@ from raytx.orchestrator.storage.place import (
     Loss,
     Manifest,
     Place,
+    awaiting_restart,
 )
 from raytx.orchestrator.storage.postgres.histories import enter_history, read_losses
 from raytx.orchestrator.storage.postgres.lease import (
@@ -200,7 +201,8 @@ class PostgresPlace(Place):
             return last
 
     def running(self) -> DeploymentRecord | None:
-        return self._running_here() or self.running_in(read_lease(self.url))
+        here = self._running_here() or awaiting_restart(super().record())
+        return here or self.running_in(read_lease(self.url))
 
     def running_in(self, state: LeaseState) -> DeploymentRecord | None:
         record = state.record

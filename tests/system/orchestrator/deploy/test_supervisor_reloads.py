@@ -1,4 +1,4 @@
-"""How a supervisor reacts to changed app files, a dead head, and `raytx reload`.
+"""How a supervisor reacts to changed app files, a dead head, its own crash and `raytx reload`.
 
 The processes are real; only Ray and its actors are replaced.
 """
@@ -7,22 +7,22 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from polling import until
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.reload import reload_code
 from raytx.orchestrator.deploy.start_stop import bring_down, bring_up
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.storage.processes import end_process, is_alive
 
 APP = "from raytx import App\napp = App([], [])\nTEXT = 'old'\n"
-RUN_S_MAX = 60.0
 
 
 @pytest.fixture(scope="module")
@@ -46,20 +46,69 @@ def supervised(shop: Path, data: Path) -> Iterator[DataDirectory]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join(path))
         _, keeper = bring_up(found, "shop:app", Settings())
-        yield found
-        bring_down(found)
+        try:
+            yield found
+        finally:
+            bring_down(found)
     assert keeper.wait() == 0, (data / "logs/keeper.log").read_text()
 
 
 def next_run(directory: DataDirectory, before: DeploymentRecord) -> DeploymentRecord:
     """Poll for the record of the next run, since no event signals its start."""
-    end_s = time.monotonic() + RUN_S_MAX
-    while True:
-        record = directory.running()
-        if record is not None and record.state == "serving" and record.run != before.run:
-            return record
-        assert time.monotonic() < end_s
-        time.sleep(0.02)
+    until(
+        lambda: (now := directory.running()) and (now.state, now.run == before.run),
+        ("serving", False),
+    )
+    return directory.running()
+
+
+def crash(directory: DataDirectory) -> DeploymentRecord:
+    record = directory.running()
+    assert end_process(record.owner, 60)
+    os.kill(record.servers["head"], signal.SIGKILL)
+    return record
+
+
+def test_a_crashed_supervisor_is_restarted_until_it_serves_its_deployed_code(
+    tmp_path: Path,
+) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    (needed := tmp_path / "needed").touch()
+    shop.write_text(APP + f"open({str(needed)!r}).close()\n")
+    with supervised(shop, tmp_path / "data") as directory:
+        shop.write_text(APP.replace("old", "edited"))
+        needed.unlink()
+        first = crash(directory)
+        until(lambda: "FileNotFoundError" in (directory.path / "logs/keeper.log").read_text())
+        # Nothing else may take the data for unused in the meantime.
+        assert directory.running().state == "starting"
+        needed.touch()
+        second = next_run(directory, first)
+        assert (second.namespace, second.crash) == ("old", "the supervisor was killed by signal 9")
+
+
+@pytest.mark.parametrize("action", ["down", "up", "delete", "SIGTERM"])
+def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    (needed := tmp_path / "needed").touch()
+    shop.write_text(APP + f"open({str(needed)!r}).close()\n")
+    with supervised(shop, tmp_path / "data") as directory:
+        needed.unlink()
+        first = directory.running() if action == "SIGTERM" else crash(directory)
+        if action == "up":
+            shop.write_text(APP.replace("old", "repaired"))
+            record, guardian = bring_up(directory, "shop:app", Settings())
+            assert (record.namespace, record.crash) == ("repaired", "")
+            assert bring_down(directory)
+            assert guardian.wait() == 0
+        elif action == "down":
+            assert bring_down(directory)
+        elif action == "delete":
+            directory.path.rename(tmp_path / "deleted")
+        else:
+            os.kill(first.owner.pid, signal.SIGTERM)
+        until(lambda: is_alive(first.guardian), False)
+        assert directory.running() is None
 
 
 def test_a_serving_supervisor_stops_its_deployment_when_asked(tmp_path: Path) -> None:

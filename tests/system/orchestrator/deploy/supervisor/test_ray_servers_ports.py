@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from raytx.orchestrator.deploy.supervisor import ray_head
-from raytx.orchestrator.deploy.supervisor.ray_head import ReservedPorts
+from raytx.orchestrator.deploy.supervisor import ray_servers
+from raytx.orchestrator.deploy.supervisor.ray_servers import ReservedPorts
 
 # This port is below the kernel's ephemeral range, and far from the dashboards' ports.
 PREFERRED = 18_265
@@ -22,9 +22,9 @@ def ports():
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.0.0.2"])
 def test_a_port_that_ray_has_chosen_is_reserved_for_its_server(host, ports, tmp_path, monkeypatch):
-    monkeypatch.setattr(ray_head.Node, "__init__", lambda *_, **__: None)
-    assert hasattr(ray_head.Node, "_get_unused_port")
-    port = ray_head._Servers(tmp_path, ports, 0)._get_unused_port(set())
+    monkeypatch.setattr(ray_servers.Node, "__init__", lambda *_, **__: None)
+    assert hasattr(ray_servers.Node, "_get_unused_port")
+    port = ray_servers.RayServers(tmp_path, ports, 0, print)._get_unused_port(set())
     with socket.socket() as other, pytest.raises(OSError, match="in use"):
         other.bind((host, port))
     with socket.create_server((host, port)), socket.create_connection((host, port)) as client:

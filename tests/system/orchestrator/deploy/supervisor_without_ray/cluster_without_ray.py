@@ -36,13 +36,17 @@ class Deployment:
     def start_dashboard(self) -> None:
         """Do nothing, since this fake has no dashboard."""
 
+    def write(self, **changes: Any) -> None:
+        self.record = replace(self.record, **changes)
+        self.place.write_record(self.record)
+
     def stop(self, *, again: bool = False) -> None:
         self.head.kill()
         self.head.wait()
         self.place.write_record(starting_again(self.record) if again else stopped(self.record))
         self.lock.release()
 
-    def abandon(self) -> None:
+    def abandon(self, _crash: str) -> None:
         self.stop(again=True)
 
 
@@ -74,6 +78,8 @@ def start_deployment(
         settings=settings.model_dump(mode="json"),
         owner=this_process(),
         keeper=supervision.stays,
+        guardian=supervision.guardian,
+        crash=supervision.crash,
         services=[],
         shards=1,
         servers={"head": head.pid},
