@@ -54,7 +54,7 @@ class ServiceProcess(Process):
         return threads.ThreadedDatabase(lane.Shared(service, store, operations), watchdog, failed)
 
     def log_losses(self, spec: ParticipantSpec) -> list[Loss]:
-        return place_at(spec.data_dir).losses()
+        return place_at(spec.data_dir).open_losses()
 
     def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
         """Load the quarantine from the previous process's crash marks.

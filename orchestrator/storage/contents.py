@@ -14,6 +14,7 @@ import msgspec
 
 from raytx.orchestrator.storage.log_rows import BRANCHES, EXPIRED_COMMIT
 from raytx.orchestrator.storage.restores import (
+    CLOSED_LOSSES,
     DEPLOYMENT_ID,
     OTHER_KEYS_MS,
     RECEIPT_MARK,
@@ -86,6 +87,7 @@ _META: Final = (
     "pins",
     "retention",
     RESTORES,
+    CLOSED_LOSSES,
     RECEIPT_MARK,
     OTHER_KEYS_MS,
     BRANCHES,

@@ -9,7 +9,7 @@ import shlex
 import tempfile
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -20,12 +20,18 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
-from raytx.orchestrator.storage.restores import RESTORES, decode_restores
+from raytx.orchestrator.storage.restores import (
+    CLOSED_LOSSES,
+    RESTORES,
+    decode_closed_losses,
+    decode_restores,
+)
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.storage.system import sync_file
 from raytx.orchestrator.storage.tables import ANY_LENGTH, LogTables, ServiceTables, StoreSnapshot
 from raytx.orchestrator.values.json_styles import NO_STYLES, JsonStyles
 from raytx.orchestrator.wire.address import ActorAddress
+from raytx.orchestrator.wire.receipt_names import LostPeriod
 
 DIRECTORY_SCHEMA = 1
 # How long to wait for the directory's lock. A process that merely checks whether the lock is taken
@@ -70,6 +76,11 @@ class Loss(NamedTuple):
 
     def is_recent(self, now_ms: int, days: int = 1) -> bool:
         return now_ms - self.at_ms < days * 86_400_000
+
+
+def lost_period(losses: Sequence[Loss]) -> LostPeriod:
+    since_ms = min((loss.kept_ms for loss in losses), default=0)
+    return LostPeriod(since_ms, max((loss.at_ms for loss in losses), default=0))
 
 
 class StepDefinition(msgspec.Struct, frozen=True):
@@ -367,6 +378,14 @@ class Place(ABC):
         with contextlib.closing(self.read_log_of_any_release()) as log:
             restores = decode_restores(log.meta.get(RESTORES), log.damaged)
         return [Loss(one.at_ms, one.kept_ms, 0, 0, is_counted=False) for one in restores]
+
+    def open_losses(self) -> list[Loss]:
+        """The losses that no operator has closed, oldest first."""
+        if not (losses := self.losses()):
+            return []
+        with contextlib.closing(self.read_log_of_any_release()) as log:
+            closed = decode_closed_losses(log.meta.get(CLOSED_LOSSES), log.damaged)
+        return [loss for loss in losses if loss.at_ms not in closed]
 
     def record_failover(self) -> None:  # noqa: B027 - for engines with a server
         """Record a failover or restore of the database that no owner has noticed yet."""

@@ -1,11 +1,13 @@
 """The starts from a backup that a log remembers, and the notes that backups and copies leave."""
 
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
 
 from raytx.orchestrator.errors import DefiniteError
+
+T = TypeVar("T")
 
 # This note marks a backup as complete, and records where and when the backup was taken.
 BACKUP_NOTE: Final = "backup.json"
@@ -13,6 +15,8 @@ BACKUP_NOTE: Final = "backup.json"
 COPY_NOTE: Final = "copied.json"
 # The meta value of the log that lists its `Restore`s.
 RESTORES: Final = "restores"
+# The meta value of the log with the times of the losses that operators have closed.
+CLOSED_LOSSES: Final = "closed_losses"
 # A copy of a store has a new uuid, so this meta value keeps the uuid of the original.
 DEPLOYMENT_ID: Final = "deployment_id"
 # The meta value of a `DatabaseService` with the number of its latest receipt, as decimal digits.
@@ -37,9 +41,17 @@ class Restore(NamedTuple):
 
 def decode_restores(stored: Any, damaged: Callable[[str], DefiniteError]) -> list[Restore]:
     """Decode the meta value `RESTORES`, oldest first."""
+    return _decode_list(RESTORES, list[Restore], stored, damaged)
+
+
+def decode_closed_losses(stored: Any, damaged: Callable[[str], DefiniteError]) -> list[int]:
+    return _decode_list(CLOSED_LOSSES, list[int], stored, damaged)
+
+
+def _decode_list(
+    name: str, kind: type[list[T]], stored: Any, damaged: Callable[[str], DefiniteError]
+) -> list[T]:
     try:
-        return msgspec.msgpack.decode(stored, type=list[Restore]) if stored else []
+        return msgspec.msgpack.decode(stored, type=kind) if stored else []
     except (msgspec.MsgspecError, TypeError) as error:
-        raise damaged(
-            f"it is damaged: its meta value {RESTORES!r} is unreadable: {error}"
-        ) from error
+        raise damaged(f"it is damaged: its meta value {name!r} is unreadable: {error}") from error

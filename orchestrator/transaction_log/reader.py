@@ -32,7 +32,7 @@ from raytx.orchestrator.storage.log_rows import (
     stored_act,
 )
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.restores import OTHER_KEYS_MS
+from raytx.orchestrator.storage.restores import CLOSED_LOSSES, OTHER_KEYS_MS, decode_closed_losses
 from raytx.orchestrator.storage.sql_tables import load_vote_rows
 from raytx.orchestrator.storage.tables import CUTS, StoreSnapshot
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
@@ -184,7 +184,9 @@ class LogReader:
 
     def pauses(self) -> Pauses:
         pauses = load_pauses(self._sql, self._sql.meta.get("pauses_version", 0))
-        return msgspec.structs.replace(pauses, pins=decode_pins(self._sql.meta.get(PINS)))
+        pins = decode_pins(self._sql.meta.get(PINS))
+        closed = decode_closed_losses(self._sql.meta.get(CLOSED_LOSSES), self._sql.damaged)
+        return msgspec.structs.replace(pauses, pins=pins, closed_losses=closed)
 
     def resolved(self) -> dict[str, list[Resolved]]:
         """Return, by transaction, the resolved steps that their ledger has not finished yet."""

@@ -1,0 +1,64 @@
+"""How an order is found among the receipts in a service's own database.
+
+A receipt is named after the order's key, so it is found again whatever id and input the order has
+after a restore. These names must never change, or an upgrade would miss the existing receipts.
+"""
+
+from typing import Final, NamedTuple, Self
+
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.records import Begun, receipt_prefix
+
+# How far the clocks of a database server and the deployment may differ.
+CLOCK_SKEW_MS: Final = 60_000
+
+
+class OrderName(NamedTuple):
+    """An order, as the `identity` of a command to a `DatabaseService` describes it.
+
+    Attributes:
+        name: the identity of the order's receipt.
+        former: the identity that release 0.3.0 gave it. For a caller's order, that is `name`
+            followed by `fingerprint`.
+        fingerprint: that of the order's saga and input.
+    """
+
+    name: str
+    former: str = ""
+    fingerprint: str = ""
+
+    @classmethod
+    def of(cls, begun: Begun) -> Self:
+        origin, former = begun.origin, begun.receipt_identity
+        # A key that contains the parent's id changes if the parent begins again.
+        is_unstable = isinstance(origin, Parent) and origin.transaction in begun.key
+        name = former if is_unstable else receipt_prefix(begun.key)
+        return cls(name, former, begun.fingerprint[:16].hex())
+
+    @classmethod
+    def decode(cls, identity: str) -> Self:
+        return cls(*identity.split("/"))
+
+    def encode(self) -> str:
+        return "/".join(self)
+
+    def matches(self, identity: str) -> bool:
+        return identity.startswith(self.name) or identity == (self.former or self.name)
+
+
+class LostPeriod(NamedTuple):
+    """Spans all losses of commits that no operator has closed, in Unix ms; both 0 without one."""
+
+    since_ms: int = 0
+    until_ms: int = 0
+
+    def proves(self, sealer: str, transaction: str, watermark_ms: int) -> bool:
+        """Whether the receipt that `sealer` left under a transaction's key is for the same order.
+
+        A key below the watermark has expired, and may belong to a new order. But a key that the log
+        has lost does not expire while the loss is open.
+        """
+        began_ms = began_ms_of(sealer)
+        is_lost = self.since_ms - CLOCK_SKEW_MS <= began_ms < self.until_ms
+        return sealer == transaction or began_ms >= watermark_ms or is_lost
