@@ -23,6 +23,7 @@ REPLACEMENTS: Final[dict[str, Any]] = {
     **dict.fromkeys(("message", "reason", "item", "sender"), ERASED_TEXT),
     **dict.fromkeys(("labels", "taken"), ()),
     "business_key": "",
+    "basis": b"",
 }
 
 T = TypeVar("T")

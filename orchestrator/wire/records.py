@@ -11,6 +11,7 @@ import msgspec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.messages import RESUME, SEAL, ActKind, FlowWait, Parent, Tick, Wire
+from raytx.orchestrator.wire.replacements import Replacement
 
 RECORD_SCHEMA = 1
 # Each wake gives a flow a new deadline, this long after `Woken.at_ms`.
@@ -201,9 +202,11 @@ class Staged(Wire, frozen=True, tag="stage"):
     taken: list[tuple[str, str]] = []  # noqa: RUF012
     # The locking steps that end here. A stage with compensating steps ends none.
     part: Part | None = None
-    # The failures of the running part on which this stage's steps rest, if a new execution might
-    # not repeat them. After a crash, these steps fail again without being sent.
+    # The failures of the running part, which reruns reused before data format 18.
     left_out: tuple[AnsweredStep, ...] = ()
+    # A digest of the running part's answers. A rerun with the same ones must repeat this stage.
+    basis: bytes = b""
+    replaces: Replacement | None = None
 
     @property
     def only_abandons(self) -> bool:
@@ -533,12 +536,18 @@ class FlowRecords(Wire, frozen=True):
 
     def taken(self, end: FlowEnd | None = None) -> set[tuple[str, str]]:
         """Return the name and item of each event that the flow is known to have taken."""
-        found = {name for stage in self.stages for name in stage.taken}
+        replaced = self.replaced()
+        found = {name for one in self.stages if one.number not in replaced for name in one.taken}
         found.update(end.taken if end else ())
         for wait in (self.stages[one.stage].wait for one in self.wakes if one.by_event):
             if wait is not None and (event := self.awaited(wait)) is not None:
                 found.add((event.event, event.item))
         return found
+
+    def replaced(self) -> dict[int, Staged]:
+        """The stages that replays skip, by number: each replacement, and those that it replaces."""
+        spans = ((one.replaces.first_stage, one.number) for one in self.stages if one.replaces)
+        return {one.number: one for first, last in spans for one in self.stages[first : last + 1]}
 
     def abandoned(self) -> dict[str, bool]:
         """The steps that stages have abandoned, and whether each is known to be rolled back."""

@@ -1,0 +1,113 @@
+"""Replaces the calls of a flow whose locking steps have run again and given other results.
+
+A *call* is a compensating step. The running part is not logged, so a rerun may change or omit a
+call that rests on it. A further stage then *replaces* the stages from that call on. Like a failed
+attempt, it abandons their steps. Every replay skips those stages, and so sends its calls under new
+names.
+
+A wait or a logged part cannot be replaced, and so *pins* the stages before it. The running part
+must therefore never cause the rollback of a pinned call, which a rerun might want to keep.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import blake2b
+
+import msgspec
+
+from raytx.orchestrator.definitions.asked import FlowStep
+from raytx.orchestrator.wire.records import Staged
+
+# How often one part may replace calls that may have been accepted, and any calls at all.
+REPLACEMENTS_MAX = 10
+UNANSWERED_REPLACEMENTS_MAX = 100
+
+
+class AbandonedCalls:
+    """Compares the calls that one run of a function has abandoned with those that the log names.
+
+    Attributes:
+        unlogged: the calls that no stage names yet, and whether each rests on the running part.
+    """
+
+    __slots__ = ("_logged", "_positions", "_unconfirmed", "unlogged")
+
+    def __init__(self) -> None:
+        self.unlogged: dict[str, bool] = {}
+        self._logged: set[str] = set()
+        # The number of the next stage at the moment when the function abandoned each call.
+        self._positions: dict[str, int] = {}
+        # The calls that still count, although a replaced stage has rolled them back.
+        self._unconfirmed: list[str] = []
+
+    def add(self, name: str, position: int, *, rests_on_part: bool) -> None:
+        self._positions.setdefault(name, position)
+        if name not in self._logged:
+            self.unlogged.setdefault(name, rests_on_part)
+
+    def note_logged(self, names: Iterable[str], *, is_replaced: bool = False) -> None:
+        for name in names:
+            self.unlogged.pop(name, None)
+            self._logged.add(name)
+            if is_replaced:
+                self._unconfirmed.append(name)
+
+    def first_kept(self, names: Iterable[str] | None = None) -> str:
+        """Name a call that the function has kept; by default, of those in replaced stages."""
+        for name in self._unconfirmed if names is None else names:
+            if name not in self._positions:
+                return name
+        return ""
+
+    def postponed(self, stages: Sequence[Staged]) -> dict[str, str]:
+        """Return the service of each pinned call whose rollback must wait for the part's end."""
+        if not any(self.unlogged.values()):
+            return {}
+        steps = (step for stage in stages[: pinned_count(stages)] for step in stage.steps)
+        return {step.name: step.service for step in steps if self.unlogged.get(step.name)}
+
+    def first_to_replace(
+        self, stages: Sequence[Staged], replaced: Mapping[int, Staged], first: int
+    ) -> int:
+        """Go back from stage `first` to the earliest call that is rolled back, but still needed."""
+        rolled_back = {name for stage in stages for name in stage.abandoned}
+        while needed := [
+            stage.number
+            for stage in stages[:first]
+            for step in stage.steps
+            if stage.number not in replaced and step.name in rolled_back
+            if self._positions.get(step.name, first + 1) > first
+        ]:
+            first = needed[0]
+        return first
+
+
+def basis_of(steps: Iterable[FlowStep]) -> bytes:
+    """Return a digest of the answers to the locking steps of the running part."""
+    answers = (step.answer for step in steps if step.answer)
+    seen = sorted((answer.step, answer.result, answer.code, answer.message) for answer in answers)
+    return blake2b(msgspec.msgpack.encode(seen), digest_size=8).digest() if seen else b""
+
+
+def pinned_count(stages: Sequence[Staged]) -> int:
+    return next((stage.number + 1 for stage in reversed(stages) if stage.wait or stage.part), 0)
+
+
+def is_within_limits(stages: Sequence[Staged]) -> bool:
+    answered, total = _counts(stages)
+    return answered <= REPLACEMENTS_MAX and total <= UNANSWERED_REPLACEMENTS_MAX
+
+
+def retry_pause_ms(stages: Sequence[Staged]) -> int:
+    """Return how long a parked transaction must pause, so that an outage rarely reaches a limit.
+
+    The pauses add up to half an hour for accepted calls, and to two days for unanswered ones.
+    """
+    answered, total = _counts(stages)
+    return max(1_000 << min(answered, REPLACEMENTS_MAX), 500 * total * total)
+
+
+def _counts(stages: Sequence[Staged]) -> tuple[int, int]:
+    found = [stage.replaces for stage in stages[pinned_count(stages) :] if stage.replaces]
+    return sum(not replacement.was_unanswered for replacement in found), len(found)
