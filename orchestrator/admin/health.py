@@ -43,8 +43,6 @@ REFUSAL_SHOWN_MS = 60_000
 CRASH_SHOWN_MS = 24 * 3_600_000
 LOCK_WAIT_MS_MAX = 10_000
 MESSAGE_CHARS_SHOWN = 500
-# The number of days for which lost commits are shown. Older losses are reported only by the audit.
-LOSS_SHOWN_DAYS = 7
 SERVICE_ACTOR_PREFIX = "service-"
 
 
@@ -86,6 +84,8 @@ class Observed:
     paused: Sequence[str] = ()
     pins: Sequence[Pin] = ()
     losses: Sequence[Loss] = ()
+    # The times of the losses that operators have closed.
+    closed_losses: Sequence[int] = ()
     unreadable: str = ""
     is_inspected: bool = False
     # The transactions whose holds have refused steps.
@@ -128,6 +128,7 @@ def observe(
         paused=[describe_pause(pause) for pause in pauses.paused],
         pins=pauses.pins,
         losses=losses,
+        closed_losses=pauses.closed_losses,
         holders=holders,
         failing_sagas=sagas,
         release=record.code,
@@ -198,10 +199,13 @@ def database_away(observed: Observed) -> Iterator[Advice]:
 
 def lost_commits(observed: Observed) -> Iterator[Advice]:
     for loss in reversed(observed.losses):
-        if loss.is_recent(observed.now_ms):
-            yield describe_loss(loss)
-        elif loss.is_recent(observed.now_ms, LOSS_SHOWN_DAYS):
-            yield describe_loss(loss)._replace(severity=Severity.WARN)
+        if loss.at_ms not in observed.closed_losses:
+            severity, what, do, _ = describe_loss(loss)
+            yield Advice(
+                severity if loss.is_recent(observed.now_ms) else Severity.WARN,
+                what,
+                f"{do}. Work stays in doubt until you run `raytx reconcile --close`",
+            )
 
 
 def unreachable(observed: Observed) -> Iterator[Advice]:

@@ -67,7 +67,7 @@ def test_the_lock_timeout_ends_a_wait_before_the_statement_timeout(connections):
         own.rows("UPDATE accounts SET balance = 1")
 
 
-def test_a_purge_spares_the_receipt_of_a_flow_that_sleeps_in_a_restored_log(connections):
+def test_a_purge_spares_the_receipts_of_a_loss_that_is_open(connections):
     (own, _), now_ms = connections, int(time.time() * 1_000)
     began = {"asleep": now_ms - 2 * HOUR_MS, "later": now_ms, "newest": now_ms + 1}
     for number, (name, began_ms) in enumerate(began.items(), 1):
@@ -78,5 +78,5 @@ def test_a_purge_spares_the_receipt_of_a_flow_that_sleeps_in_a_restored_log(conn
         own.purge(Retention(now_ms + 2 * HOUR_MS), [loss])
         return [name for name in began if own.look_up(name)[0]]
 
-    assert kept(now_ms + HOUR_MS) == ["asleep", "newest"]
+    assert kept(now_ms + HOUR_MS) == ["asleep", "later", "newest"]
     assert kept(now_ms - HOUR_MS // 2) == ["newest"]

@@ -72,16 +72,17 @@ def test_a_standby_is_checked_and_audited_and_its_loss_is_reported(postgres_inst
     ("loss", "days", "severity", "text"),
     [
         (Loss(9, 1, 5, 3, is_counted=True), 0, "bad", "lost 3 decisions in 5"),
-        (Loss(9, 1, 5, 3, is_counted=True), 2, "warn", "lost 3 decisions in 5"),
+        (Loss(9, 1, 5, 3, is_counted=True), 400, "warn", "lost 3 decisions in 5"),
         (Loss(9, 1, 5, 0, is_counted=False), 0, "bad", "at least 5"),
         (Loss(9, 1, 0, 0, is_counted=False), 0, "warn", "may have lost"),
     ],
 )
-def test_lost_commits_are_reported_for_a_week(loss, days, severity, text):
+def test_lost_commits_are_reported_until_the_loss_is_closed(loss, days, severity, text):
     (advice,) = advise(Observed(actors=[], losses=[loss], now_ms=days * DAY_MS + 9))
     assert advice.severity == severity
     assert text in advice.what
-    assert advise(Observed(actors=[], losses=[loss], now_ms=8 * DAY_MS)) == []
+    assert "reconcile --close" in advice.do
+    assert advise(Observed(actors=[], losses=[loss], closed_losses=[9], now_ms=9)) == []
 
 
 def test_the_doctor_needs_no_privileges(postgres, postgres_url):

@@ -21,7 +21,7 @@ from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.place import Loss, lost_period
 from raytx.orchestrator.storage.restores import RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled
 from raytx.orchestrator.wire.identities import service_identity
@@ -30,6 +30,8 @@ from raytx.orchestrator.wire.records import RedoReply
 
 # A silent shard must not make the calls with inquiries pile up.
 INQUIRY_CALLS_MAX: Final = 64
+# How often to look whether an operator has closed the log's losses.
+LOSSES_READ_MS: Final = 5_000
 
 
 class DatabaseActor(ServiceActor):
@@ -57,12 +59,13 @@ class DatabaseActor(ServiceActor):
         ticket = first_ticket(tables.epoch)
         self._core = DatabaseCore(service.name, service.connections_max, ticket, mark)
         self._sweeper, self._has_result = Sweeper(self._core), asyncio.Event()
+        await self._learn_losses()
         store = service_identity(redo.deployment, service.name)
         self._database = self._process.open_database(
             service, store, self._runner.operations, self._watchdog, self._failed
         )
         self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._database.close())
-        self._spawn(self._learn_losses())
+        self._spawn(self._await_closing())
         await self._has_result.wait()
 
     async def _learn_losses(self) -> None:
@@ -71,9 +74,14 @@ class DatabaseActor(ServiceActor):
                 return self._process.log_losses(self._spec)
             return None
 
-        while self._sweeper.losses is None:
-            self._sweeper.losses = await self._writer.result(read)
+        while (losses := await self._writer.result(read)) is None:  # noqa: ASYNC110 - no event
             await asyncio.sleep(SWEEP_MS / 1_000)
+        self._sweeper.losses, self._core.lost = losses, lost_period(losses)
+
+    async def _await_closing(self) -> None:
+        while self._sweeper.losses:
+            await asyncio.sleep(LOSSES_READ_MS / 1_000)
+            await self._learn_losses()
 
     def _queries(self) -> Mapping[str, Query]:
         return queries_of(self._service, self._database)

@@ -23,6 +23,7 @@ from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.connection import connect
 from raytx.orchestrator.storage.postgres.url import split_url
 from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS, OrderName
 
 RECEIPTS_TABLE: Final = """CREATE TABLE IF NOT EXISTS raytx_receipts (
     store text COLLATE "C",
@@ -37,8 +38,6 @@ RECEIPTS_TABLE: Final = """CREATE TABLE IF NOT EXISTS raytx_receipts (
     UNIQUE (store, number, txn)
 )"""
 PURGED_MAX: Final = 5_000
-# How far the clocks of the server and the deployment may differ.
-CLOCK_SKEW_MS: Final = 60_000
 # `pg_blocking_pids` gives 0 for a prepared transaction, which is then found by its id.
 _WAITS: Final = """
 SELECT w.pid, w.application_name, blocker, h.application_name, CASE WHEN blocker = 0 THEN (
@@ -100,8 +99,9 @@ class DatabaseConnection:
         return {vote: max(int(age), 0) for gid, age in rows if (vote := self._vote_of(gid))}
 
     def finish(self, vote: Vote, *, commits: bool) -> bool:
-        """Commit or roll back a vote, and return False if it does not exist."""
-        with suppress(psycopg.errors.UndefinedObject):
+        """Commit or roll back a vote, and return False if this database does not have it."""
+        # The second error means that another database on the same server has the vote.
+        with suppress(psycopg.errors.UndefinedObject, psycopg.errors.FeatureNotSupported):
             self.rows(f"{'COMMIT' if commits else 'ROLLBACK'} PREPARED {literal(self.gid(vote))}")
             return True
         return False
@@ -118,32 +118,40 @@ class DatabaseConnection:
 
     def look_up(self, identity: str, after: str = "") -> tuple[Receipt | None, int]:
         """Run the statements `after`, and return an order's receipt together with `top`."""
-        ((top, transaction, execution, number, steps),) = self.rows(
-            f"{after}; SELECT top, txn, execution, number, encode(steps, 'hex') "
+        rows = self.rows(
+            f"{after}; SELECT top, identity, txn, execution, number, encode(steps, 'hex') "
             f"FROM ({self._top}) highest(top) LEFT JOIN raytx_receipts "
-            f"ON store = {self._store} AND identity = {literal(identity)}"
+            f"ON store = {self._store} AND {_is_receipt_of(identity)}"
+        )
+        top, name, transaction, execution, number, steps = max(
+            rows, key=lambda row: int(row[4] or 0)
         )
         if not number:
             return None, int(top)
-        found = Receipt(identity, transaction, int(execution), int(number), bytes.fromhex(steps))
+        found = Receipt(name, transaction, int(execution), int(number), bytes.fromhex(steps))
         return found, int(top)
 
     def find(self, prefix: str) -> Receipt | None:
-        """Return the latest receipt whose identity has this prefix, without its steps."""
+        """Return the latest receipt with this prefix or encoded `OrderName`, without its steps."""
         rows = self.rows(
-            f"SELECT identity, txn, execution, number FROM {self._own} "
-            f"AND identity >= {literal(prefix)} AND identity < {literal(prefix + '~')}"
+            f"SELECT identity, txn, execution, number FROM {self._own} AND {_is_receipt_of(prefix)}"
         )
         found = (Receipt(row[0], row[1], int(row[2]), int(row[3]), b"") for row in rows)
         return max(found, key=lambda one: one.number, default=None)
 
     def insertion(self, new: Receipt, old: Receipt | None = None) -> str:
         """Return the statements that store a receipt in place of an old one."""
+        first = literal(new.former or new.identity)
         insert = (
-            f"INSERT INTO raytx_receipts VALUES ({self._store}, {literal(new.identity)}, "
+            f"INSERT INTO raytx_receipts VALUES ({self._store}, {first}, "
             f"{literal(new.transaction)}, {new.execution:d}, {new.number:d}, "
             f"decode('{new.steps.hex()}', 'hex'))"
         )
+        if new.former:
+            insert += (
+                f"; UPDATE raytx_receipts SET identity = {literal(new.identity)} "
+                f"WHERE store = {self._store} AND identity = {first}"
+            )
         if old is None:
             return insert
         same = f"identity = {literal(old.identity)} AND number = {old.number:d}"
@@ -151,9 +159,8 @@ class DatabaseConnection:
 
     def purge(self, retention: Retention, losses: Iterable[Loss]) -> None:
         spared = "".join(
-            f"AND NOT (txn < '{oldest_id(one.kept_ms + CLOCK_SKEW_MS)}' AND "
-            "extract(epoch FROM sealed_at) * 1000 "
-            f"BETWEEN {one.kept_ms - CLOCK_SKEW_MS:d} AND {one.at_ms + CLOCK_SKEW_MS:d}) "
+            "AND extract(epoch FROM sealed_at) * 1000 "
+            f"NOT BETWEEN {one.kept_ms - CLOCK_SKEW_MS:d} AND {one.at_ms + CLOCK_SKEW_MS:d} "
             for one in losses
         )
         exempt = ", ".join(map(literal, retention.exempt))
@@ -209,6 +216,15 @@ class DatabaseConnection:
 
 def literal(text: str) -> str:
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
+
+
+def _is_receipt_of(identity: str) -> str:
+    """Return `OrderName.matches` as an SQL condition."""
+    name, former, _ = OrderName.decode(identity)
+    condition = f"identity >= {literal(name)} AND identity < {literal(name + '~')}"
+    if former and not former.startswith(name):
+        return f"({condition} OR identity = {literal(former)})"
+    return condition
 
 
 def options_of(service: str, url: str) -> dict[str, Any]:

@@ -23,7 +23,6 @@ from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, R
 from raytx.actors.runtime.locking.runner import age_of
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import (
     NO_FIELDS,
     RECEIPT,
@@ -34,6 +33,7 @@ from raytx.orchestrator.wire.messages import (
     Kind,
     Status,
 )
+from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
 
 # A violated constraint refuses its step at this attempt. Earlier ones may only have lost a race.
 CONSTRAINT_ATTEMPTS: Final = 3
@@ -55,6 +55,7 @@ class DatabaseCore:
         votes: when each transaction that is, or may be, prepared was sealed.
         mark: the highest number of a receipt that is known to have committed.
         has_lost: whether the database lacks that receipt.
+        lost: the period whose commits the log has lost.
         outage: why the database cannot be used, or "".
         reruns: the steps whose flows are told to run again at the next tick, which paces them.
     """
@@ -64,7 +65,7 @@ class DatabaseCore:
         self.effects = DatabaseEffects([], [], [])
         self.entries: dict[str, SqlEntry] = {}
         self.votes: dict[Vote, int] = {}
-        self.mark, self.has_lost = mark, False
+        self.mark, self.has_lost, self.lost = mark, False, LostPeriod()
         self.outage, self.knows_votes = "it has not answered yet", False
         self.reruns: list[Handled] = []
         # The entry on each lane that is in use. It may have been dropped.
@@ -228,12 +229,14 @@ class DatabaseCore:
         receipt = entry.receipt = began.receipt
         if problem := self.problem():
             self._fail(entry, Failure(FailureCause.UNREACHABLE, *problem))
-        # The key of a transaction below the watermark has expired, and may belong to a new order.
-        elif receipt and (
-            receipt.transaction == entry.transaction
-            or began_ms_of(receipt.transaction) >= self.retention.watermark_ms
+        elif receipt and self.lost.proves(
+            receipt.transaction, entry.transaction, self.retention.watermark_ms
         ):
             entry.replay(receipt)
+            command = entry.works[0].command
+            # An operator's retry accepts another input, if it leads to the same requests.
+            if not (command.retried or entry.repeats_input(OrderName.decode(command.identity))):
+                self._refuse_second_commit(entry, "a different input")
 
     def _undo(self, entry: SqlEntry, names: list[str]) -> None:
         if stays := entry.tangled_with(set(names)):
@@ -255,7 +258,10 @@ class DatabaseCore:
             self._refuse_second_commit(entry, "different steps")
             return
         self._number = max(self._number, self.mark) + 1
-        receipt = Receipt(command.identity, *entry.vote, self._number, entry.encoded_steps())
+        order = OrderName.decode(command.identity)
+        # A lost run of release 0.3.0 may still have this order prepared.
+        former = order.former if self.lost.until_ms and entry.receipt is None else ""
+        receipt = Receipt(order.name, *entry.vote, self._number, entry.encoded_steps(order), former)
         self.votes.setdefault(entry.vote, self.now_ms)
         self._start(entry, jobs.Seal(receipt, entry.receipt), self._answer)
 
@@ -379,8 +385,8 @@ class DatabaseCore:
             return
         message = (
             f"the database of {self.service!r} has neither the prepared transaction nor its "
-            "receipt: it was restored, or somebody ran ROLLBACK PREPARED. Enter the changes by "
-            "hand, and then resolve this step"
+            "receipt: it was restored or replaced, or somebody ran ROLLBACK PREPARED. Enter the "
+            "changes by hand, and then resolve this step"
         )
         self._reply(work, Status.VIOLATION, ErrorCode.VIOLATION, message)
 

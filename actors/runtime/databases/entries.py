@@ -13,6 +13,7 @@ from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.databases.jobs import Answer, Receipt, Vote
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, Command, LockWait, Reply, Status
+from raytx.orchestrator.wire.receipt_names import OrderName
 
 
 class RecordedStep(NamedTuple):
@@ -23,6 +24,8 @@ class RecordedStep(NamedTuple):
     is_kept: bool
 
 
+# A receipt stores the fingerprint of its order's input like that of a step with this name.
+_INPUT = "(input)"
 _RECORDED = msgspec.msgpack.Decoder(dict[str, RecordedStep])
 
 
@@ -78,6 +81,13 @@ class SqlEntry:
     def replay(self, receipt: Receipt) -> None:
         self.past = _RECORDED.decode(receipt.steps)
 
+    def repeats_input(self, order: OrderName) -> bool:
+        """Whether the receipt is for this input. Release 0.3.0 had the input in the identity."""
+        assert self.receipt is not None
+        if recorded := (self.past or {}).get(_INPUT):
+            return recorded.fingerprint.hex() == order.fingerprint
+        return self.receipt.identity in (order.name, order.former)
+
     def past_answer(self, command: Command) -> Answer | None:
         """Return the answer in the receipt, if the step had the same request then."""
         found = (self.past or {}).get(command.step)
@@ -86,13 +96,14 @@ class SqlEntry:
     def repeats_past(self) -> bool:
         return self.kept.keys() == {name for name, one in (self.past or {}).items() if one.is_kept}
 
-    def encoded_steps(self) -> bytes:
+    def encoded_steps(self, order: OrderName) -> bytes:
         commands = (self.works[at].command for at in range(len(self.answers)))
         steps = {
             one.step: RecordedStep(_fingerprint(one), answer, one.step in self.kept)
             for one, answer in zip(commands, self.answers, strict=True)
         }
-        return msgspec.msgpack.encode(self.past or steps)
+        given = RecordedStep(bytes.fromhex(order.fingerprint), Answer(b""), is_kept=False)
+        return msgspec.msgpack.encode({_INPUT: given} | (self.past or steps))
 
     def reply_to(self, command: Command) -> Reply:
         """Return a step's vote, or say what the step is waiting for."""

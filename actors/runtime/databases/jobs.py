@@ -39,6 +39,7 @@ class Receipt(NamedTuple):
         identity: names the order, and stays the same if a restore makes the order begin again.
         number: rises with every seal, so the highest one shows whether commits were lost.
         steps: the steps and their answers, as `entries` encodes them.
+        former: another identity with which a new receipt must conflict; it is not stored.
     """
 
     identity: str
@@ -46,6 +47,7 @@ class Receipt(NamedTuple):
     execution: int
     number: int
     steps: bytes
+    former: str = ""
 
 
 class FailureCause(Enum):
@@ -160,9 +162,7 @@ class Interrupt(NamedTuple):
 class Purge(NamedTuple):
     """Delete some expired receipts, but never the one with the highest number.
 
-    A flow that sleeps in a restored log may need its receipt long after the retention period. A
-    receipt therefore stays if its transaction began before one of the log's `losses`, and was
-    sealed in the lost period.
+    A receipt also stays if it was sealed during one of the log's open `losses`.
     """
 
     retention: Retention
