@@ -34,6 +34,8 @@ class Rule(Enum):
     QUERIES = "a query answers without writing, and gives the same answer until something changes"
     LATE_ANSWER = "an asynchronous part that answers after the rollback changes nothing"
     PREPARES = "PostgreSQL can prepare the transaction that a flow's SQL steps share"
+    CONFINED = "an SQL step writes only in its flow's database transaction"
+    # No flow breaks this rule any more, because a rerun replaces its calls.
     RERUNS = "a flow repeats its requests to providers if its SQL steps run again"
     DETERMINISTIC = "a flow asks for the same steps and waits whenever it is replayed"
     RUNS = "a flow awaits every call, uses no asyncio, and raises nothing but Abort"
