@@ -94,6 +94,8 @@ class LockingVotes:
             return False
         if reply.code:
             progress.note_error(reply.code, reply.message)
+        if reply.status is Status.DOUBTED and reply.message:
+            txn.note_rerun(reply.message)
         self._executions.restart(txn)
         return True
 

@@ -23,6 +23,7 @@ from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
+from raytx.orchestrator.core.flows.replacements import retry_pause_ms
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase, RunState
 from raytx.orchestrator.core.step_progress import StepProgress
@@ -31,6 +32,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import RetryPolicy
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Parked, StoredTransaction
+from raytx.orchestrator.wire.replacements import plain_name
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 
@@ -148,7 +150,8 @@ class Parking:
         if not (may_park and txn.driver.depends_on(txn, progress)):
             return False
         # If the same step fails again during a retry, park at once to release the locks.
-        is_again = txn.fault is not None and progress.step.name in txn.fault.attempts
+        failed = map(plain_name, txn.fault.attempts if txn.fault else ())
+        is_again = plain_name(progress.step.name) in failed
         if progress.has_own_limit or progress.failures < (1 if is_again else FAULT_ATTEMPTS):
             return False
         if txn.decision_may_be_lost:
@@ -210,6 +213,8 @@ class Parking:
     def _retry_later(self, txn: Transaction, fault: Fault, progress: StepProgress) -> None:
         fault.retries, fault.attempts[progress.step.name] = fault.retries + 1, progress.attempt
         pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(fault.retries, txn.id)
+        if txn.flow is not None:
+            pause_ms = max(pause_ms, retry_pause_ms(txn.flow.records.stages))
         fault.retry_ms = self._call.now_ms + pause_ms
         self._delivery.arm(txn, fault.retry_ms)
 

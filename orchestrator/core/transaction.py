@@ -41,6 +41,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
+from raytx.orchestrator.wire.replacements import plain_name
 
 # Every message needs these enum members, so they are bound for speed; see `two_phase_commit`.
 _PREPARING, _WAITING, _DONE = TransactionState.PREPARING, Phase.WAITING, Phase.DONE
@@ -122,6 +123,8 @@ class Transaction(msgspec.Struct, eq=False):
     # Set from a fault that parks the transaction until its decision or next sleep.
     fault: Fault | None = None
     cancelled: bool = False
+    # Why a database last made the flow run again.
+    rerun_cause: str = ""
     # While this is false, `is_parked` is known to be false and need not be computed.
     may_be_parked: bool = False
     callers: list[ReplyTo] = []
@@ -279,6 +282,9 @@ class Transaction(msgspec.Struct, eq=False):
 
     def restart_execution(self, successor: Execution) -> None:
         self.execution, self.results = successor, {}
+
+    def note_rerun(self, cause: str) -> None:
+        self.rerun_cause = cause
 
     def note_held(self, part: Part) -> None:
         self.held = part
@@ -618,7 +624,8 @@ class Transaction(msgspec.Struct, eq=False):
         assert decided is not None
         if decided.decision is not _ABORT:
             return self.driver.committed(self, decided, number)
-        why = decided.code, decided.message, decided.service, decided.step, decided.attempts
+        step = plain_name(decided.step)
+        why = decided.code, decided.message, decided.service, step, decided.attempts
         return OutcomeMessage(number, self.id, _ABORTED, [], *why, applied=self.is_applied)
 
 

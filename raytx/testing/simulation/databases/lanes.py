@@ -55,6 +55,9 @@ class SimulatedDatabase:
         if len(queue) == 1:
             self._send(lane)
 
+    def report(self) -> dict[str, Any]:
+        return {"warnings": [], "callbacks": 0, "committed": []}
+
     def close(self) -> None:
         for lane in list(self._open):
             self._disconnect(lane)
