@@ -347,11 +347,7 @@ class BatchRunner:
         row = batch.changed.get(key) or batch.loaded.get(key)
         retention = self._store.retention
         action = decide(row, command, watermark_ms=retention.watermark_ms, exempt=retention.exempt)
-        if (
-            work.answer is not UNASKED
-            and action is Action.RETRY_AWAKE
-            and self.operations[command.operation].is_async
-        ):
+        if work.answer is not UNASKED and action is Action.RETRY_AWAKE:
             # The transaction was deferred during the call. Without a row, its wake would repeat it.
             action = Action.RUN_PERFORM
         run = runs.get(action)

@@ -34,6 +34,12 @@ class Mail(Service):
         state["sent"] = state.get("sent", 0) + 1
         return request
 
+    async def ask_stamp(self, request: Letter) -> Letter:
+        return request
+
+    def perform_stamp(self, state: State, request: Letter, answer: Letter) -> Letter:
+        return self.perform_send(state, answer)
+
     async def perform_post(self, call: Call, request: Letter) -> Letter:
         return request
 
@@ -139,9 +145,10 @@ def test_a_late_perform_of_a_deferred_transaction_is_not_acknowledged_without_ru
     assert order.is_sent_once
 
 
-def test_an_external_call_that_outlasts_a_deferral_is_not_repeated(order):
+@pytest.mark.parametrize("operation", ["post", "stamp"])
+def test_an_external_call_that_outlasts_a_deferral_is_not_repeated(order, operation):
     order.log.append(order.deferral)
-    post = Command(order.id, "send", Kind.PERFORM, 1, 1, "post", encode_plain({}))
+    post = Command(order.id, "send", Kind.PERFORM, 1, 1, operation, encode_plain({}))
     order.ledger.run([Work(post, "shard", answer=Letter())], order.published(), LATER)
     (handled,) = order.ledger.run([Work(post, "shard")], order.published(order.wake), LATER)
     assert handled.reply is not None
