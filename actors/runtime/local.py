@@ -17,6 +17,7 @@ from raytx.actors.runtime.batch import Handled, Work, call_outside
 from raytx.actors.runtime.ledger import Key, RowState
 from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.locking.stored_form import completed
+from raytx.actors.runtime.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
@@ -76,8 +77,11 @@ class LocalService:
         self.tables = open_tables(journal)
         self.store = Store(self.tables)
         self._operations, self._queries = operations_of(service), queries_of(service, self.tables)
+        # The descriptions of changes that watched handlers did not store.
+        self.lost_changes = set[str]()
         if watch is not None:
-            self._operations = watched(self._operations, watch)
+            checked = reporting_lost_changes(self._operations, self.lost_changes.add)
+            self._operations = watched(checked, watch)
             self._queries = {
                 name: _watched_query(query, watch) for name, query in self._queries.items()
             }

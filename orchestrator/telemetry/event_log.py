@@ -82,11 +82,12 @@ EVENTS: Final = {
         "actor_moved": "an actor moved to a node that can reach the database",
         "actor_replaced": "the supervisor replaced an actor that Ray did not restart",
         "head_lost": "Ray lost its GCS, its raylet or its sockets, so the deployment restarts",
-        "restarting": "the deployment starts again after a crash",
         "start_failed": "a deployment did not start",
         "fatal": "a process exits because of a disk or database error",
     },
     "WARNING": {
+        "restarting": "the deployment starts again after a crash",
+        "change_lost": "in the in-process mode, a handler changed a value without storing it",
         "restored": "the deployment has started from a backup",
         "paused": "an operator has paused a saga or a service",
         "resumed": "an operator has ended a pause",

@@ -1,5 +1,6 @@
 """Test benches, which drive one service in memory without Ray, a database or the orchestrator."""
 
+import logging
 from asyncio import AbstractEventLoop
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.locking.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.locking.runner import lock_row
+from raytx.actors.runtime.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.quantities import AmountError
 from raytx.actors.runtime.query import find_query
 from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
@@ -33,6 +35,7 @@ from raytx.orchestrator.runtime.client_loops import loop_of_clients
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, refuse_in_memory
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
+from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.notes import decode_with_types
@@ -75,7 +78,9 @@ class ServiceBench:
         self._payloads: dict[tuple[str, str], tuple[bytes, bytes]] = {}
         self._locks = LockTable(self.state.layer().value)
         self._holds: dict[str, LockRow] = {}
-        self._operations = service.bound
+        self._operations: Mapping[str, Operation] = reporting_lost_changes(
+            service.bound, partial(tell_program, logging.WARNING)
+        )
 
     def prepare(self, transaction: str, operation: str, request: Any) -> Any:
         """Prepare an operation.

@@ -6,12 +6,14 @@ import asyncio
 import decimal
 import threading
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from contextvars import Context
 from typing import Any, NoReturn, Protocol
 
 from raytx.actors.runtime.async_calls import CallThread
+from raytx.actors.runtime.lost_changes import reporting_lost_changes
+from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.quarantine import CALLING, Lane, Quarantine, mark_of
 from raytx.actors.runtime.store import Store
@@ -30,7 +32,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.tables import SqliteTables
 from raytx.orchestrator.storage.tables import Tables
 from raytx.orchestrator.storage.writer_thread import Writer
-from raytx.orchestrator.telemetry.event_log import EventSink, send_events_to
+from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
 from raytx.orchestrator.transaction_log.store import LogStore
@@ -75,6 +77,15 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
 
     def load_app(self, _path: str) -> App:
         return self._around.app
+
+    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
+        def report(text: str) -> None:
+            # A handler's own context does not name the event sink.
+            self.context.copy().run(
+                log_event, "change_lost", level="WARNING", service=service.name, message=text
+            )
+
+        return reporting_lost_changes(super().load_operations(service), report)
 
     def port_maker(self, _deployment: str, _transport: Transport, _: Counter[str]) -> MakePort:
         return self._around.ports

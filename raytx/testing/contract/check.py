@@ -258,6 +258,7 @@ def _check(
     else:
         recorded = _Recorded(harness)
     notes = (
+        *sorted(harness.lost_changes | recorded.harness.lost_changes),
         *_check_coverage(verdicts, replies, recorded),
         *_notes_on_order(verdicts),
         *recorded.slow,

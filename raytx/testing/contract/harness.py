@@ -93,6 +93,7 @@ class _HandlerChecks:
 
     def __init__(self, service: Participant, setup: Setup) -> None:
         self.verdicts = Verdicts(setup.seed)
+        self.lost_changes = set[str]()
         # Skip the service's bound operations, which are frozen and slow to compare.
         self._attributes = HiddenStateCheck(service, {*setup.ignore_attributes, "_bound"})
         self._nondeterminism = NondeterminismCheck()
@@ -152,6 +153,7 @@ class ContractHarness:
         self.service, self._setup = service, setup
         self._checks = checks or _HandlerChecks(service, setup)
         self.verdicts, self.locks = self._checks.verdicts, service.is_serializable
+        self.lost_changes = self._checks.lost_changes
         self.journal = Journal(service.name, entries)
         self.sent: list[str] = []
         # Handler calls that did not raise.
@@ -189,6 +191,7 @@ class ContractHarness:
         """
         before = self.state()
         (reply,) = self.send_all([StepMessage(kind, number, sample, step)])
+        self.lost_changes.update(getattr(self._participant, "lost_changes", ()))
         if reply.status in _NOTHING_DONE:
             answer = f"{reply.status.name} {reply.code}".strip()
             detail = f" ({reply.message})" if reply.message else ""
