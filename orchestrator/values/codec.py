@@ -35,6 +35,7 @@ from raytx.orchestrator.values.comparison import (
     records_in,
     restore_fields_set,
 )
+from raytx.orchestrator.values.named_tuples import Layouts, layouts_of, moved_fields
 from raytx.orchestrator.values.notes import (
     Notes,
     TypedForm,
@@ -118,7 +119,7 @@ class Codec:
         root: Any = RootModel
         self.model: type[BaseModel] = annotation if self._is_model else root[annotation]
         self.is_plain, self.is_open = is_plain(self.model), is_open(self.model)
-        self.classes = classes_in(self.model)
+        self.classes, self.layouts = classes_in(self.model), layouts_of(self.model)
         self._read_new, self._read_stored = encoded_reader(self.model), stored_reader(self.model)
         self.tells_members_apart = self.is_open and len(self.classes) > 1 and self._has("union")
         # The notes that a search has found for a plain model, by the model's unset fields and their
@@ -189,7 +190,7 @@ class Codec:
 
     def encode_validated(self, value: BaseModel, data: Any) -> bytes:
         """Like `encode`, for a model that has just been validated from this data."""
-        if type(data) is dict and not self.is_open:
+        if type(data) is dict and not (self.is_open or self.layouts):
             # If validation changed nothing, reading the value back would only repeat that
             # validation.
             try:
@@ -206,7 +207,7 @@ class Codec:
         except ValueError:
             if self._is_model and isinstance(value, self.model):
                 raise
-            payload = encode_data(value)
+            payload = encode_data(value, layouts=self.layouts)
             found = Comparison(value, self.decode(payload), lambda _: True).differences
             if all(is_record(one.sent) and not self.declares(type(one.sent)) for one in found):
                 return payload
@@ -319,18 +320,19 @@ def encode_request(request: Any, targets: Collection[Codec]) -> bytes:
         return encode_data(request)
     (target,) = targets
     if not target.is_open and (payload := target.shortcut(request)):
-        return payload
+        return with_notes(payload, Notes(layouts=target.layouts)) if target.layouts else payload
     if type(request := boxed(target.model, request)) is target.model:
         return target.encode(request)[0]
-    return encode_data(request, keeps_types=target.is_open)
+    return encode_data(request, keeps_types=target.is_open, layouts=target.layouts)
 
 
-def encode_data(data: Any, *, keeps_types: bool = True) -> bytes:
+def encode_data(data: Any, *, keeps_types: bool = True, layouts: Layouts | None = None) -> bytes:
     """Encode unvalidated data so that the receiver, which validates it, gets the same objects.
 
     Args:
         data: anything, including models of any class.
         keeps_types: False if the receiver treats a value and its plain form the same.
+        layouts: the named tuples of the receiver's model, if that is known.
 
     Raises:
         ValueError: the data cannot be stored, or a model in the data would arrive changed.
@@ -340,14 +342,14 @@ def encode_data(data: Any, *, keeps_types: bool = True) -> bytes:
         if packed_natively(data) or not (
             keeps_types or any(is_record(one) for _, one in parts_of(data))
         ):
-            return plain
+            return with_notes(plain, Notes(layouts=layouts)) if layouts else plain
         form = TypedForm(lambda part: _instance(part, ()) if _needs_name(part) else None)
         patch = patch_between(decode_plain(plain), form.of(data))
     except RecursionError:
         raise ValueError(_TOO_DEEP) from None
     except (TypeError, OverflowError, UnicodeError) as error:
         raise _not_stored(error) from None
-    return with_notes(plain, Notes(patch=patch, is_unchecked=True))
+    return with_notes(plain, Notes(patch=patch, is_unchecked=True, layouts=layouts or {}))
 
 
 class _Search:
@@ -355,7 +357,7 @@ class _Search:
 
     def __init__(self, codec: Codec, value: Any, encode: Callable[[Any], bytes]) -> None:
         self._codec, self._value, self.needs_serializers = codec, value, False
-        self._plain, self._notes = self._plain_form(encode), Notes()
+        self._plain, self._notes = self._plain_form(encode), Notes(layouts=codec.layouts)
         # The (rank, reason) of each failed payload. Fewer differences rank first, and errors last.
         self._problems: list[tuple[int, str]] = []
         # The classes whose instances are stored with their names.
@@ -482,6 +484,8 @@ class _Reading:
 
     def read(self, payload: bytes) -> Any:
         notes = self._notes_of(payload)
+        for problem in moved_fields(notes.layouts, self._codec.layouts) if notes.layouts else ():
+            raise self._error(problem)
         self._is_unchecked = notes.is_unchecked
         data = self._data_of(payload, notes)
         if isinstance(data, self._codec.model):

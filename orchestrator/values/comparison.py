@@ -8,6 +8,7 @@ from datetime import datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache
+from inspect import signature
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
@@ -27,10 +28,18 @@ class Difference(NamedTuple):
     path: tuple[Any, ...]
     sent: Any
     read: Any
+    # Whether the part is an attribute of a dataclass that is not one of its fields.
+    is_attribute: bool = False
 
     def describe(self) -> str:
         """Name the field and the remedy, but not the value, which may be a secret."""
         where, sent, read = field_name(self.path) or "the value", type(self.sent), type(self.read)
+        if self.is_attribute:
+            return (
+                f"{where}: it would arrive with another value, because only the fields of a "
+                "dataclass are stored: make it a field, or compute it from fields alone, without "
+                "an InitVar"
+            )
         if sent is not read:
             return (
                 f"{where}: it cannot be read back unchanged, because its {sent.__name__} would "
@@ -109,7 +118,21 @@ class Comparison:
             was_set, is_set = sent.__pydantic_fields_set__, read.__pydantic_fields_set__
             if was_set != is_set:
                 found[None] = [sorted(is_set - was_set), sorted((was_set - is_set) & ours.keys())]
+        else:
+            self._attributes(sent, read)
         return found
+
+    def _attributes(self, sent: Any, read: Any) -> None:
+        """Compare the data that a dataclass keeps beside its fields."""
+        names = field_names(type(sent)) or ()  # type: ignore[arg-type]
+        for name, part in getattr(sent, "__dict__", {}).items():
+            # A private attribute may be a cache, unless it can come from an InitVar.
+            is_skipped = name in names or (name.startswith("_") and not _has_init_var(type(sent)))  # type: ignore[arg-type]
+            # A missing attribute raises an error when it is used, so it cannot be mistaken.
+            if not is_skipped and (is_kept(part) or is_record(part)) and hasattr(read, name):
+                contents = _content(part), _content(getattr(read, name))
+                if contents[0] != contents[1]:
+                    self.differences.append(Difference((*self._path, name), *contents, True))
 
     def _maps(self, sent: dict[Any, Any], read: dict[Any, Any]) -> FieldsSet:
         if len(sent) != len(read):
@@ -200,6 +223,18 @@ def field_names(kind: type) -> tuple[str, ...] | None:
     if issubclass(kind, BaseModel):
         return tuple(name for name, field in kind.model_fields.items() if not field.exclude)
     return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else None
+
+
+@cache
+def _has_init_var(kind: type) -> bool:
+    return not signature(kind).parameters.keys() <= set(field_names(kind) or ())
+
+
+def _content(value: Any) -> Any:
+    """Return a value's plain data, or None for something like a lock or a cycle of objects."""
+    with suppress(TypeError, ValueError, OverflowError, RecursionError):
+        return to_plain(value)
+    return None
 
 
 def _sorted(items: Iterable[Any]) -> list[Any]:

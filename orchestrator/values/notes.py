@@ -44,11 +44,13 @@ class Notes(msgspec.Struct, array_like=True, omit_defaults=True):
     is_unchecked: bool = False
     # True if audits and lookups should see the data with its original types.
     shows_types: bool = False
+    # The named tuples that the writer's type declared; see `named_tuples`.
+    layouts: dict[str, list[str]] = {}
 
 
 def with_notes(plain: bytes, notes: Notes) -> bytes:
     """Return the payload of a value, which is just the plain form if there are no notes."""
-    if not notes.fields_set and notes.patch is None and notes.members is None:
+    if not (notes.fields_set or notes.layouts) and notes.patch is None and notes.members is None:
         return plain
     return join_notes(plain, _ENCODER.encode(notes))
 
