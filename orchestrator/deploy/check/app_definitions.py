@@ -23,6 +23,7 @@ from raytx.orchestrator.deploy.own_databases import address_of
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.app_styles import styles_of
 from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
+from raytx.orchestrator.values.named_tuples import Layouts, layouts_of
 
 
 def definitions_of(app: App, app_path: str, code: str) -> Definitions:
@@ -99,6 +100,17 @@ def definition_of(app: App, saga: Saga) -> SagaDefinition:
         for name in service.bound
     }
     return SagaDefinition(steps, saga.rollback_order.value, operations)
+
+
+def named_tuples_of(app: App, saga: Saga) -> Layouts:
+    """Return the named tuples in a saga's input, events, requests and results."""
+    models, steps = [saga.input], [step for step in saga.steps if step.service in app.by_service]
+    operations = [operation_of(app, step.service, step.operation) for step in steps]
+    if isinstance(saga, Flow):
+        models += [event.body_model for event in saga.events]
+        operations += [bound for service in saga.services for bound in service.bound.values()]
+    models += [model for bound in operations for model in (bound.request, bound.result)]
+    return {name: fields for model in models for name, fields in layouts_of(model).items()}
 
 
 def _kind(app: App, step: Step) -> str:

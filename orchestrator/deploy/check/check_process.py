@@ -3,9 +3,9 @@
 One child imports the previous code and another the new code. They stay alive between checks, so
 that a reload can check the latest transactions within milliseconds.
 
-A request builder or a validator may hang or crash. The transaction that was being checked is then
-skipped, so that it cannot keep a deployment from starting. The running deployment deals with such a
-transaction by quarantining it.
+A request builder or a validator may hang or crash. The transaction that was being checked then
+prevents a reload, unless the previous code fails on it too. A start skips it, so that the
+deployment can run and quarantine the transaction.
 """
 
 import os
@@ -122,7 +122,7 @@ def check_deploy(
     """
     release = release_of(place.path, app_path, code)
     with closing(Checker(place, release, entries, progress)) as checker:
-        found = checker.obstacles() if _must_check(place, definitions) else []
+        found = checker.obstacles(skips_crashes=True) if _must_check(place, definitions) else []
         refuse(
             [*found, *(checker.migration_obstacles() if _may_migrate(place, definitions) else ())]
         )
@@ -174,6 +174,8 @@ class Checker(ReleaseCheck):
     ) -> None:
         super().__init__(place, progress, DeployClock())
         self._new, self._old = _Child(place, release, entries), None
+        # The transactions on which the previous code hangs or crashes, and those on which both do.
+        self._crashes_before, self._unchecked = set[str](), set[str]()
         before = stored_definitions(place)
         if before and before.code != release.digest and (code := fetch_code(place, before.code)):
             self._old = _Child(place, release_of(place.path, before.app, code), entries)
@@ -191,14 +193,33 @@ class Checker(ReleaseCheck):
         job = _Job.OUTLINE_AND_SETTINGS if checks_settings else _Job.OUTLINE
         return msgspec.json.decode(self._ask(job, "imports the app"), type=Outline)
 
-    def obstacles(self, only: Collection[str] | None = None) -> list[Obstacle]:
+    def obstacles(
+        self, only: Collection[str] | None = None, *, skips_crashes: bool = False
+    ) -> list[Obstacle]:
         if only is None:
             with closing(self._place.read_log_of_any_release()) as log:
                 count = len(unfinished_in(log))
             self._progress(f"checking the code against open transactions ({count:,})")
         with self.previous_requests(only) as requests:
             task = _Task(_Job.CHECK, requests, None if only is None else sorted(only))
-            return _run(self._new, task, self._progress)
+            found, crashed = _run(self._new, task, self._progress)
+        return found if skips_crashes else [*found, *self._crash_obstacles(crashed, only)]
+
+    def _crash_obstacles(self, crashed: list[str], only: Collection[str] | None) -> list[Obstacle]:
+        self._unchecked.update(self._crashes_before.intersection(crashed))
+        ids = [txn for txn in crashed if txn not in self._crashes_before]
+        if len(crashed) == SKIPPED_MAX:
+            with closing(self._place.read_log_of_any_release()) as log:
+                rest = [txn.id for txn in unfinished_in(log) if txn.id > crashed[-1]]
+            if rest := sorted(set(rest).intersection(rest if only is None else only)):
+                ids = [*crashed, *rest]
+        if not ids:
+            return []
+        message = (
+            f"transaction {ids[0]} cannot be checked, because the new code hangs or crashes its "
+            "process: fix the code, or cancel the transaction"
+        )
+        return [Obstacle(message, ids)]
 
     def migration_obstacles(self) -> list[Obstacle]:
         """Try the new state migrations, and audit the result."""
@@ -218,7 +239,12 @@ class Checker(ReleaseCheck):
         before = decode(old) if old else recorded_schemas(record.input_shapes if record else {})
         after = decode(self._ask(_Job.CALLER_SCHEMAS, "imports the app"))
         one_way = self._ask(_Job.ONE_WAY_MIGRATIONS, "imports the app")
-        return [*msgspec.json.decode(one_way), *required_field_warnings(before, after)]
+        unchecked = [
+            f"transaction {txn} is not checked, because the old and the new code both hang or "
+            "crash on it"
+            for txn in sorted(self._unchecked)
+        ]
+        return [*unchecked, *msgspec.json.decode(one_way), *required_field_warnings(before, after)]
 
     @contextmanager
     def previous_requests(self, only: Collection[str] | None) -> Iterator[str]:
@@ -230,7 +256,7 @@ class Checker(ReleaseCheck):
             if self._old is not None:
                 task = _Task(_Job.NEXT_REQUESTS, file.name, None if only is None else sorted(only))
                 try:
-                    _run(self._old, task, lambda _: None)
+                    self._crashes_before.update(_run(self._old, task, lambda _: None)[1])
                 except DefiniteError as error:
                     self._progress(
                         f"requests that have not been sent yet cannot be compared: {error.message}"
@@ -322,9 +348,11 @@ class _Child:
                 process.kill()
 
 
-def _run(child: _Child, task: _Task, progress: Callable[[str], None]) -> list[Obstacle]:
-    """Run a task, skipping the transactions on which the child hangs or crashes."""
-    found: list[Obstacle] = []
+def _run(
+    child: _Child, task: _Task, progress: Callable[[str], None]
+) -> tuple[list[Obstacle], list[str]]:
+    """Run a task; return its obstacles, and the transactions on which the child hung or crashed."""
+    found, crashed = list[Obstacle](), list[str]()
     for _ in range(SKIPPED_MAX):
         # The child reports each transaction that it starts on, and each obstacle.
         lines: list[str] = []
@@ -332,13 +360,14 @@ def _run(child: _Child, task: _Task, progress: Callable[[str], None]) -> list[Ob
         notes = [msgspec.json.decode(line, type=str | Obstacle) for line in lines]
         found += [one for one in notes if isinstance(one, Obstacle)]
         if answer is not None:
-            return found
+            return found, crashed
         task.after = next((one for one in reversed(notes) if isinstance(one, str)), "")
         if not task.after:
             raise child.has_exited("checks the app against open transactions")
+        crashed.append(task.after)
         progress(f"transaction {task.after} is not checked: the app's code hangs or crashes on it")
     progress(f"transactions after {task.after} are not checked either, apart from their steps")
-    return found
+    return found, crashed
 
 
 def _read_requests(file: IO[bytes]) -> Iterator[NextRequests]:

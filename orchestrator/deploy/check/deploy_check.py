@@ -152,7 +152,7 @@ def next_requests(
     """
     for replay in _replays(place, app, only, after, starting):
         requests = NextRequests(replay.id, replay.next_requests())
-        yield requests._replace(has_drifted=replay.has_drifted(requests))
+        yield requests._replace(has_drifted=replay.has_drifted(requests), layouts=replay.layouts())
 
 
 def progress_of(log: StoreSnapshot, ids: Sequence[str]) -> dict[str, tuple[int, int]]:

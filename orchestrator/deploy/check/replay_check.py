@@ -18,7 +18,11 @@ from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
-from raytx.orchestrator.deploy.check.app_definitions import handler_kind, operation_of
+from raytx.orchestrator.deploy.check.app_definitions import (
+    handler_kind,
+    named_tuples_of,
+    operation_of,
+)
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, config_error
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.runtime.app import App
@@ -32,6 +36,7 @@ from raytx.orchestrator.values.codec import (
     encode_plain,
     plain_result,
 )
+from raytx.orchestrator.values.named_tuples import Layouts, moved_fields
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.value_types import BEGINS_EXACT
 from raytx.orchestrator.wire.ids import fingerprint_of
@@ -83,6 +88,8 @@ class NextRequests(NamedTuple):
     transaction: str
     by_step: dict[str, Built]
     has_drifted: bool = False
+    # The named tuples that the transaction may have stored. Values from 0.3.0 do not list theirs.
+    layouts: Layouts | None = None
 
 
 class StoredRows(NamedTuple):
@@ -158,6 +165,8 @@ class Replay:
         if previous.has_drifted:
             self._is_defined = False
         self._check_steps()
+        for problem in moved_fields(previous.layouts, self.layouts()) if previous.layouts else ():
+            raise self._refusal(problem)
         if self._is_quarantined:
             return
         for service, row in self._service_rows:
@@ -172,6 +181,9 @@ class Replay:
                     self._check_sent(step, context, self._rows[step.name])
                 elif self._is_defined and self._is_next(step):
                     self._check_next(step, context, previous.by_step.get(step.name))
+
+    def layouts(self) -> Layouts:
+        return named_tuples_of(self._app, self._saga)
 
     def has_drifted(self, requests: NextRequests) -> bool:
         try:

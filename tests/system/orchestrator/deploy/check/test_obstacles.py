@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from raytx.orchestrator.deploy.check import check_process
 from raytx.orchestrator.deploy.check.check_process import Checker, release_of
 from raytx.orchestrator.deploy.check.obstacles import ending_soon
 from raytx.orchestrator.deploy.reload import check_reload
@@ -76,3 +77,26 @@ def test_a_transaction_that_ends_in_time_is_no_obstacle(hostel: Hostel) -> None:
         assert {txn for one in found for txn in one.transactions} == {ends, parked}
         left = checker.wait_out(found, time.monotonic() + 60, end)
     assert [list(one.transactions) for one in left] == [[parked]]
+
+
+def test_a_reload_rejects_code_that_crashes_the_check(hostel: Hostel, monkeypatch) -> None:
+    monkeypatch.setattr(check_process, "SKIPPED_MAX", 1)
+    ids = hostel.run("waits-1", "waits-2")
+    hostel.load(("50 *", "__import__('os')._exit(1) *"))
+    with checker_of(hostel) as checker:
+        # The transactions that the first check did not reach must not count as passed.
+        for _ in range(2):
+            (obstacle,) = checker.latest_obstacles()
+            assert obstacle.transactions == ids
+            assert "hangs or crashes" in obstacle.message
+
+
+def test_the_fields_of_a_named_tuple_cannot_move_in_values_of_release_0_3(hostel, monkeypatch):
+    def with_fields(names: str) -> tuple[str, str]:
+        kind = f"__import__('collections').namedtuple('Route', {names!r}, defaults=[0])"
+        return "    guest: str\n", f"    guest: str\n    route: {kind} = (1, 2)\n"
+
+    monkeypatch.setattr("raytx.orchestrator.values.codec.layouts_of", lambda _: {})
+    hostel.run("waits-1", edits=(with_fields("payer payee"),))
+    assert "Route had the fields (payer, payee)" in hostel.refusal(with_fields("payee payer"))
+    hostel.check(with_fields("payer payee fee"))
