@@ -5,6 +5,8 @@
    advanced since step 1 are checked, and new migrations are tried on what has changed or is held by
    flows. Submits and appends are held under leases, which end if the supervisor is killed.
    Before the log stops, the shards stop sealing and finish their prepared transactions.
+   Then the record announces the switch, and the log confirms that it has not moved. While that
+   announcement stands, the log holds appends even after a restart or the end of its lease.
 3. One durable write of the record names the new run. Before it the old release runs, and after it
    the new one does, because the log and the new actors read the record by themselves.
 4. The old actors are killed. The new ones take their partitions and stores under higher epochs.
@@ -122,9 +124,11 @@ class Handover(ABC, Generic[CheckT]):
                 refuse(checker.latest_migration_obstacles())
                 self._is_frozen = False
                 pauses.renew(None)
-            # The log has moved if its hold has expired, or if it has restarted.
-            if not found and self._freeze_log(LEASE_MS) == position:
-                return
+                self._announce_switch(is_switching=True)
+                # The log has moved if its hold has expired, or if it has restarted.
+                if self._freeze_log(LEASE_MS) == position:
+                    return
+                self._announce_switch(is_switching=False)
             self._freeze_log(0)
             if self._clock.monotonic_s() >= until_s:
                 refuse(found)
@@ -160,6 +164,7 @@ class Handover(ABC, Generic[CheckT]):
     def _clean_up(self) -> None:
         """Leave only the run that the record names."""
         if not self._has_switched():
+            self._announce_switch(is_switching=False)
             self._release_log()
             self._old_shards.freeze([])
         self._kill_other_runs()
@@ -199,6 +204,10 @@ class Handover(ABC, Generic[CheckT]):
     @abstractmethod
     def _release_log(self) -> None:
         """End the log's hold, without waiting for its answer."""
+
+    @abstractmethod
+    def _announce_switch(self, *, is_switching: bool) -> None:
+        """Durably set or clear the record's `is_switching`. Any other record also clears it."""
 
     @abstractmethod
     def _switch(self) -> None:

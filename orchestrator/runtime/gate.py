@@ -12,6 +12,11 @@ class Gate:
         self._opened, self._is_open = opened, asyncio.Event()
         self._lease: asyncio.TimerHandle | None = None
 
+    def close(self) -> None:
+        """Close the gate without a lease."""
+        self.is_closed = True
+        self._is_open.clear()
+
     def close_for(self, lease_ms: int) -> None:
         """Close the gate, or renew its lease; 0 opens it."""
         if self._lease is not None:

@@ -190,6 +190,8 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     # If this run follows a crash: what happened, and when the run began (Unix ms).
     crash: str = ""
     restarted_ms: int = 0
+    # Whether a reload may replace this run without another check; see `deploy.handover`.
+    is_switching: bool = False
 
     @property
     def json_styles(self) -> JsonStyles:
@@ -224,6 +226,7 @@ def stopped(record: DeploymentRecord) -> DeploymentRecord:
         on_cluster=False,
         guardian=None,
         crash="",
+        is_switching=False,
     )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from secrets import token_hex
 from typing import Any
 
@@ -45,6 +45,8 @@ PURGE_EVERY_S = 10.0
 # Transactions deleted per batch. A batch takes about 20 ms, which bounds the delay of appends.
 PURGE_LIMIT = 256
 READERS = 2
+# How often the log checks whether a reload that has outlasted its lease is still switching.
+SWITCH_POLL_S = 0.2
 
 _APPEND = msgspec.msgpack.Decoder(AppendRequest)
 _TAKE = msgspec.msgpack.Decoder(TakeRequest)
@@ -100,6 +102,15 @@ class LogProcess(Process):
                 raise StoreUnavailableError(error.message) from error
             raise
         return store
+
+    def is_switching(self, spec: LogSpec) -> bool:
+        """Read `DeploymentRecord.is_switching`, or raise E_UNREACHABLE."""
+        with suppress(DefiniteError):
+            record = place_at(spec.data_dir).record()
+            return bool(
+                record and record.is_switching and of_start(record.run) == of_start(spec.run)
+            )
+        return False
 
     def read_log(self, spec: LogSpec) -> LogLookups:
         """Take a snapshot of the log, which includes any writes of this process's successor."""
@@ -180,6 +191,7 @@ class TransactionLog(Actor):
         self._eraser: Eraser | None = None
         self._erasing: asyncio.Task[None]
         self._appends, self._following = Gate(), asyncio.Lock()
+        self._releasing: asyncio.Task[None] | None = None
         self._finished_erasure = 0
 
     def __repr__(self) -> str:
@@ -204,10 +216,28 @@ class TransactionLog(Actor):
         # No shard may have reported the previous reload yet. Its held appends must be refused, and
         # a late report must not end this hold.
         await self.follow_reload()
-        self._appends.close_for(lease_ms)
+        self._hold(lease_ms)
         # A group runs its jobs before its appends, so only a second job follows every append.
-        await writer.call(lambda _: None)
+        # The first makes sure that no successor is appending instead.
+        await self._confirm()
         return msgspec.msgpack.encode(await writer.call(lambda store: store.last_record))
+
+    def _hold(self, lease_ms: int) -> None:
+        if self._releasing is not None:
+            self._releasing.cancel()
+        self._appends.close()
+        self._releasing = self._spawn(self._release(lease_ms))
+
+    async def _release(self, after_ms: int) -> None:
+        """End a hold once no reload can switch without asking this log again."""
+        await asyncio.sleep(after_ms / 1_000)
+        while self._appends.is_closed:
+            with suppress(IndefiniteError):
+                if not await asyncio.to_thread(self._process.is_switching, self._spec):
+                    await self.follow_reload()
+                    self._appends.close_for(0)
+                    return
+            await asyncio.sleep(SWITCH_POLL_S)
 
     async def follow_reload(self, _payload: bytes = b"") -> bytes:
         """Serve the run that the deployment's record names, and no other run from now on."""
@@ -431,13 +461,15 @@ class TransactionLog(Actor):
     async def _recover(self) -> None:
         try:
             self._process.configure_logging("log", self._spec.data_dir, self._settings.log_level)
-            self._store = await self._open_with_retries(self._open)
+            self._store, is_held = await self._open_with_retries(self._open)
             self._writer = LogWriter(self._store, self._failed, self._process)
         except DefiniteError as error:
             self._state, self._detail = "refused", error.message
             self._opened.set()
             log_event("refused", level="ERROR", code=error.code, message=error.message)
         else:
+            if is_held:
+                self._hold(0)
             self._finished_erasure = self._store.erasures.finished
             if self._finished_erasure < self._store.erasures.stored:
                 self._start_erasing()
@@ -458,12 +490,19 @@ class TransactionLog(Actor):
             self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
             self._watchdog.start()
 
-    async def _open(self) -> LogStore | None:
+    def _open_store(self) -> tuple[LogStore, bool]:
+        """Open the log, and then find out whether a reload relies on the predecessor's hold."""
+        spec, process = self._spec, self._process
+        store = process.open_log(spec, self._settings.retention_ms)
+        with suppress(IndefiniteError):
+            if not process.is_switching(spec):
+                return store, process.current_run(spec.data_dir, spec.run) not in ("", store.run)
+        return store, True
+
+    async def _open(self) -> tuple[LogStore, bool] | None:
         """Open the log, or return None if the disk is full or the server does not answer."""
         try:
-            return await asyncio.to_thread(
-                self._process.open_log, self._spec, self._settings.retention_ms
-            )
+            return await asyncio.to_thread(self._open_store)
         except StoreFullError as error:
             if not self._detail:
                 log_event("disk_full", level="ERROR", code=ErrorCode.NOT_READY, message=str(error))

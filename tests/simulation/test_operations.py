@@ -13,9 +13,11 @@ from raytx.orchestrator.deploy.check import release_check
 from raytx.orchestrator.deploy.check.migration_check import MigrationTrials
 from raytx.orchestrator.deploy.check.replay_check import FlowReplay
 from raytx.orchestrator.deploy.handover import Handover
+from raytx.orchestrator.runtime.gate import Gate
 from raytx.orchestrator.shard import relay
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.testing import Options, Simulator, Workload
+from raytx.testing.simulation.log import SimulatedLog
 from simulation.generated import DAY_MS, Input
 from simulation.programs import Carrier, Machine, Op, Program, Receipt
 
@@ -67,15 +69,7 @@ def assert_found(bug, flow: str, options: dict, sign: str) -> None:
     assert simulator.run(run.seed, run.options).violation is None
 
 
-_freeze_log, _try, _replace_state = (
-    Handover._freeze_log,
-    MigrationTrials._try,
-    Migrator._replace_state,
-)
-
-
-def _freeze_briefly(self, lease_ms):
-    return _freeze_log(self, min(lease_ms, 1))
+_try, _replace_state = (MigrationTrials._try, Migrator._replace_state)
 
 
 def _try_once(self, trial):
@@ -97,7 +91,8 @@ def _ignore_progress(_log, ids):
     [
         (FlowReplay, "_replay", lambda _: None, "a reload is accepted"),
         (release_check, "progress_of", _ignore_progress, "a reload is accepted"),
-        (Handover, "_freeze_log", _freeze_briefly, "after a reload's last check"),
+        (SimulatedLog, "is_switching", lambda *_: False, "a reload is accepted"),
+        (Gate, "close", lambda _: None, "after a reload's last check"),
         (Handover, "_clean_up", lambda _: None, "holds requests after a handover"),
     ],
 )

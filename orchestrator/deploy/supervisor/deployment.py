@@ -133,6 +133,13 @@ class ServingDeployment:
             gateway=self._gateway.address,
         )
 
+    def announce_switch(self, *, is_switching: bool) -> None:
+        with self._writing:
+            if not self._is_over and is_switching != self.record.is_switching:
+                self.record = replace(self.record, is_switching=is_switching)
+                # Unlike `write`, this waits for a database that is unavailable.
+                self.place.hand_over(self.record)
+
     def switch_to(self, launcher: Launcher) -> None:
         """Make a reload's run the current one, durably, and send the clients to its gateway."""
         new = launcher.record

@@ -153,6 +153,9 @@ class _HandoverOnRay(Handover[Checker]):
     def _release_log(self) -> None:
         self._log.freeze.remote(0)
 
+    def _announce_switch(self, *, is_switching: bool) -> None:
+        self._deployment.announce_switch(is_switching=is_switching)
+
     def _switch(self) -> None:
         self._deployment.switch_to(self._launcher)
 

@@ -134,7 +134,7 @@ class RayServers(Node):  # type: ignore[misc]  # Ray is untyped
         for parameter, constant in _AGENT_PORTS.items():
             if name := getattr(_raylet, constant, None):
                 port = getattr(self._ray_params, parameter)
-                _raylet.persist_port(self.get_session_dir_path(), self._node_id, name, port)
+                _raylet.persist_port(self.get_session_dir_path(), self._node_id, name, port)  # type: ignore[attr-defined]
 
     def start_api_server(self, **_options: Any) -> None:
         self._webui_url = ""

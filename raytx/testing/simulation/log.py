@@ -59,10 +59,13 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     def boot(self) -> None:
         # For each append, the records whose epoch was already superseded when it first arrived.
         self._superseded: dict[SimulatedCall, list[bool]] = {}
-        # For each run that a reload has replaced, the end of the lease that holds its appends.
-        self.sealed_until_ms: dict[str, int] = {}
+        # The runs that a reload has replaced, whose records this log must not store.
+        self.sealed_runs = set(self.cluster.replaced_runs)
         self.actor = TransactionLog(LogSpec("", "", of_start(self.run), self.settings()), self)
         self.actor._start_erasing = partial(self._start_erasing, self.actor._start_erasing)  # type: ignore[method-assign]
+
+    def is_switching(self, _spec: LogSpec) -> bool:
+        return self.cluster.switching_run == self.cluster.run
 
     def open_log(self, spec: LogSpec, _retention_ms: int) -> LogStore:
         cluster = self.cluster
@@ -162,7 +165,7 @@ class SimulatedLog(SimulatedProcess, LogProcess):
         return "answer"
 
     def _check_fence(self, call: SimulatedCall, reply: AppendReply) -> None:
-        is_sealed = self.now_ms < self.sealed_until_ms.get(call.caller.run, 0)
+        is_sealed = call.caller.run in self.sealed_runs
         if is_sealed and any(one.status is AppendStatus.STORED for one in reply.results):
             text = f"the log accepts a record of {call.caller} after a reload's last check"
             self.cluster.violation(Guarantee.FENCED, text)

@@ -107,6 +107,8 @@ class Network(World):
         self.zombies: dict[str, SimulatedProcess] = {}
         # The last processes of each run that a reload has replaced, by role.
         self.replaced_runs: dict[str, dict[str, SimulatedProcess]] = {}
+        # The run whose record has `is_switching`, or "".
+        self.switching_run = ""
         # All processes that are alive, by name.
         self.processes: dict[str, SimulatedProcess] = {}
         self.cuts: set[tuple[str, str]] = set()

@@ -16,7 +16,6 @@ from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.runs import of_reload
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
-from raytx.testing.simulation.log import SimulatedLog
 from raytx.testing.simulation.operations.releases import (
     ON_SOME_ENTRIES,
     PlannedMigrationError,
@@ -26,6 +25,9 @@ from raytx.testing.simulation.operations.supervisor import SimulatedCheck, Simul
 from raytx.testing.simulation.place import SimulatedPlace
 from raytx.testing.simulation.process import RESTART_MS, SimulatedProcess
 from raytx.testing.simulation.situations import Situation
+
+# The probability that the supervisor stalls between its last check and the switch.
+LATE_SWITCH = 0.05
 
 
 def refusals(cluster: SimulatedCluster) -> dict[str, str]:
@@ -37,6 +39,7 @@ def refusals(cluster: SimulatedCluster) -> dict[str, str]:
 
 
 def kill_other_runs(cluster: SimulatedCluster) -> None:
+    cluster.switching_run = ""
     for process in list(cluster.processes.values()):
         if process.run != cluster.run and process.role not in ("log", "client"):
             cluster.crash(process, "removed")
@@ -52,9 +55,6 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         self._old_run, self._new_run = cluster.run, of_reload(cluster.run, str(len(cluster.trace)))
         self._roles = [*cluster.app.by_service, *cluster.shard_roles]
         self._standbys: dict[str, SimulatedProcess] = {}
-        # The log that was last asked to hold the old run's appends, and the end of that lease.
-        self._holder: SimulatedLog | None = None
-        self._held_until_ms = 0
 
     def attempt(self) -> str:
         """Run the handover, and return what went wrong, or ""."""
@@ -103,21 +103,26 @@ class SimulatedHandover(Handover[SimulatedCheck]):
             return None
         if not lease_ms:
             self._cluster.reach(Situation.HANDOVER_REPEATED)
-        self._holder, self._held_until_ms = log, self._cluster.now_ms + LEASE_MS
         return next(iter(self._supervisor.ask([log], timeout_s, "freeze", lease_ms)), None)
 
     def _release_log(self) -> None:
         self._supervisor.ask(self._current(["log"]), 0, "freeze", 0)
 
+    def _announce_switch(self, *, is_switching: bool) -> None:
+        self._supervisor.check_alive()
+        self._cluster.switching_run = self._old_run if is_switching else ""
+
     def _switch(self) -> None:
         cluster = self._cluster
+        if cluster.faulty and cluster.rng.hits("switch outlasts the lease", LATE_SWITCH):
+            self._supervisor.sleep(LEASE_MS / 1_000 + 1)
         self._supervisor.step()
         cluster.note("handover", "switches")
         if (log := cluster.served_log()) and log.held():
             cluster.reach(Situation.HANDOVER)
-        if self._holder is not None and self._is_log_held():
-            self._holder.sealed_until_ms[self._old_run] = self._held_until_ms
-            self._check_fits()
+        if cluster.log is not None:
+            cluster.log.sealed_runs.add(self._old_run)
+        self._check_fits()
         cluster.app, cluster.bad_release = self._new
         cluster.replace_run(self._new_run, self._standbys)
         cluster.plan(cluster.rng.between("follow", 1, RESTART_MS[1]), partial(follow, cluster))
@@ -155,12 +160,6 @@ class SimulatedHandover(Handover[SimulatedCheck]):
     def _current(self, roles: Iterable[str]) -> list[SimulatedProcess]:
         return [self._cluster.roles[role] for role in roles if role in self._cluster.roles]
 
-    def _is_log_held(self) -> bool:
-        """Whether neither a restart nor the lease's end can have let the old run append again."""
-        log, cluster = self._holder, self._cluster
-        is_same = log is not None and log is cluster.log and log.owns_store
-        return is_same and cluster.now_ms < self._held_until_ms
-
     def _check_fits(self) -> None:
         """Check, without the deploy check's help, that the release breaks no open flow."""
         if self._old.defect:
@@ -173,7 +172,7 @@ class SimulatedHandover(Handover[SimulatedCheck]):
     def _check_unforeseeable(self, service: str, why: str) -> None:
         """Check that the trial saw every entry of a service whose changes all pass the log."""
         is_in_the_data = f"{PlannedMigrationError.__name__}: {ON_SOME_ENTRIES}" in why
-        if is_in_the_data and service in self._cluster.app.serializable and self._is_log_held():
+        if is_in_the_data and service in self._cluster.app.serializable:
             text = f"a migration has passed its trial, but fails on the same data: {why}"
             self._cluster.violation(Guarantee.INTACT, text)
 
