@@ -10,7 +10,7 @@ LOST = [
     'state.setdefault("buyers", []).append(1)',
     'state.get("buyers", []).append(1)',
     'for account in state.values(): account["balance"] = 0',
-    'for _, account in state.scan("a"): account.clear()',
+    'for _, account in state.scan("a"): account.popitem()',
     'account = state["ann"]; state["ann"] = account; account["balance"] = 0',
     'state["ann"]["balance"] = 0; state["ann"] = state["ann"]',
 ]
