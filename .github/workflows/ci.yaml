@@ -17,28 +17,18 @@ jobs:
       - uses: actions/setup-python@v5
         with:
           python-version: "3.11"
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/uv
+          key: uv-${{ hashFiles('.ci/constraints.txt') }}
       - run: .ci/run
         env:
           PYTHON: python
-
-  conda:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 10
-    steps:
-      - uses: actions/checkout@v4
-      - uses: mamba-org/setup-micromamba@v2
-      - run: .ci/conda
-        shell: bash -el {0}
-
-  lowest:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 10
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/upload-artifact@v4
+        if: always()
         with:
-          python-version: "3.11"
-      - run: .ci/lowest
+          name: test-reports
+          path: build/reports
 
   macos:
     runs-on: macos-15

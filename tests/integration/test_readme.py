@@ -148,3 +148,9 @@ def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(
         assert run(tmp_path, "order.py") == OUTPUTS["order"]
         assert run(tmp_path, "order.py") == OUTPUTS["order"]
         assert run(tmp_path, "-c", SHOP) == ["OUT_OF_STOCK"]
+
+
+@pytest.mark.slow
+def test_the_readme_example_runs_on_ray(tmp_path: Path) -> None:
+    write_examples(tmp_path)
+    assert run(tmp_path, "trip.py") == OUTPUTS["trip"]

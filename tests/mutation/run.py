@@ -40,6 +40,7 @@ QUICK_TESTS = (
 OTHER_TESTS = (
     "tests/cpu/actors",
     "tests/cpu/orchestrator/core",
+    "tests/cpu/orchestrator/shard",
     "tests/simulation",
     "tests/system/actors",
     "tests/system/orchestrator/app_code/test_user_code_error_lines.py",

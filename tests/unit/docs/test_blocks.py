@@ -43,7 +43,7 @@ RUN_BY = {
         "withdraw_with_fee",
     ],
     "smoke/test_readme.py": ["python trip.py"],
-    "smoke/test_demo.py": ["raytx demo\n", "raytx demo  "],
+    "integration/test_demo.py": ["raytx demo\n", "raytx demo  "],
     "system/docs/test_examples.py": ["+from datetime", "use tx.now"],
     "system/docs/test_http_page.py": ["POST / HTTP"],
     "system/docs/test_recipes.py": ["case-4711", "sales_report.py"],

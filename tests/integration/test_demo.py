@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 # Runs `raytx demo` with fewer orders, because the default 2,000 take half a minute.
 DEMO = """
 from raytx.loadgen import cli, demo
@@ -13,6 +15,7 @@ cli.main()
 """
 
 
+@pytest.mark.slow
 def test_the_demo_kills_a_shard_and_passes_its_audit(tmp_path):
     ended = subprocess.run(
         [sys.executable, "-c", DEMO, "demo", "--data", tmp_path / "data"],

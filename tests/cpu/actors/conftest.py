@@ -1,0 +1,1 @@
+from unit.actors.conftest import any_rig, rig  # noqa: F401 - fixtures
