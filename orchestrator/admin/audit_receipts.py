@@ -12,8 +12,9 @@ from raytx.orchestrator.admin.audit_rules import Check, Violation
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.runtime.participant import ServiceAudit
 from raytx.orchestrator.transaction_log.reader import LogReader
-from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.ids import ID_LENGTH, began_ms_of
 from raytx.orchestrator.wire.messages import seal_name
+from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import Decided, Decision, Resolved, StoredTransaction
 
 
@@ -54,10 +55,10 @@ class ReceiptAudit:
         receipt = self._take(transaction)
         if decided and self.service in decided.sealed:
             if receipt is None or receipt.execution != decided.execution:
-                self._repeated.add(stored.begun.receipt_identity)
+                self._note_repeat(stored)
                 yield from self._judge_missing(decided)
         elif decided and decided.is_resolved and decided.decision is Decision.COMMIT:
-            self._repeated.add(stored.begun.receipt_identity)
+            self._note_repeat(stored)
         elif receipt and decided is None:
             text = f"{self._subject} has committed it, but the log has lost the decision"
             yield Violation(Check.DURABILITY, transaction, f"{text}: run `raytx reconcile`")
@@ -70,11 +71,13 @@ class ReceiptAudit:
         self._take(None)
         for one in self._unknown:
             if not (
-                one.identity in self._repeated or self._is_accepted(began_ms_of(one.transaction))
+                one.identity[:ID_LENGTH] in self._repeated
+                or self._is_accepted(began_ms_of(one.transaction))
             ):
                 text = (
                     f"{self._subject} has committed it, but the log has no such transaction: "
-                    f"submit its key again, or run `raytx settle --accept-loss {self.service}`"
+                    "follow `raytx reconcile`, enter the order's other effects by hand, and run "
+                    f"`raytx settle --accept-loss {self.service}`"
                 )
                 yield Violation(Check.UNKNOWN_TRANSACTION, one.transaction, text)
         for transaction, _ in self._database.votes:
@@ -94,6 +97,10 @@ class ReceiptAudit:
         if self._excused:
             count = plural(self._excused, "difference")
             yield f"{count} between the log and {self._subject}, accepted by an operator"
+
+    def _note_repeat(self, stored: StoredTransaction) -> None:
+        order = OrderName.of(stored.begun)
+        self._repeated.update((order.name, order.former))
 
     def _take(self, transaction: str | None) -> Receipt | None:
         """Advance past a transaction and return its receipt. With None, advance to the end."""

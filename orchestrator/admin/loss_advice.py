@@ -1,7 +1,8 @@
 """Chooses the command for work that a provider may have served before a failover or restore.
 
 Two rules make the advice safe. Served work never gets a rollback, which would void a captured
-payment. It is retried only if the provider will recognise its idempotency keys.
+payment. It is retried only if the provider will recognise its idempotency keys, and the retry
+cannot pay under other keys instead. `loss_rules` says what each command then permits.
 """
 
 from typing import Final, NamedTuple
@@ -9,11 +10,9 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.loss_rules import KEYS_KEPT_MS
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION
 
-# Stripe, among others, may forget an idempotency key after a day. The last hour is left for the
-# operator to follow the advice.
-KEYS_KEPT_MS: Final = 23 * 3_600_000
 RESOLVE_OTHER_STEPS: Final = (
     "resolve each other step of this transaction that was served, because a retry sends them all"
 )
@@ -41,7 +40,7 @@ class Exposure(NamedTuple):
     transaction: str
     step: str
     has_same_keys: bool
-    # How old its keys may be when a retry sends them again; 0 if it cannot have run.
+    # How old its keys may be when a retry sends them again; 0 if it has no provider.
     age_ms: int
     is_asleep: bool
     # Whether an operator's retry has already failed to commit it.
@@ -50,32 +49,52 @@ class Exposure(NamedTuple):
     after_abort: list[str]
     # The number of its steps that are parked because of the loss.
     parked_steps: int
+    # The steps that a retry must name as served. None if the lost run may have chosen any.
+    steps: list[str] | None = None
+    # Whether the lost run may have purged its receipts, so that a retry would repeat its SQL.
+    may_lack_receipts: bool = False
+
+    @property
+    def is_recognised(self) -> bool:
+        """Whether everybody who has served the work would recognise a repeat of their step."""
+        return self.has_same_keys and self.age_ms < KEYS_KEPT_MS and not self.may_lack_receipts
 
 
 def if_served(work: Exposure) -> AdvisedCommand:
+    """Return a command that is safe whichever steps were served."""
     if work.step != WHOLE_TRANSACTION:
         return AdvisedCommand(
             f"raytx resolve {work.transaction} {work.step} --reason served", "nothing"
         )
-    if work.has_same_keys and work.age_ms < KEYS_KEPT_MS and not work.was_retried:
-        advice = _retry(work, "its remaining calls with the same keys, so nothing is charged twice")
-        return replace(advice, then="resend its lost events at once") if work.is_asleep else advice
-    if any(one.must_roll_back for one in work.open_calls):
-        first = (
-            "make sure that the provider will recognise the calls, or else refund their payments"
-        )
-        return _retry(work, "its remaining calls again", first)
+    if work.steps is not None and work.is_recognised and not work.was_retried:
+        return _served_retry(work, work.steps)
+    first = ["wait until it wakes and is parked"] if work.is_asleep else []
+    if any(call.must_roll_back for call in work.open_calls):
+        first.append("refund its payments, unless the provider will recognise every repeated call")
+        return _retry(work, "its remaining calls again", ", and ".join(first))
     return AdvisedCommand(
         f"raytx resolve {work.transaction} --reason served",
         _sent_by_abort([], work.after_abort),
-        "wait until it wakes and is parked" if work.is_asleep else "",
-        "enter its other effects by hand, and submit the work that it would have started",
+        "".join(first),
+        "release its unused authorisations, enter its other effects by hand, and submit the work "
+        "that it would have started, unless that was served too",
     )
+
+
+def if_steps_known(work: Exposure) -> AdvisedCommand | None:
+    """Return the retry that an operator can complete with the served steps, if one is safe."""
+    is_open = work.step == WHOLE_TRANSACTION and work.steps is None and not work.was_retried
+    return _served_retry(work, ["STEP"]) if is_open and work.is_recognised else None
 
 
 def if_not_served(work: Exposure) -> AdvisedCommand:
     if work.step == WHOLE_TRANSACTION:
-        return _retry(work, "its remaining calls")
+        first = "make sure that the services' own tables lack it, as its receipts may have expired"
+        return AdvisedCommand(
+            f"raytx retry {work.transaction} --not-served",
+            "its remaining calls, or their rollbacks if it aborts",
+            first if work.may_lack_receipts else "",
+        )
     if work.parked_steps > 1:
         return _retry(work, "the calls of all its parked steps", RESOLVE_OTHER_STEPS)
     return _retry(work, "the call")
@@ -95,7 +114,19 @@ def if_committed(advice: AdvisedCommand) -> AdvisedCommand:
     if advice.command.startswith("raytx resolve"):
         return replace(advice, sends="nothing, and the transaction ends as committed")
     fallback = "resolve it if it is parked again, which ends it as committed"
+    if advice.command.endswith(" --not-served"):
+        advice = replace(
+            advice, command=advice.command.rpartition(" ")[0], sends="its remaining calls"
+        )
     return replace(advice, then=", and ".join(filter(None, (advice.then, fallback))))
+
+
+def _served_retry(work: Exposure, steps: list[str]) -> AdvisedCommand:
+    return AdvisedCommand(
+        f"raytx retry {work.transaction}" + "".join(f" --served {step}" for step in steps),
+        "its remaining calls with the same keys, and is parked unless all served steps commit",
+        then="resend its lost events at once" if work.is_asleep else "",
+    )
 
 
 def _retry(work: Exposure, sends: str, first: str = "") -> AdvisedCommand:

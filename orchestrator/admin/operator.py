@@ -1,7 +1,7 @@
 """Operator actions on transactions, sagas and services. Each action is logged before it runs."""
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from enum import StrEnum
 from functools import partial
 
@@ -16,10 +16,11 @@ from raytx.orchestrator.admin.forget import (
     notes_on_links,
 )
 from raytx.orchestrator.admin.label_names import unknown_label
+from raytx.orchestrator.admin.reconcile import unfinished_work
 from raytx.orchestrator.admin.schedules import stuck_tick
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
-from raytx.orchestrator.core.operator_actions import check_act
+from raytx.orchestrator.core.operator_actions import check_act, check_served
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -130,12 +131,18 @@ class Operator:
             return select(log, selection)
 
     def retry(
-        self, selection: Selection, *, who: str, reason: str = "", dry_run: bool = False
+        self,
+        selection: Selection,
+        *,
+        who: str,
+        reason: str = "",
+        dry_run: bool = False,
+        served: Sequence[str] | None = None,
     ) -> list[ActionResult]:
         """Retry the waiting and parked steps of the selected transactions now.
 
         A query without a state selects open transactions. An empty filter, such as `key=""`, is an
-        error. After a restore or failover, retrying a sleeper lets it wake without being parked.
+        error. After a restore or failover, retrying a sleeper confirms that it was not served.
 
         Args:
             selection: a list of ids, or a query. No more transactions are selected than the query's
@@ -143,6 +150,9 @@ class Operator:
             who: the operator's name, stored with the action.
             reason: stored with the action.
             dry_run: return the selected transactions without changing them.
+            served: after a restore or failover, all steps that providers have served. The
+                transaction then commits together with these steps, or is parked again. An empty
+                list confirms that nothing was served, so the transaction may also abort.
 
         Returns:
             One result per transaction, with `transaction`, `saga`, `state` (before the action),
@@ -151,8 +161,16 @@ class Operator:
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
         """
+        if (problem := check_served(served)) is not None:
+            raise invalid_input(problem, "served")
+        steps = None if served is None else tuple(sorted(set(served)))
         return self._act(
-            ActKind.RETRY, with_defaults(selection, "open"), who, reason, dry_run=dry_run
+            ActKind.RETRY,
+            with_defaults(selection, "open"),
+            who,
+            reason,
+            dry_run=dry_run,
+            served=steps,
         )
 
     def cancel(
@@ -197,6 +215,36 @@ class Operator:
             raise invalid_input("step: is empty; name the parked step", "step")
         name = WHOLE_TRANSACTION if step is None else step
         return self._act(ActKind.RESOLVE, [transaction], who, reason, step=name)[0]
+
+    def close_loss(self, *, who: str, reason: str = "", force: bool = False) -> bool:
+        """End the doubt after a restore or failover, once all lost work is accounted for.
+
+        No further work is parked, and the receipts of the lost period expire like any others.
+
+        Args:
+            who: the operator's name, stored with the action.
+            reason: stored with the action.
+            force: close the loss although work is still in doubt. Parked work stays parked, but
+                unchecked sleepers and all future children count as not served.
+
+        Returns:
+            False if no loss was open.
+
+        Raises:
+            DefiniteError: E_STILL_OPEN if work is still in doubt, or E_INVALID_INPUT.
+            IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call it again.
+        """
+        _check_author(who, reason)
+        now_ms = time.time_ns() // 1_000_000
+        loss_ms = max((loss.at_ms for loss in self._place.losses()), default=0)
+        is_checked = not force and self._place.open_losses()
+        if is_checked and (left := unfinished_work(self._place, now_ms)):
+            raise DefiniteError(
+                ErrorCode.STILL_OPEN,
+                f"the loss stays open because of {left}: follow the advice of `raytx reconcile` "
+                "first, or add --force if no provider or database has served any of the rest",
+            )
+        return self._apply(Act("", ActKind.CLOSE_LOSS, who, reason, now_ms, loss_ms=loss_ms))
 
     def forget(
         self,
@@ -412,6 +460,7 @@ class Operator:
         reason: str,
         *,
         step: str = "",
+        served: tuple[str, ...] | None = None,
         dry_run: bool = False,
     ) -> list[ActionResult]:
         _check_author(who, reason)
@@ -423,7 +472,7 @@ class Operator:
         refusal = partial(_refusal, kind, step, is_check=is_check)
         if dry_run:
             return [refusal(one) or one.result(ActionStatus.DRY_RUN) for one in selected]
-        send = partial(self._client.act, kind, who=who, reason=reason, step=step)
+        send = partial(self._client.act, kind, who=who, reason=reason, step=step, served=served)
         handles = [refusal(one) or send(one.transaction) for one in selected]
         until_s = time.monotonic() + self._timeout_s
         return [

@@ -10,6 +10,8 @@ from raytx.orchestrator.admin import loss_advice
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.forget import all_matches
 from raytx.orchestrator.admin.loss_advice import AdvisedCommand, Exposure, OpenCall
+from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.own_databases import ServiceDatabases
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
@@ -29,6 +31,7 @@ class DoubtfulWork(msgspec.Struct, frozen=True):
     the provider got begin with `provider_key`. If that is None, the keys are unknown, and the
     provider can only find the work by its time and content. `committed_in` lists the services
     whose own databases have committed the work, which can therefore not be cancelled.
+    `if_steps_known` spares the manual work of `if_served`, but the operator must fill in its STEP.
     """
 
     transaction: str
@@ -44,10 +47,11 @@ class DoubtfulWork(msgspec.Struct, frozen=True):
     if_cancelled: AdvisedCommand | None
     otherwise: AdvisedCommand
     committed_in: list[str] = []
+    if_steps_known: AdvisedCommand | None = None
 
 
 class Reconciliation(msgspec.Struct, frozen=True):
-    """The periods whose commits may be lost, the services with providers, and the work to check.
+    """The losses that are not closed, the services with providers, and the work to check.
 
     Unless an operator retries the `sleeping` work, it or its children are parked when it wakes.
     """
@@ -58,13 +62,20 @@ class Reconciliation(msgspec.Struct, frozen=True):
     sleeping: list[DoubtfulWork]
     # Why the receipts of a service's own database could not be read.
     problems: list[str] = []
+    # The keys of the sleepers that were retried as served, or without a finding.
+    retried: list[str] = []
 
 
-def reconciliation(place: Place, app: App | None, now_ms: int) -> Reconciliation:
+def reconciliation(
+    place: Place, app: App | None, now_ms: int, retention_ms: int = 0
+) -> Reconciliation:
     """Read what must be compared. Without the app, the services of most work are unknown."""
-    losses, providers = place.losses(), _Providers(app)
+    losses, providers = place.open_losses(), _Providers(app)
+    retention_ms = retention_ms or make_settings(**place.settings()).retention_ms
     with open_log(place) as log:
-        finder = _Finder(log, losses, providers, _open_calls(place, providers), now_ms)
+        finder = _Finder(
+            log, losses, providers, _open_calls(place, providers), now_ms, retention_ms=retention_ms
+        )
         parked, sleeping = (
             sorted(found, key=_order) for found in (finder.parked(), finder.sleeping())
         )
@@ -76,7 +87,18 @@ def reconciliation(place: Place, app: App | None, now_ms: int) -> Reconciliation
             problems = list(databases.problems.values())
     services = {name for names in providers.by_saga.values() for name in names}
     services.update(name for work in parked for name in work.services)
-    return Reconciliation(losses, sorted(services), parked, sleeping, problems)
+    return Reconciliation(losses, sorted(services), parked, sleeping, problems, finder.retried)
+
+
+def unfinished_work(place: Place, now_ms: int) -> str:
+    """Say what still depends on the open losses, or return "" if they can be closed."""
+    found = reconciliation(place, None, now_ms)
+    kinds = {
+        "parked item": found.parked,
+        "unchecked sleeping transaction": found.sleeping,
+        "unfinished served transaction": found.retried,
+    }
+    return ", ".join(plural(len(items), kind) for kind, items in kinds.items() if items)
 
 
 def _with_receipts(work: DoubtfulWork, log: LogReader, databases: ServiceDatabases) -> DoubtfulWork:
@@ -107,6 +129,7 @@ class _Providers:
         self.databases = set(app.databases if app else ())
         self.asking = {name for name, one in operations.items() if one.ask is not None}
         self.by_saga: dict[tuple[str, int], list[str]] = {}
+        self.provider_steps: dict[tuple[str, int], list[str]] = {}
         self.after_abort: dict[tuple[str, int], list[str]] = {}
         # An `ask_x` gets no `Call`, so its keys may be made from the transaction's id.
         self.with_own_keys: set[tuple[str, int]] = set()
@@ -115,6 +138,11 @@ class _Providers:
             names = {one[0] for one, performs in used.items() if performs or one not in self.local}
             names.update(self.databases.intersection(one[0] for one in used))
             self.by_saga[key] = sorted(names - {OWN_SERVICE})
+            self.provider_steps[key] = [
+                step.name
+                for step in saga.commit_steps
+                if step.is_performed or (step.service, step.operation) not in self.local
+            ]
             self.after_abort[key] = [step.name for step in saga.abort_performs]
             if not self.asking.isdisjoint(used):
                 self.with_own_keys.add(key)
@@ -128,10 +156,14 @@ class _Finder:
         providers: _Providers,
         open_calls: Mapping[str, list[OpenCall]],
         now_ms: int,
+        *,
+        retention_ms: int,
     ) -> None:
         self._log, self._providers, self._open_calls = log, providers, open_calls
         self._loss = LastLoss(at_ms=losses[-1].at_ms if losses else 0, losses=tuple(losses))
         self._now_ms = now_ms
+        self._may_lack_receipts = any(loss.at_ms - loss.kept_ms > retention_ms for loss in losses)
+        self.retried: list[str] = []
 
     def parked(self) -> Iterator[DoubtfulWork]:
         query = TransactionQuery(parked=True, code=ErrorCode.FAILOVER.value)
@@ -146,6 +178,8 @@ class _Finder:
             is_in_doubt = stored.begun.due_ms or stored.begun.began_ms < at_ms
             if is_in_doubt and stored.decided is None and stored.checked_loss_ms < at_ms:
                 yield self._work(summary, stored, WHOLE_TRANSACTION, "")
+            elif is_in_doubt and stored.decided is None and stored.served != ():
+                self.retried.append(stored.begun.key)
 
     def _matches(
         self, query: TransactionQuery
@@ -161,26 +195,24 @@ class _Finder:
         saga = begun.saga, begun.version
         services = [service] if step else providers.by_saga.get(saga, [])
         due_ms = stored.decided.at_ms if stored.decided else self._loss.earliest_ms(stored)
-        if begun.due_ms and due_ms >= self._loss.at_ms > 0 and not begun.doubted_sagas:
-            # This date assumes that the lost run had the same delays. If a provider has served the
-            # work, the assumption was wrong.
-            served_ms = self._loss.losses[-1].kept_ms
-        else:
-            served_ms = due_ms
+        # If a provider has served work that was not due, some clock was wrong.
+        is_early = due_ms >= self._loss.at_ms > 0
+        served_ms = self._loss.losses[-1].kept_ms if is_early else due_ms
         # A flow without external steps only starts others, which are checked in their turn.
         # A service's own database recognises a repeated order by its receipt.
         is_local = saga in providers.by_saga and providers.databases.issuperset(services)
-        is_harmless = is_local or served_ms >= self._loss.at_ms > 0
         exposure = Exposure(
             begun.transaction,
             step,
-            is_harmless or self._has_same_keys(stored, served_ms),
-            0 if is_harmless else max(self._now_ms, _timer_ms(stored)) - served_ms,
+            is_local or self._has_same_keys(stored, served_ms),
+            0 if is_local else max(self._now_ms, _timer_ms(stored)) - served_ms,
             stored.sleeper is not None,
             stored.checked_loss_ms >= self._loss.at_ms > 0,
             self._open_calls.get(begun.transaction, []),
             providers.after_abort.get(saga, [one.name for one in begun.after_abort]),
             sum(one.code == ErrorCode.FAILOVER for one in stored.parked),
+            [] if is_local else self._steps_of(stored),
+            self._may_lack_receipts and not providers.databases.isdisjoint(services),
         )
         prefix = f"{begun.identity}-{step}-" if step else f"{begun.identity}-"
         return DoubtfulWork(
@@ -189,7 +221,17 @@ class _Finder:
             loss_advice.if_served(exposure),
             loss_advice.if_cancelled(exposure),
             loss_advice.if_not_served(exposure),
+            if_steps_known=loss_advice.if_steps_known(exposure),
         )
+
+    def _steps_of(self, stored: StoredTransaction) -> list[str] | None:
+        """Name the steps that providers may have served, which only a declared saga has fixed."""
+        begun = stored.begun
+        if begun.is_flow:
+            return None
+        # A parked saga commits all its steps or none, even if its retry names no step.
+        unnamed: list[str] | None = None if stored.sleeper else []
+        return self._providers.provider_steps.get((begun.saga, begun.version), unnamed)
 
     def _has_same_keys(self, stored: StoredTransaction, served_ms: int) -> bool:
         begun = stored.begun

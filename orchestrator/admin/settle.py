@@ -15,6 +15,7 @@ from uuid import uuid4
 
 import msgspec
 
+from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.databases.jobs import Vote
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.core.inquiries import answer_stored
@@ -22,7 +23,12 @@ from raytx.orchestrator.core.parking import parked_code
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.leftovers import clean_up, refuse_surviving_actors
 from raytx.orchestrator.deploy.open_votes import note_votes
-from raytx.orchestrator.deploy.own_databases import ServiceDatabases, open_database
+from raytx.orchestrator.deploy.own_databases import (
+    ServiceDatabases,
+    deployed_databases,
+    open_database,
+    refuse_connected_original,
+)
 from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import (
     ErrorCode,
@@ -97,13 +103,14 @@ def settle(
     Raises:
         DefiniteError: E_INVALID_INPUT if a choice contradicts the evidence, or a rollback is chosen
             while a database cannot be asked for a receipt; E_DATA_DIR_IN_USE if the deployment is
-            starting or stopping. No vote has been finished.
+            starting or stopping, or is a backup whose original is connected. No vote has been
+            finished.
         IndefiniteError: E_UNREACHABLE if the log cannot be read or written.
     """
     is_running = place.running() is not None
     takes_over = not (is_running or dry_run)
     with (
-        _taken_over(place) if takes_over else nullcontext(),
+        _taken_over(place, app) if takes_over else nullcontext(),
         ServiceDatabases(place, app) as databases,
     ):
         if takes_over:
@@ -127,12 +134,25 @@ def accept_loss(place: Place, app: App, service: str) -> None:
         raise invalid_input(
             f"--accept-loss: {service!r} is not a deployed DatabaseService; the app has {known}"
         )
+    if place.running() is None:
+        place.record_failover()
+        refuse_connected_original(place, app)
     with closing(open_database(place, app.databases[service])) as database:
         database.accept_loss(_now_ms())
 
 
+def databases_without_code(place: Place) -> App:
+    """Return an app with only the deployed databases, whose URLs come from the environment."""
+    return App([_BareDatabase(name) for name in deployed_databases(place)], [])
+
+
+class _BareDatabase(DatabaseService):
+    def __init__(self, name: str) -> None:
+        self.name, self._bound = name, {}
+
+
 @contextmanager
-def _taken_over(place: Place) -> Iterator[None]:
+def _taken_over(place: Place, app: App) -> Iterator[None]:
     """Keep the deployment from starting, and end whatever a killed run has left."""
     check_successor(place)
     place.prepare()
@@ -146,6 +166,7 @@ def _taken_over(place: Place) -> Iterator[None]:
             # This notices a failover of the log's server, and fences a log on another machine.
             place.create_stores(())
             _store(place, [])
+        refuse_connected_original(place, app)
         yield
 
 
@@ -175,6 +196,7 @@ class _Judge:
         self._log, self._databases, self._is_running = log, databases, is_running
         self._is_backup = is_unstarted_backup(place)
         self._loss_ms = max((one.at_ms for one in place.losses()), default=0)
+        self._is_loss_open = bool(place.open_losses())
 
     def rule(self, vote: Vote) -> _Ruling:
         stored = self._log.stored(vote.transaction)
@@ -209,7 +231,7 @@ class _Judge:
             return _Ruling(Fate.RUNNING, "the running deployment has yet to decide it")
         if self._databases.committed_in(stored.begun, self._log.watermark_ms):
             return _Ruling(Fate.ROLL_BACK, "an earlier run has committed it", _parking(stored))
-        may_be_repeat = self._databases.problems and self._loss_ms > self._log.watermark_ms
+        may_be_repeat = self._databases.problems and self._is_loss_open
         if stored.sleeper or stored.parked or may_be_repeat:
             return _Ruling(Fate.ROLL_BACK, "it is undecided, and continues at the next start")
         transaction, code = stored.begun.transaction, ErrorCode.CANCELLED.value

@@ -44,7 +44,7 @@ from raytx.orchestrator.client.locate import (
 )
 from raytx.orchestrator.client.query_sender import QUERY_S_DEFAULT, SnapshotQuery
 from raytx.orchestrator.client.standby import Standby
-from raytx.orchestrator.core.operator_actions import check_act
+from raytx.orchestrator.core.operator_actions import check_act, check_served
 from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
@@ -485,7 +485,14 @@ class Client:
         return self._connection.snapshot(checked, timeout_s)
 
     def act(
-        self, kind: ActKind, transaction: str, *, who: str, reason: str, step: str = ""
+        self,
+        kind: ActKind,
+        transaction: str,
+        *,
+        who: str,
+        reason: str,
+        step: str = "",
+        served: tuple[str, ...] | None = None,
     ) -> Handle:
         """Perform an operator action on one transaction; the action is recorded.
 
@@ -497,6 +504,7 @@ class Client:
             who: name of the operator, 1 to 256 characters.
             reason: the reason for the action, at most 1,000 characters.
             step: the step to resolve.
+            served: see `Operator.retry`.
 
         Returns:
             A handle. The outcome OPEN means that the action was carried out. Any other outcome says
@@ -507,12 +515,12 @@ class Client:
                 all these cases nothing was done.
         """
         checked_identity(None, transaction)
-        if (problem := check_act(who, reason, step)) is not None:
+        if (problem := check_act(who, reason, step) or check_served(served)) is not None:
             raise invalid_input(problem)
         at_ms = time.time_ns() // 1_000_000
         return self._connection.request(
             "",
-            lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step),
+            lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step, served),
             self.cancel_handle,
         )
 

@@ -318,7 +318,7 @@ class Coordinator:
         elif request is None or not stored.begun.may_sleep or stored.decided is not None:
             self._answer(stored, [lookup.subscriber])
         elif inquiries.is_asleep(stored) and request.transaction not in self._open.by_id:
-            self._operator_actions.act_on_sleeper(caller, request, stored.begun)
+            self._operator_actions.act_on_sleeper(caller, request, stored)
         else:
             self._call.ask_to_retry(caller, ABOUT_TO_WAKE)
         return effects
@@ -397,6 +397,8 @@ class Coordinator:
             self._paused = admission.Paused(pauses)
             self._delivery.paused = self._paused.services
             self._choose_versions(pauses.pins)
+            if self.receipts.loss_ms in pauses.closed_losses:
+                self.receipts.loss_ms = 0
         return effects
 
     def take_partitions(
@@ -804,7 +806,7 @@ class Coordinator:
         subscriber = self._cancelling.pop(check.transaction)
         if_unknown = retry_message(subscriber.caller.number)
         if check.committed:
-            why = f"{check.proof}, but the log has lost it: submit it again to get its outcome"
+            why = f"{check.proof}, but the log has lost it in a failover or restore"
             if_unknown = rejection(subscriber.caller, ErrorCode.TOO_LATE, why)
         self._call.look_up(Lookup(subscriber, key, "", if_unknown))
 

@@ -12,6 +12,7 @@ from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
+from raytx.orchestrator.core.loss_rules import Permission, left_out, permits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import Parking, is_parked_by
 from raytx.orchestrator.core.receipt_checks import ReceiptCheck, ReceiptChecks
@@ -45,7 +46,10 @@ class Decisions:
             or self._receipts.is_needed(txn.begun, is_in_doubt=decided.is_resolved)
         ):
             self._question_abort(txn, decided)
-        elif txn.decision_may_be_lost and txn.databases.difference(decided.sealed):
+        elif txn.served and (missing := left_out(txn.served, decided)):
+            detail = f"; the retry would have committed without the served step {missing[0]!r}"
+            self._parking.park_lost_decision(txn, detail)
+        elif txn.databases and self._may_bypass_receipt(txn, decided):
             self._receipts.check(txn.begun, partial(self._on_commit_checked, txn, decided))
         else:
             self._append(txn, decided)
@@ -143,7 +147,7 @@ class Decisions:
         if txn.driver.awaits_stage(txn):
             # The other branches release locks, which the stage may be about to turn into holds.
             txn.postpone_abort()
-        elif txn.decision_may_be_lost:
+        elif not permits(txn.evidence, Permission.ABORT):
             detail = f"; the retry did not commit ({abort.code}: {abort.message})"
             self._parking.park_lost_decision(txn, detail)
         else:
@@ -151,8 +155,12 @@ class Decisions:
             self._executions.release_abandoned(txn)
             self._receipts.check(txn.begun, partial(self._on_checked, txn, abort), is_patient=True)
 
+    def _may_bypass_receipt(self, txn: Transaction, commit: Decided) -> bool:
+        is_needed = self._receipts.is_needed(txn.begun, is_in_doubt=txn.decision_may_be_lost)
+        return is_needed and not txn.databases.issubset(commit.sealed)
+
     def _on_commit_checked(self, txn: Transaction, commit: Decided, check: ReceiptCheck) -> None:
-        """Store a retry's commit, unless it has bypassed a database that committed the lost run."""
+        """Store a commit, unless it has bypassed a database that committed the lost run."""
         if not self._open.has(txn) or txn.deciding is not commit:
             return
         problem = check.problem
@@ -162,7 +170,7 @@ class Decisions:
             )
         if problem:
             txn.forbid_abort()
-            self._parking.park_lost_decision(txn, f"; the retry did not commit, because {problem}")
+            self._parking.park_lost_decision(txn, f"; it did not commit, because {problem}")
         else:
             self._append(txn, commit)
 
@@ -170,7 +178,7 @@ class Decisions:
         """Store an abort, unless a database has committed the order."""
         if not self._open.has(txn) or txn.deciding is not abort:
             return
-        if not check.committed:
+        if permits(check.evidence, Permission.ABORT):
             self._call.append(abort)
         elif abort.is_resolved:
             commit = Decided(

@@ -14,6 +14,7 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import SEAL, Caution, Command, Kind, Reply
+from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.orchestrator.wire.records import TransactionState
 
 # The id of a timer that concerns no transaction.
@@ -58,7 +59,7 @@ class Delivery:
         if progress.due_ms < txn.armed_ms:
             self.arm(txn, progress.due_ms)
         caution, is_speculative, restarts = _NO_CAUTION, False, 0
-        may_skip_sync, origin = False, txn.begun.origin
+        may_skip_sync, is_retried, origin = False, False, txn.begun.origin
         identity, ticket = "" if origin is None else origin.identity, 0
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
@@ -73,7 +74,8 @@ class Delivery:
                     # While this step waits, another service may void the votes behind its request.
                     is_speculative |= len(execution.entries) > 1
                 if step.service in txn.databases:
-                    identity = txn.begun.receipt_identity
+                    identity = OrderName.of(txn.begun).encode()
+                    is_retried = txn.decision_may_be_lost
                     ticket = execution.tickets.get(step.service, 0)
         self._call.effects.commands[step.service].append(
             Command(
@@ -86,7 +88,7 @@ class Delivery:
                 progress.request,
                 "",
                 progress.resolved or (kind is _ROLLBACK and txn.is_resolved),
-                False,
+                is_retried,
                 progress.execution,
                 caution,
                 txn.woken_ms > 0 or origin is not None,

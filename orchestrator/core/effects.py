@@ -162,6 +162,7 @@ class Subscriber(NamedTuple):
     origin: Parent | Tick | None = None
     # The submitted input, which is compared if the fingerprint differs.
     input: bytes = b""
+    is_operator: bool = False
 
     def fits(self, fingerprint: bytes) -> bool:
         """Whether the caller's fingerprint matches the given one. An empty one always matches."""

@@ -1,8 +1,8 @@
 """Operator actions on a single transaction: retry, cancel and resolve.
 
 An action is performed only after its record (who, when, why) is durable, so every action has a
-record. *Retry* only brings the next attempt forward. *Cancel* proposes ABORT, which any caller may
-also do. *Resolve* declares that a parked step has reached the state that the durable decision
+record. *Retry* brings the next attempt forward; see `loss_rules` too. *Cancel* proposes an
+ABORT. *Resolve* declares that a parked step has reached the state that the durable decision
 requires. A resolve is validated both here and by the log, which checks the stored decision and
 parked steps inside the append's transaction. Otherwise a payment could be resolved as rolled back,
 and then be committed. A resolve without a step aborts a transaction that is parked with E_FAILOVER,
@@ -12,12 +12,14 @@ committed it, it counts as committed instead, and cannot be cancelled.
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, Lookup, ReplyTo, Subscriber
+from raytx.orchestrator.core.loss_rules import Evidence, Permission, is_confirmed_by_retry, permits
 from raytx.orchestrator.core.receipt_checks import ReceiptCheck
 from raytx.orchestrator.core.states import Phase, RunState
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
@@ -39,6 +41,7 @@ from raytx.orchestrator.wire.records import (
     AppendStatus,
     Begun,
     Resolved,
+    StoredTransaction,
 )
 
 if TYPE_CHECKING:
@@ -51,13 +54,22 @@ if TYPE_CHECKING:
     from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 
 WHO_CHARS_MAX = 256
-# A step name has up to 64 characters, plus the number that a flow appends to a repeated name.
-STEP_CHARS_MAX = 64 + len(f".{FLOW_STEPS_MAX}")
+# A step name has up to 64 characters, plus the numbers of a repeated name and of a replacement.
+STEP_CHARS_MAX = 64 + len(f".{FLOW_STEPS_MAX}.r99")
 REASON_CHARS_MAX = 1_000
+_STEP = re.compile(r"[\w.]+")
 _UNDECIDED = "the transaction is not decided yet, so no step can be resolved: cancel it, or wait"
 _NEEDS_STEP = (
     "only an undecided transaction that is parked with E_FAILOVER can be resolved as a whole: "
     "name a parked step"
+)
+_SERVED = (
+    "a provider has served it, so a cancel could void a payment: resolve it once it is parked, or "
+    "correct the finding with `raytx retry ID --not-served`"
+)
+_NOT_IN_DOUBT = (
+    "served: applies only to an undecided transaction that is parked with E_FAILOVER, or that has "
+    "slept through a restore or failover; `raytx reconcile` names the right command"
 )
 _ASLEEP = (
     "the flow is waiting for an event or a timer, so no message was sent; if it has slept through "
@@ -84,22 +96,24 @@ class OperatorActions:
 
     def act(self, caller: ReplyTo, request: ActRequest) -> None:
         """Validate an action and append its record. The action runs once the record is durable."""
-        txn, proceed = (
-            self._open.by_id.get(request.transaction),
-            partial(self._act, caller, request),
-        )
+        txn, proceed = self._open.by_id.get(request.transaction), partial(self._act, caller)
         if txn and self._needs_receipts(txn, request):
             self._check_receipts(txn.begun, caller, request, proceed)
         else:
-            proceed()
+            proceed(request)
 
-    def act_on_sleeper(self, caller: ReplyTo, request: ActRequest, begun: Begun) -> None:
+    def act_on_sleeper(
+        self, caller: ReplyTo, request: ActRequest, stored: StoredTransaction
+    ) -> None:
         """Handle an action on an undecided flow that exists only in the log."""
-        proceed = partial(self._act_on_sleeper, caller, request)
-        if self._protocol.receipts.is_needed(begun):
-            self._check_receipts(begun, caller, request, proceed)
+        is_plain_retry = request.kind is ActKind.RETRY and request.served is None
+        if is_plain_retry and is_confirmed_by_retry(stored):
+            request = replace(request, served=())
+        proceed = partial(self._act_on_sleeper, caller, stored)
+        if self._protocol.receipts.is_needed(stored.begun):
+            self._check_receipts(stored.begun, caller, request, proceed)
         else:
-            proceed()
+            proceed(request)
 
     def on_appended(self, record: Act | Resolved, result: AppendResult) -> None:
         """Perform an action once the log has stored its record, and answer the action's callers."""
@@ -117,7 +131,8 @@ class OperatorActions:
             # A sleeping flow is cancelled once it has been loaded.
             cancel = is_cancel and result.status is AppendStatus.STORED
             for caller in callers:
-                self._call.look_up(Lookup(Subscriber(caller, None, cancel), "", record.transaction))
+                subscriber = Subscriber(caller, None, cancel, is_operator=True)
+                self._call.look_up(Lookup(subscriber, "", record.transaction))
         elif isinstance(record, Resolved):
             self._resolve(txn, txn.steps[record.step])
             fate = _fate_in_words(txn, txn.steps[record.step])
@@ -131,7 +146,7 @@ class OperatorActions:
                 self._protocol.decisions.decide_resolved(txn)
                 self._recovery.join(txn, [Subscriber(caller, None) for caller in callers])
         else:
-            count = self._retry(txn)
+            count = self._retry(txn, record.served)
             sent = "1 message was" if count == 1 else f"{count} messages were"
             self._report(callers, txn.id, count, f"{sent} sent again")
 
@@ -149,17 +164,23 @@ class OperatorActions:
         return is_risky and self._protocol.receipts.is_needed(txn.begun, is_in_doubt=is_in_doubt)
 
     def _check_receipts(
-        self, begun: Begun, caller: ReplyTo, request: ActRequest, proceed: Callable[[], None]
+        self,
+        begun: Begun,
+        caller: ReplyTo,
+        request: ActRequest,
+        proceed: Callable[[ActRequest], None],
     ) -> None:
         def checked(check: ReceiptCheck) -> None:
-            if check.committed and request.kind is ActKind.CANCEL:
+            if _is_forbidden_cancel(request, check.evidence):
                 remedy = "retry it, or resolve it if the retry cannot commit"
                 self._call.reject(caller, ErrorCode.TOO_LATE, f"{check.proof}: {remedy}")
             elif check.problem:
                 why = "every database must first say whether it has committed this order, but"
                 self._call.reject(caller, ErrorCode.UNAVAILABLE, f"{why} {check.problem}")
             elif self._open.owns(begun.transaction):
-                proceed()
+                # An order with a receipt does not become ordinary work again.
+                is_overruled = check.committed and not request.served
+                proceed(replace(request, served=None) if is_overruled else request)
             else:
                 self._call.ask_to_retry(caller)
 
@@ -180,15 +201,12 @@ class OperatorActions:
         elif request.kind is ActKind.CANCEL and txn.decided is not None:
             self._recovery.join(txn, [Subscriber(caller, None)])
         elif request.kind is ActKind.RESOLVE and request.step == WHOLE_TRANSACTION:
-            act = Act(txn.id, request.kind, request.who, request.reason, request.at_ms)
             if self._may_resolve_whole(txn, [caller]):
-                self._append(caller, act)
+                self._append(caller, _record_of(request))
         elif request.kind is ActKind.RESOLVE:
             self._request_resolution(caller, txn, request)
         elif request.kind in (ActKind.RETRY, ActKind.CANCEL):
-            self._append(
-                caller, Act(txn.id, request.kind, request.who, request.reason, request.at_ms)
-            )
+            self._retry_or_cancel(caller, txn, request)
         else:
             self._call.reject(
                 caller,
@@ -196,9 +214,31 @@ class OperatorActions:
                 f"kind: {request.kind.name} is not an action on one transaction",
             )
 
-    def _act_on_sleeper(self, caller: ReplyTo, request: ActRequest) -> None:
-        if request.kind in (ActKind.RETRY, ActKind.CANCEL):
-            act = Act(request.transaction, request.kind, request.who, request.reason, request.at_ms)
+    def _retry_or_cancel(self, caller: ReplyTo, txn: Transaction, request: ActRequest) -> None:
+        if _is_forbidden_cancel(request, txn.evidence):
+            self._call.reject(caller, ErrorCode.TOO_LATE, _SERVED)
+        elif txn.is_parked_by_loss:
+            if problem := self._recovery.unknown_step(txn.begun, request.served or ()):
+                self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
+            else:
+                self._append(caller, _record_of(request))
+        elif request.served in (None, txn.served):
+            # The finding is in force already, perhaps because the client has sent it twice.
+            self._append(caller, replace(_record_of(request), served=None))
+        else:
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, _NOT_IN_DOUBT)
+
+    def _act_on_sleeper(
+        self, caller: ReplyTo, stored: StoredTransaction, request: ActRequest
+    ) -> None:
+        if _is_forbidden_cancel(request, self._recovery.evidence(stored)):
+            self._call.reject(caller, ErrorCode.TOO_LATE, _SERVED)
+        elif request.served and not (stored.predates_loss or stored.checked_loss_ms):
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, _NOT_IN_DOUBT)
+        elif problem := self._recovery.unknown_step(stored.begun, request.served or ()):
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
+        elif request.kind in (ActKind.RETRY, ActKind.CANCEL):
+            act = _record_of(request)
             if act.kind is ActKind.RETRY:
                 self._for_sleepers.add(act)
             self._append(caller, act)
@@ -247,9 +287,11 @@ class OperatorActions:
                 ),
             )
 
-    def _retry(self, txn: Transaction) -> int:
+    def _retry(self, txn: Transaction, served: tuple[str, ...] | None) -> int:
         """Resend waiting and parked steps within the retry budgets; return how many were sent."""
         protocol = self._protocol
+        if served is not None and txn.decided is None:
+            txn.note_served(served)
         before = sum(map(len, self._call.effects.commands.values()))
         for progress in list(txn.steps.values()):
             if progress.parked and progress.phase is Phase.WAITING:
@@ -318,11 +360,35 @@ def check_act(who: object, reason: object, step: object = "") -> str | None:
     return None
 
 
+def check_served(served: object) -> str | None:
+    """Return an error message if the steps that a retry names as served are invalid, else None."""
+    if served is None:
+        return None
+    if not isinstance(served, list | tuple) or len(served) > FLOW_STEPS_MAX:
+        return f"served: must be a list of at most {FLOW_STEPS_MAX:,} step names"
+    for step in served:
+        if not (isinstance(step, str) and len(step) <= STEP_CHARS_MAX and _STEP.fullmatch(step)):
+            return (
+                f"served: {step!r:.100} is not a step name; give only the STEP of the provider's "
+                "key, which has the form ID-STEP or ID-STEP-commit"
+            )
+    return None
+
+
+def _is_forbidden_cancel(request: ActRequest, evidence: Evidence) -> bool:
+    return request.kind is ActKind.CANCEL and not permits(evidence, Permission.OPERATOR_CANCEL)
+
+
+def _record_of(request: ActRequest) -> Act:
+    author = request.who, request.reason, request.at_ms
+    return Act(request.transaction, request.kind, *author, served=request.served)
+
+
 def _problem_of(request: ActRequest) -> str | None:
     """Return an error message for an invalid request; not every client validates requests."""
     if not is_id(request.transaction):
         return "transaction: must be an id of 32 lower-case hexadecimal digits"
-    return check_act(request.who, request.reason, request.step)
+    return check_act(request.who, request.reason, request.step) or check_served(request.served)
 
 
 def _fate_in_words(txn: Transaction, progress: StepProgress) -> str:

@@ -15,9 +15,10 @@ import msgspec
 
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.loss_rules import Evidence
 from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import RECEIPT, Command, Kind, Reply, Status
+from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
 from raytx.orchestrator.wire.records import Begun, receipt_prefix
 
 # How the step name of each question begins.
@@ -47,12 +48,16 @@ class ReceiptCheck:
     unanswered: int = 0
 
     @property
+    def evidence(self) -> Evidence:
+        return Evidence.COMMITTED if self.committed else Evidence.CLEAR
+
+    @property
     def proof(self) -> str:
         return f"the database of {min(self.committed)!r} has already committed this order"
 
 
 class ReceiptChecks:
-    """Runs the checks. The shell sets `loss_ms`, the time of the log's latest loss.
+    """Runs the checks. The shell sets `lost_since_ms` and `loss_ms`; see `LostPeriod`.
 
     Attributes:
         asked: the check, service and command of each unanswered question, by its step name.
@@ -65,7 +70,7 @@ class ReceiptChecks:
         sagas: Mapping[tuple[str, int], Saga],
         watermark_ms: Callable[[], int],
     ) -> None:
-        self.loss_ms = self._count = self._resend_ms = 0
+        self.lost_since_ms = self.loss_ms = self._count = self._resend_ms = 0
         self.asked: dict[str, tuple[ReceiptCheck, str, Command]] = {}
         self._call, self._delivery, self._watermark_ms = call, delivery, watermark_ms
         self._by_saga: dict[tuple[str, int], Collection[str]] = {
@@ -75,17 +80,16 @@ class ReceiptChecks:
 
     @property
     def may_have_lost_keys(self) -> bool:
-        """Whether a key that the log does not know may belong to an order that has not expired."""
-        return bool(self._all) and self.loss_ms > self._watermark_ms()
+        """Whether a key that the log does not know may belong to an order that it has lost."""
+        return bool(self._all) and self.loss_ms > 0
 
     def is_needed(self, begun: Begun, *, is_in_doubt: bool = False) -> bool:
-        is_in_doubt = is_in_doubt or begun.began_ms <= self.loss_ms
         return (is_in_doubt or self.may_have_lost_keys) and bool(self._databases_of(begun))
 
     def check(
         self, begun: Begun, then: Callable[[ReceiptCheck], None], *, is_patient: bool = False
     ) -> None:
-        order = begun.transaction, begun.receipt_identity, self._databases_of(begun)
+        order = begun.transaction, OrderName.of(begun).encode(), self._databases_of(begun)
         self._ask_all(ReceiptCheck(*order, then, self._call.now_ms, is_patient))
 
     def check_key(self, transaction: str, key: str, then: Callable[[ReceiptCheck], None]) -> None:
@@ -99,8 +103,8 @@ class ReceiptChecks:
                 self._close(reply.step, reply.message or f"{service} is not serving")
             return
         vote = _VOTE.decode(reply.result)
-        # The key of a transaction below the watermark has expired, and may belong to a new order.
-        if vote and (vote[0] == check.transaction or began_ms_of(vote[0]) >= self._watermark_ms()):
+        lost = LostPeriod(self.lost_since_ms, self.loss_ms)
+        if vote and lost.proves(vote[0], check.transaction, self._watermark_ms()):
             check.committed.append(service)
             if not question.request:
                 self._ask_all(check, proven=reply.result)

@@ -10,9 +10,8 @@ others.
 **Lost decisions.** After a database failover that may have lost commits, a transaction that looks
 undecided may already have been decided. The ledgers have lost the same commits as the log, but
 external systems have not; for example, a payment may have been captured. A transaction with
-external steps is therefore parked. An operator's retry prepares the transaction again with a new
-deadline. If a refusal, a timeout or a restart occurs before the commit, the transaction is parked
-again. The same applies to a tick or a child that the log begins a second time. After a restore,
+external steps is therefore parked, as is a tick or a child that the log begins a second time. An
+operator's retry prepares it again with a new deadline, within the `loss_rules`. After a restore,
 the steps that follow an earlier decision are parked too, since providers forget idempotency keys.
 """
 
@@ -29,6 +28,7 @@ from raytx.orchestrator.core.deferrals import with_results
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.driver import Drivers
 from raytx.orchestrator.core.effects import CoreCall, Subscriber
+from raytx.orchestrator.core.loss_rules import Evidence, Permission, evidence_of, permits
 from raytx.orchestrator.core.not_yet import restore_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import parked_code, restore_parking
@@ -59,6 +59,11 @@ BATCH_MAX = 128
 # limit for at most `ACTIVE_MS`.
 ACTIVE_MAX = 4_096
 ACTIVE_MS = 1_000
+_SERVED = "a provider served this order before a failover or restore, so it cannot be cancelled"
+_UNCHECKED = (
+    "nothing was cancelled, because a provider may have served this order before a failover or "
+    "restore: cancel it again after an operator has checked it (`raytx reconcile`)"
+)
 
 
 class Recovery:
@@ -121,9 +126,7 @@ class Recovery:
                 continue
             if subscriber.caller not in txn.callers:
                 txn.callers.append(subscriber.caller)
-            if txn.decision_may_be_lost:
-                continue
-            if subscriber.cancel:
+            if subscriber.cancel and permits(txn.evidence, Permission.CALLER_CANCEL):
                 txn.cancel()
                 self._parking.unpark(txn)
                 if txn.run_state in (RunState.RUNNING, RunState.RESUMED):
@@ -206,9 +209,9 @@ class Recovery:
         """Open a stored transaction, and park it or call it to trial if necessary."""
         begun, epoch = stored.begun, self._open.epochs[partition_of(stored.begun.transaction)]
         txn = self._drivers.of(begun).open(begun, self._definition_of(stored), epoch, stored)
-        must_park, may_be_lost = self._doubt_about(stored, txn.saga)
+        evidence = self.evidence(stored)
         deadline_ms = self._call.now_ms + _time_left_ms(txn, stored, self._call.wall_ms)
-        txn.restore(stored, deadline_ms, may_be_lost=may_be_lost)
+        txn.restore(stored, deadline_ms, may_be_lost=not permits(evidence, Permission.ABORT))
         restore_parking(txn, stored)
         pending = PendingRecovery(txn, stored)
         self._open.add(txn)
@@ -217,7 +220,7 @@ class Recovery:
             self._open.update_slot(txn)
         if stored.may_be_performed:
             self._parking.park_performs_of_backup(txn)
-        if must_park:
+        if not permits(evidence, Permission.RUN):
             self._parking.park_lost_decision(txn)
             return pending
         self._trials.judge(txn, stored)
@@ -249,6 +252,44 @@ class Recovery:
                 found.append(subscriber)
         return found
 
+    def evidence(self, stored: StoredTransaction) -> Evidence:
+        """Return what the log knows about a lost run of the transaction."""
+        if stored.decided is not None:
+            return Evidence.CLEAR
+        if parked_code(stored) == ErrorCode.FAILOVER:
+            return Evidence.UNCHECKED
+        found = evidence_of(stored)
+        if found in (Evidence.CLEAR, Evidence.SERVED):
+            return found
+        return found if self._is_external(self._definition_of(stored)) else Evidence.CLEAR
+
+    def permitted(self, sleeper: StoredTransaction, callers: list[Subscriber]) -> list[Subscriber]:
+        """Refuse the cancels that could undo a sleeper's lost run, and return the other callers."""
+        evidence, found = self.evidence(sleeper), []
+        for subscriber in callers:
+            action = (
+                Permission.OPERATOR_CANCEL if subscriber.is_operator else Permission.CALLER_CANCEL
+            )
+            if not subscriber.cancel or permits(evidence, action):
+                found.append(subscriber)
+            elif evidence is Evidence.SERVED:
+                self._call.reject(subscriber.caller, ErrorCode.TOO_LATE, _SERVED)
+            else:
+                self._call.reject(subscriber.caller, ErrorCode.UNAVAILABLE, _UNCHECKED)
+        return found
+
+    def unknown_step(self, begun: Begun, served: Collection[str]) -> str:
+        """Return an error message if a declared saga lacks a served step, and otherwise ""."""
+        is_declared = not self._drivers.of(begun).logs_steps
+        saga = self._sagas.get((begun.saga, begun.version)) if is_declared else None
+        known = [step.name for step in saga.commit_steps] if saga else served
+        if unknown := set(served).difference(known):
+            return (
+                f"served: saga {begun.saga!r} commits no step {min(unknown)!r}, but only "
+                f"{', '.join(known)}; correct the name, or resolve the transaction"
+            )
+        return ""
+
     def _accept(self, subscriber: Subscriber, begun: Begun, decided: Decided | None) -> None:
         """Confirm that a transaction is durable, unless a `Tx.start` has found it aborted."""
         parent, starter = subscriber.origin, begun.origin
@@ -273,20 +314,10 @@ class Recovery:
         is_same_kind = saga is not None and self._drivers.of(saga) is driver
         return driver.definition_of(stored, saga if is_same_kind else None)
 
-    def _doubt_about(self, stored: StoredTransaction, saga: Saga | None) -> tuple[bool, bool]:
-        """Whether to park a transaction because of a loss, and whether it must not abort.
-
-        After an operator's retry it may commit but must not abort, even if it has slept since.
-        """
-        if stored.decided is not None:
-            return False, False
-        is_parked = parked_code(stored) == ErrorCode.FAILOVER
-        must_park = is_parked or (stored.predates_loss and self._is_external(saga))
-        return must_park, must_park or (stored.retried_after_loss and self._is_external(saga))
-
     def _resume(self, txn: Transaction, stored: StoredTransaction) -> None:
         """Resume a restored transaction: finish it if decided, otherwise abort or prepare it."""
         txn.move_run(RunEvent.RESUME)
+        txn.note_earlier_steps()
         if txn.decided is not None:
             # The sleeper's cancellation was stored while the flow was queued for resumption.
             return
@@ -421,8 +452,10 @@ def _time_left_ms(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> 
     """Return how much time a restored transaction has for its decision.
 
     The time counts from the latest wake. It starts afresh for a transaction that has slept and is
-    parked.
+    parked, and for one that an operator has retried after a loss.
     """
+    if stored.served is not None:
+        return txn.duration_ms
     deadline_ms = txn.woken_ms + txn.duration_ms if txn.woken_ms else stored.begun.deadline_ms
     left_ms = min(max(deadline_ms - wall_ms, 0), txn.duration_ms)
     return txn.duration_ms if txn.woken_ms and parked_code(stored) else left_ms

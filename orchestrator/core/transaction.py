@@ -16,6 +16,7 @@ from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
 from raytx.orchestrator.core.execution import Execution
 from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.loss_rules import Evidence, Permission, permits
 from raytx.orchestrator.core.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -110,6 +111,10 @@ class Transaction(msgspec.Struct, eq=False):
     # operator may abort the transaction. An abort from any other source stays in `deciding` without
     # being sent to the log, and the transaction is parked.
     decision_may_be_lost: bool = False
+    # While that is so: the steps that an operator has named as served, and the steps that were
+    # logged before the current retry.
+    served: tuple[str, ...] = ()
+    earlier_steps: frozenset[str] = frozenset()
     decided: Decided | None = None
     deciding: Decided | None = None
     # Whether that decision is an abort that has not been sent, because it waits for a stage.
@@ -229,6 +234,7 @@ class Transaction(msgspec.Struct, eq=False):
         """Queue a transaction from the log, with the steps that are finished or resolved."""
         self.move_run(RunEvent.QUEUE)
         self.deadline_ms, self.decision_may_be_lost = deadline_ms, may_be_lost
+        self.served = stored.served or ()
         if stored.decided is not None:
             self._plan_finish(stored.decided)
             self._skip_done_steps(stored)
@@ -274,7 +280,21 @@ class Transaction(msgspec.Struct, eq=False):
         self.decision_may_be_lost, self.cancelled = True, False
 
     def allow_abort(self) -> None:
-        self.decision_may_be_lost = False
+        self.note_served(())
+
+    def note_served(self, steps: tuple[str, ...]) -> None:
+        """Take an operator's word on what providers served in the lost run."""
+        self.served, self.decision_may_be_lost = steps, bool(steps)
+
+    def note_earlier_steps(self) -> None:
+        if self.decision_may_be_lost:
+            self.earlier_steps = frozenset(self.steps)
+
+    def must_keep(self, step: str, *, is_refused: bool) -> bool:
+        """Whether a provider's call must be neither rolled back nor replaced."""
+        is_new_refusal = is_refused and step not in self.earlier_steps
+        action = Permission.DROP_NEW_REFUSAL if is_new_refusal else Permission.DROP_CALL
+        return step in self.served or not permits(self.evidence, action)
 
     def begin_execution(self, number: int) -> Execution:
         self.execution = Execution(self.id, number)
@@ -511,6 +531,14 @@ class Transaction(msgspec.Struct, eq=False):
     @property
     def is_resolved(self) -> bool:
         return self.decided is not None and self.decided.is_resolved
+
+    @property
+    def evidence(self) -> Evidence:
+        if not self.decision_may_be_lost:
+            return Evidence.CLEAR
+        if self.served:
+            return Evidence.SERVED
+        return Evidence.UNCHECKED if self.run_state is _PARKED else Evidence.RETRIED
 
     @property
     def is_parked_by_loss(self) -> bool:

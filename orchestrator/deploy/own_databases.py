@@ -5,24 +5,33 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 from urllib.parse import quote
 
-from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, invalid_input
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.place import Place, lost_period
 from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
+from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
 from raytx.orchestrator.wire.identities import service_identity
-from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
 from raytx.orchestrator.wire.records import Begun
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.databases.access import DatabaseAccess
 
 T = TypeVar("T")
+
+# A connected service is idle most of the time, so a few looks find it. The sessions of one that has
+# just stopped get a little longer to disappear.
+_LOOK_EVERY_S: Final = 0.05
+_QUIET_LOOKS: Final = 6
+_LOOKS_MAX: Final = 40
 
 
 class ServiceDatabases(ExitStack):
@@ -37,7 +46,7 @@ class ServiceDatabases(ExitStack):
         super().__init__()
         self.reached: dict[str, DatabaseAccess] = {}
         self.problems: dict[str, str] = {}
-        deployed = deployed_databases(place)
+        self._place, deployed = place, deployed_databases(place)
         for name in filter(place.has_service, app.databases):
             with self.trying(name):
                 database = open_database(place, app.databases[name])
@@ -54,13 +63,16 @@ class ServiceDatabases(ExitStack):
 
     def committed_in(self, begun: Begun, watermark_ms: int) -> list[str]:
         """Name the services that have committed an order, perhaps under an id that was lost."""
-        found = self.ask(lambda database: database.receipt_of(begun.receipt_identity))
+        found = self.ask(lambda database: database.receipt_of(OrderName.of(begun).encode()))
         return [
             name
-            for name, one in found.items()
-            if one
-            if one.transaction == begun.transaction or began_ms_of(one.transaction) >= watermark_ms
+            for name, receipt in found.items()
+            if receipt and self._lost.proves(receipt.transaction, begun.transaction, watermark_ms)
         ]
+
+    @cached_property
+    def _lost(self) -> LostPeriod:
+        return lost_period(self._place.open_losses())
 
     @contextmanager
     def trying(self, service: str) -> Iterator[None]:
@@ -82,6 +94,42 @@ class ServiceDatabases(ExitStack):
                     raise invalid_input(
                         f"service {name!r} has used {address}, but its URL names {other}"
                     )
+
+
+def refuse_connected_original(place: Place, app: App) -> None:
+    """Keep restored data from finishing the votes of the deployment that it was copied from.
+
+    Raises:
+        DefiniteError: E_DATA_DIR_IN_USE if that deployment is connected to one of the databases.
+    """
+    if not (app.databases and _is_unused_restore(place)):
+        return
+    with ServiceDatabases(place, app) as databases:
+        found = databases.ask(lambda database: (database.name, _lasting_sessions(database)))
+    for service, (address, pids) in found.items():
+        if pids:
+            raise DefiniteError(
+                ErrorCode.DATA_DIR_IN_USE,
+                f"this data was restored from a deployment whose service {service!r} is still "
+                f"connected to {address}: stop that deployment, or give this one a copy of the "
+                "database. If it is gone, end its sessions with pg_terminate_backend (PostgreSQL "
+                f"processes {', '.join(map(str, sorted(pids)))})",
+            )
+
+
+def _is_unused_restore(place: Place) -> bool:
+    with closing(place.read_log_of_any_release()) as log:
+        # A loss takes every partition from its shard.
+        has_run = log.value("SELECT COUNT(*) FROM partitions WHERE shard >= 0") > 0
+    return is_unstarted_backup(place) or (not has_run and bool(place.open_losses()))
+
+
+def _lasting_sessions(database: DatabaseAccess) -> set[int]:
+    looks: list[set[int]] = []
+    while len(looks) < _QUIET_LOOKS or (any(looks[-_QUIET_LOOKS:]) and len(looks) < _LOOKS_MAX):
+        time.sleep(_LOOK_EVERY_S)
+        looks.append(database.other_sessions())
+    return set[int]().union(*looks[-_QUIET_LOOKS:])
 
 
 def open_database(place: Place, service: Any) -> DatabaseAccess:

@@ -349,6 +349,7 @@ class Shard(Actor):
         self._exempt, self._stamp, self._history = taken.exempt, taken.stamp, taken.history
         self._restarts = taken.restarts
         self._core.receipts.loss_ms = taken.loss_ms
+        self._core.receipts.lost_since_ms = taken.lost_since_ms
         self._core.early_from_ms = self._now_ms() + BEGUN_FIRST_MS if taken.restarts else 0
         self._core.pause(taken.pauses, self._now_ms())
         self._appender = Appender(

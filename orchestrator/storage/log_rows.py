@@ -15,6 +15,7 @@ from typing import Any, Protocol
 
 import msgspec
 
+from raytx.orchestrator.core.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import Sql, StoreSnapshot
 from raytx.orchestrator.wire.messages import Wire
@@ -169,8 +170,10 @@ def load_stored(
             # and in a copy of the data the Parked record is then the only evidence of a lossy
             # failover.
             any(isinstance(one, Parked) and one.code == ErrorCode.FAILOVER for one in history),
-            checked_loss_ms=max([0, *(one.loss_ms for one in history if isinstance(one, Act))]),
         )
+        for record in history:
+            if isinstance(record, Act):
+                stored = with_act(stored, record)
         found.append(stored.with_records(flows[begun.transaction]) if begun.may_sleep else stored)
     return found
 

@@ -60,6 +60,7 @@ _PAUSE_EVENTS = {
     ActKind.RESUME: "resumed",
     ActKind.PIN: "pinned",
     ActKind.UNPIN: "unpinned",
+    ActKind.CLOSE_LOSS: "loss_closed",
 }
 
 
@@ -314,9 +315,10 @@ class TransactionLog(Actor):
         return msgspec.msgpack.encode(found)
 
     async def pause(self, payload: bytes) -> bytes:
-        """Store an `Act` that pauses, resumes, pins or unpins, and reply whether it did."""
+        """Store an `Act` that changes the `Pauses`, and reply whether it did."""
         act = _ACT.decode(payload)
-        if act.kind not in _PAUSE_EVENTS or bool(act.saga) is bool(act.service):
+        has_target = act.kind is ActKind.CLOSE_LOSS or bool(act.saga) is not bool(act.service)
+        if act.kind not in _PAUSE_EVENTS or not has_target:
             raise invalid_input("specify either a saga or a service to pause or resume")
         changed = await (await self._serving()).call(
             lambda store: store.pause(act, self._process.wall_ms())
@@ -529,7 +531,10 @@ class TransactionLog(Actor):
         )
 
     def _load(self, request: LoadRequest) -> bytes:
-        return msgspec.msgpack.encode(self._process.load(self._spec, request))
+        found, loss = self._process.load(self._spec, request), self._store.last_loss()
+        return msgspec.msgpack.encode(
+            found and [item if isinstance(item, str) else loss.looked_up(item) for item in found]
+        )
 
     def _purge_some(self, store: LogStore) -> int:
         return store.purge(self._process.wall_ms(), PURGE_LIMIT)

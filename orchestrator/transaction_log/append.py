@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage.log_rows import (
@@ -295,7 +296,7 @@ class AppendBatch:
         """Bind an unused key to an aborted transaction, so later submits get that outcome."""
         bound = self._bound.get(record.key)
         if bound is not None and bound != record.transaction:
-            return AppendResult(AppendStatus.BOUND, stored=self._load(bound))
+            return self._bound_elsewhere(bound, b"")
         if bound is None:
             if not self._begins_now(record.transaction):
                 return FENCED
@@ -500,7 +501,10 @@ class AppendBatch:
             return UNKNOWN if self._ended_decision(record.transaction) is None else REFUSED
         if record.kind is ActKind.RETRY:
             record = replace(record, loss_ms=self._loss.at_ms)
-        if record not in self._acts:
+        # The shard may read the repeat of a retry differently, because the first has taken effect.
+        if record not in (replace(act, served=record.served) for act in self._acts):
+            if (stored := self._stored.get(record.transaction)) is not None:
+                self._stored[record.transaction] = with_act(stored, record)
             self._store_parking(transaction, record)
             self._store_act(record)
         return STORED
@@ -561,18 +565,9 @@ class AppendBatch:
 
     def _woken_result(self, record: Woken) -> AppendResult:
         txn = record.transaction
-        flow, stored = self._flows[txn], self._load(txn)
-        before = self._stored.get(txn, stored)
-        may_be_lost = self._loss.needs_check(before)
-        is_retried = before.predates_loss or self._loss.may_have_run(stored)
+        flow, stored = self._flows[txn], self._loss.woken(self._with_findings(txn), record.at_ms)
         if record.known_events is not None:
             flow = FlowRecords([], flow.wakes[-1:], flow.events[record.known_events :])
-        stored = replace(
-            stored,
-            predates_loss=may_be_lost,
-            retried_after_loss=is_retried,
-            may_be_performed=self._loss.may_have_performed(stored),
-        )
         return AppendResult(AppendStatus.STORED, stored=stored.with_records(flow))
 
     def _remove_sleeper(self, txn: str, deadline_ms: int) -> None:
@@ -708,6 +703,8 @@ class AppendBatch:
 
     def _bound_elsewhere(self, bound: str, fingerprint: bytes) -> AppendResult:
         stored = self._load(bound)
+        if stored.sleeper:
+            stored = self._loss.marked(self._with_findings(bound))
         fits = (
             not fingerprint
             or not stored.begun.fingerprint
@@ -740,6 +737,17 @@ class AppendBatch:
             [] if txn in self._ended else self._waits_of(txn),
         )
         return stored.with_records(self._flows[txn]) if txn in self._flows else stored
+
+    def _with_findings(self, txn: str) -> StoredTransaction:
+        """Like `_load`, but with the history of the transaction's checks after losses."""
+        stored = self._load(txn)
+        before = self._stored.get(txn, stored)
+        return replace(
+            stored,
+            predates_loss=before.predates_loss,
+            checked_loss_ms=before.checked_loss_ms,
+            served=before.served,
+        )
 
     def _waits_of(self, txn: str) -> list[Parked]:
         """Return the waits of a transaction that was ever deferred; no other reply needs them."""

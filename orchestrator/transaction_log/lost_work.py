@@ -4,19 +4,19 @@ The lost commits may have run or cancelled any transaction that existed at that 
 therefore begins with the open transactions that survive and with the ticks that were due, and
 passes from parents to children. Work in doubt waits for an operator if it has an external step.
 
-Doubt ends where time rules out a lost run. For that, the log works out when each child was *due*,
-which is the earliest time at which it may have run in the lost commits. A delay may have been
-computed from the current time, so the dates assume that the lost run had the same delays.
+Doubt lasts until an operator closes the loss. The lost run may have had other delays, and its
+events may have come at once, so only a timer in the surviving log proves that work has not run.
 
 A flow that cannot have committed may still have been cancelled. Unless an operator has checked the
 flow, its descendants stay in doubt until a saga recurs, which is one period of a series.
 """
 
 from contextlib import closing
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.loss_rules import KEYS_KEPT_MS
 from raytx.orchestrator.storage.log_rows import decode_record
 from raytx.orchestrator.storage.place import Loss, Place
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
@@ -24,38 +24,59 @@ from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.records import Begun, FlowRecords, StoredTransaction
 
-# For this long after a loss, any event may be the repeat of one that came at once in the lost run.
-# Without a limit, a series that only waits for events would stay in doubt forever.
-RESENT_EVENTS_MS: Final = 7 * 24 * 3_600_000
-
 
 class Doubt(NamedTuple):
-    """What a committed flow passes on to its children.
-
-    The flow committed at `decided_ms`, and may have done so at `earliest_ms` in the lost commits.
-    """
+    """What a flow passes on to its children, which cannot have run before `earliest_ms`."""
 
     earliest_ms: int
-    decided_ms: int
     doubted_sagas: tuple[str, ...]
 
     def passed_to(self, child: Begun) -> Begun:
         if child.saga in self.doubted_sagas:
             return child
-        due_ms = self.earliest_ms + max(child.start_ms - self.decided_ms, 0)
-        return replace(child, due_ms=due_ms, doubted_sagas=self.doubted_sagas)
+        return replace(child, due_ms=self.earliest_ms, doubted_sagas=self.doubted_sagas)
 
 
 class LastLoss(NamedTuple):
-    """The latest failover or restore that may have lost commits; `at_ms` is 0 without one.
+    """The latest failover or restore that may have lost commits; `at_ms` is 0 if none is open.
 
     `epoch` is higher than every epoch issued before the loss, and `at_ms` is when the loss was
-    noticed. `losses` has the earlier losses too.
+    noticed. `losses` has the earlier open losses too.
     """
 
     epoch: int = 0
     at_ms: int = 0
     losses: tuple[Loss, ...] = ()
+
+    def marked(self, stored: StoredTransaction) -> StoredTransaction:
+        """Add the evidence that `loss_rules` needs to a transaction as the tables have it."""
+        if not (self.at_ms or stored.predates_loss):
+            return stored
+        needs_check = self.needs_check(stored)
+        return replace(
+            stored,
+            predates_loss=needs_check,
+            retried_after_loss=stored.predates_loss or self.may_have_run(stored),
+            may_be_performed=self.may_have_performed(stored),
+            # More steps may have been served before a later loss.
+            served=None if needs_check and stored.served else stored.served,
+        )
+
+    def looked_up(self, stored: StoredTransaction) -> StoredTransaction:
+        """Mark it for a lookup. Only the fate of a sleeper is decided on such a reply."""
+        return self.marked(stored) if stored.sleeper else stored
+
+    def taken_over(self, stored: StoredTransaction) -> StoredTransaction:
+        """Mark it for a new shard. An interrupted retry is parked, unless nothing was served."""
+        found = self.marked(stored)
+        is_interrupted = found.retried_after_loss and found.served != ()
+        return replace(found, predates_loss=True) if is_interrupted else found
+
+    def woken(self, stored: StoredTransaction, now_ms: int) -> StoredTransaction:
+        """Mark it for a wake. Served work is parked if providers may have forgotten its keys."""
+        found = self.marked(stored)
+        is_late = found.served and now_ms - self.earliest_ms(stored) >= KEYS_KEPT_MS
+        return replace(found, predates_loss=True) if is_late else found
 
     def is_in_doubt(self, begun: Begun) -> bool:
         return self.at_ms > 0 and (begun.due_ms > 0 or epoch_of(begun.transaction) < self.epoch)
@@ -82,9 +103,9 @@ class LastLoss(NamedTuple):
         begun, decided = parent.begun, parent.decided
         assert decided is not None
         if self.may_have_run(parent):
-            return Doubt(min(self.earliest_ms(parent), decided.at_ms), decided.at_ms, ())
+            return Doubt(min(self.earliest_ms(parent), decided.at_ms), ())
         if self.needs_check(parent):
-            return Doubt(decided.at_ms, decided.at_ms, (*begun.doubted_sagas, begun.saga))
+            return Doubt(decided.at_ms, (*begun.doubted_sagas, begun.saga))
         return None
 
     def earliest_ms(self, stored: StoredTransaction) -> int:
@@ -96,22 +117,14 @@ class LastLoss(NamedTuple):
 
     def _earliest_before(self, loss_ms: int, stored: StoredTransaction) -> int:
         begun, flow = stored.begun, stored.flow or FlowRecords()
-        woken_ms = {one.stage: one.at_ms for one in flow.wakes}
-        at_ms, delays_ms = begun.due_ms or max(begun.began_ms, begun.start_ms), 0
+        at_ms = begun.due_ms or max(begun.began_ms, begun.start_ms)
         # Stage 0 of a delayed transaction is its delay, which `at_ms` includes.
         for stage in flow.stages[begun.start_ms > 0 :]:
-            if (wait := stage.wait) is None:
-                continue
-            if wait.since_ms < loss_ms and not begun.due_ms:
+            if (wait := stage.wait) and wait.since_ms < loss_ms and not begun.due_ms:
                 # The lost run had this very wait.
                 at_ms = max(wait.since_ms, 0 if wait.event else wait.until_ms)
-            elif not wait.event:
-                delays_ms += max(wait.until_ms - wait.since_ms, 0)
-            else:
-                since_ms = max(wait.since_ms, loss_ms + RESENT_EVENTS_MS)
-                delays_ms += max(woken_ms.get(stage.number, 0) - since_ms, 0)
         kept_ms = min((one.kept_ms for one in self.losses if at_ms < one.at_ms), default=0)
-        return max(at_ms, kept_ms) + delays_ms
+        return max(at_ms, kept_ms)
 
 
 def backup_time_ms(place: Place) -> int:

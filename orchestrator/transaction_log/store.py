@@ -23,12 +23,14 @@ from raytx.orchestrator.storage.log_rows import (
     decode_pins,
     split_queue,
 )
-from raytx.orchestrator.storage.place import Loss
+from raytx.orchestrator.storage.place import Loss, lost_period
 from raytx.orchestrator.storage.restores import (
+    CLOSED_LOSSES,
     DEPLOYMENT_ID,
     OTHER_KEYS_MS,
     RESTORES,
     Restore,
+    decode_closed_losses,
     decode_restores,
 )
 from raytx.orchestrator.storage.system import boot_ms
@@ -243,6 +245,15 @@ class LogStore:
         self._on_reserved_space(lambda: self._save_restore(taken_ms, now_ms))
         return True
 
+    def last_loss(self) -> LastLoss:
+        """Return the latest loss, unless it is closed; safe to call from any thread."""
+        epoch, at_ms = self.tables.loss_epoch, self.tables.loss_ms
+        for restore in self._restores[-1:]:
+            epoch, at_ms = max(epoch, restore.epoch), max(at_ms, restore.at_ms)
+        closed = self.pauses.closed_losses
+        losses = tuple(loss for loss in self.losses if loss.at_ms not in closed)
+        return LastLoss() if at_ms in closed and not losses else LastLoss(epoch, at_ms, losses)
+
     def may_be_due(self, now_ms: int) -> bool:
         """False if `due` would find nothing; safe to call from any thread."""
         return self._first_wake_ms <= now_ms
@@ -328,7 +339,9 @@ class LogStore:
         return read_votes(self.tables.vote_rows(), self.tables.damaged)
 
     def pause(self, act: Act, now_ms: int) -> bool:
-        """Durably pause, resume, pin or unpin; returns whether anything changed."""
+        """Durably pause, resume, pin, unpin or close a loss; returns whether anything changed."""
+        if act.kind is ActKind.CLOSE_LOSS:
+            return self._on_reserved_space(lambda: self._close_loss(act, now_ms))
         change = (
             self._change_pin if act.kind in (ActKind.PIN, ActKind.UNPIN) else self._change_pause
         )
@@ -379,7 +392,7 @@ class LogStore:
                     for r, new in zip(requests, fresh, strict=True)
                 ]
             )
-            loss = self._last_loss()
+            loss = self.last_loss()
             batch = AppendBatch(
                 self._memory,
                 known,
@@ -454,19 +467,12 @@ class LogStore:
             open_ids = sorted(txn for txn in open_ids if txn > request.after)
             sizes = self.tables.sizes(open_ids)
             count = count_that_fits(open_ids, sizes.__getitem__, TAKE_BYTES_MAX)
-            loss = self._last_loss()
+            loss = self.last_loss()
             if self.tables.meta(OTHER_KEYS_MS) is None:
                 changes.meta.append((OTHER_KEYS_MS, loss.at_ms))
             deployment = self._deployment_id()
             stored = [
-                replace(
-                    one,
-                    recoveries=held[one.begun.transaction].recoveries,
-                    predates_loss=one.predates_loss
-                    or loss.needs_check(one)
-                    or loss.may_have_run(one),
-                    may_be_performed=loss.may_have_performed(one),
-                )
+                replace(loss.taken_over(one), recoveries=held[one.begun.transaction].recoveries)
                 for one in self.tables.stored(open_ids[:count])
             ]
         self._owners.update(owners)
@@ -485,6 +491,7 @@ class LogStore:
             any(self._sleepers.counts.values()),
             deployment,
             loss.at_ms,
+            lost_period(loss.losses).since_ms,
         )
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:
@@ -540,7 +547,9 @@ class LogStore:
     def _load(self) -> None:
         memory = self.tables.recover()
         pins = decode_pins(self.tables.meta(PINS))
-        self._memory = memory._replace(pauses=replace(memory.pauses, pins=pins))
+        closed = decode_closed_losses(self.tables.meta(CLOSED_LOSSES), self.tables.damaged)
+        pauses = replace(memory.pauses, pins=pins, closed_losses=closed)
+        self._memory = memory._replace(pauses=pauses)
         self._open, self._unsettled, self._owners = memory.open, memory.unsettled, memory.owners
         self.last_record = self.tables.meta("last_record")
         self._first_wake_ms = self.tables.first_wake_ms()
@@ -566,11 +575,19 @@ class LogStore:
             changes.meta.append((RESTORES, msgspec.msgpack.encode([*self._restores, restore])))
         self._load()
 
-    def _last_loss(self) -> LastLoss:
-        epoch, at_ms = self.tables.loss_epoch, self.tables.loss_ms
-        for restore in self._restores[-1:]:
-            epoch, at_ms = max(epoch, restore.epoch), max(at_ms, restore.at_ms)
-        return LastLoss(epoch, at_ms, self.losses)
+    def _close_loss(self, act: Act, now_ms: int) -> bool:
+        loss, before = self.last_loss(), self.pauses
+        # The operator has not seen a loss that happened after the request was made.
+        if not 0 < loss.at_ms <= act.loss_ms:
+            return False
+        closed = sorted({*before.closed_losses, loss.at_ms, *(lost.at_ms for lost in loss.losses)})
+        pauses = replace(before, version=before.version + 1, closed_losses=closed)
+        with self._writing() as changes:
+            changes.acts.append(act_row(self._memory.last_act + 1, act, now_ms))
+            changes.meta.append(("pauses_version", pauses.version))
+            changes.meta.append((CLOSED_LOSSES, msgspec.msgpack.encode(closed)))
+        self._memory = self._memory._replace(pauses=pauses)
+        return True
 
     def _doubts_of_parents(
         self, requests: Sequence[AppendRequest], loss: LastLoss
@@ -601,7 +618,9 @@ class LogStore:
                 changes.paused.append((*key, encode(paused[key])))
             changes.acts.append(act_row(self._memory.last_act + 1, act, now_ms))
             changes.meta.append(("pauses_version", version))
-        pauses = Pauses(version, [paused[key] for key in sorted(paused)], self.pauses.pins)
+        pauses = replace(
+            self.pauses, version=version, paused=[paused[key] for key in sorted(paused)]
+        )
         self._memory = self._memory._replace(pauses=pauses)
         return True
 

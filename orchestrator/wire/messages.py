@@ -152,7 +152,7 @@ class Command(Wire, frozen=True):
     # The execution of the flow's latest logged part, which the service first turns into a hold.
     held: int = 0
     # The transaction's identity for providers, if that is not its id; see `identities`. For a
-    # prepare in a service's own database, this is `Begun.receipt_identity`.
+    # prepare in a service's own database, this is an encoded `OrderName`.
     identity: str = ""
     # `Part.unsettled` of the part that `held` names.
     unsettled: tuple[str, ...] | None = None
@@ -358,6 +358,7 @@ class ActKind(IntEnum):
     FORGET = 5
     PIN = 6
     UNPIN = 7
+    CLOSE_LOSS = 8
 
 
 class ActRequest(Wire, frozen=True):
@@ -372,6 +373,8 @@ class ActRequest(Wire, frozen=True):
     at_ms: int
     # The step to resolve.
     step: str = ""
+    # See `Act.served`.
+    served: tuple[str, ...] | None = None
 
 
 class Committing(Wire, frozen=True):

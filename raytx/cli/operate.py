@@ -4,7 +4,7 @@ import getpass
 import os
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -61,6 +61,7 @@ Ids = Annotated[
 DryRun = Annotated[
     bool, typer.Option("--dry-run", help="List the transactions without changing them.")
 ]
+Limit = Annotated[int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
 PausedSaga = Annotated[str | None, option("NAME", "Name of a saga.")]
@@ -86,55 +87,61 @@ class Acting:
             yield Operator(client, self.timeout)
 
 
-def _bulk_command(name: str, about: str) -> Callable[..., None]:
-    def command(
-        ids: Ids = None,
-        *,
-        filters: Filters,
-        limit: Annotated[
-            int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")
-        ] = LIMIT_MAX,
-        dry_run: DryRun = False,
-        yes: Yes = False,
-        reason: Reason = "",
-        acting: Acting,
-        as_json: Json = False,
-    ) -> None:
-        selection = _selection(ids, filters, limit)
-        with acting.operator() as operator:
-            if isinstance(selection, TransactionQuery) and selection.code:
-                _note_unknown_code(place_at(acting.data), selection)
-            if name == "cancel":
-                _note_omitted_sleepers(operator, selection)
-            act = partial(getattr(operator, name), who=acting.name, reason=reason)
-            if not (dry_run or yes or ids):
-                selection = _confirmed(name, act(selection, dry_run=True))
-            results = act(selection, dry_run=dry_run)
-        _exit_with(results, as_json=as_json)
-
-    command.__doc__ = about
-    return command
-
-
-retry = _bulk_command(
-    "retry",
+def retry(
+    ids: Ids = None,
+    *,
+    filters: Filters,
+    limit: Limit = LIMIT_MAX,
+    served: Annotated[
+        list[str] | None,
+        option("STEP", "After a restore: a step that a provider has served; name all of them."),
+    ] = None,
+    not_served: Annotated[
+        bool, typer.Option("--not-served", help="After a restore: no provider has served it.")
+    ] = False,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    reason: Reason = "",
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
     """Retry waiting and parked steps now instead of at their next attempt.
 
-    Without --state, filters select open transactions.
+    Without --state, filters select open transactions. With --served, a transaction commits together
+    with those steps or is parked again. With --not-served, it may also abort.
 
     Example: raytx retry --parked --service payment --reason "payment is fixed"
-    """,
-)
-cancel = _bulk_command(
-    "cancel",
+    """
+    if served and not_served:
+        raise invalid_input("--served and --not-served contradict each other: choose one")
+    selection, steps = _selection(ids, filters, limit), [] if not_served else served or None
+    results = _act_on(
+        "retry", selection, acting, dry_run=dry_run, yes=yes, reason=reason, served=steps
+    )
+    _exit_with(results, as_json=as_json)
+
+
+def cancel(
+    ids: Ids = None,
+    *,
+    filters: Filters,
+    limit: Limit = LIMIT_MAX,
+    dry_run: DryRun = False,
+    yes: Yes = False,
+    reason: Reason = "",
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
     """Abort undecided transactions; exit 1 if one has already committed.
 
     Without --state, filters select undecided transactions. Flows that wait for an event or a timer
     are selected only by id, by --key or with --sleeping.
 
     Example: raytx cancel --saga place_order --older-than 10s --dry-run
-    """,
-)
+    """
+    selection = _selection(ids, filters, limit)
+    results = _act_on("cancel", selection, acting, dry_run=dry_run, yes=yes, reason=reason)
+    _exit_with(results, as_json=as_json)
 
 
 def resolve(
@@ -299,7 +306,8 @@ def acts(
     for one in plain:
         on = one["transaction"] or _target(one["saga"], one["service"], one.get("schedule"))
         on += f" version {one['version']}" if "version" in one else ""
-        cells = (iso(one["stored_ms"]), one["who"], one["act"], on, one["step"], one["reason"])
+        step = f"served: {', '.join(one['served']) or 'none'}" if "served" in one else one["step"]
+        cells = (iso(one["stored_ms"]), one["who"], one["act"], on, step, one["reason"])
         table.add_row(*map(Text, cells))
     print_result(
         {"acts": plain}, table if found else "no operator actions are stored", as_json=as_json
@@ -319,6 +327,21 @@ def exit_code(results: list[Any]) -> int:
     """Return the exit code for the worst result, where unknown is worse than refused."""
     done = {str(one.done) for one in results}
     return EXIT_UNREACHABLE if "unknown" in done else EXIT_BAD if "refused" in done else 0
+
+
+def _act_on(
+    name: str, selection: Selection, acting: Acting, *, dry_run: bool, yes: bool, **options: Any
+) -> list[ActionResult]:
+    with acting.operator() as operator:
+        act = partial(getattr(operator, name), who=acting.name, **options)
+        if isinstance(selection, TransactionQuery):
+            if selection.code:
+                _note_unknown_code(place_at(acting.data), selection)
+            if name == "cancel":
+                _note_omitted_sleepers(operator, selection)
+            if not (dry_run or yes):
+                selection = _confirmed(name, act(selection, dry_run=True))
+        return list(act(selection, dry_run=dry_run))
 
 
 def _set_paused(
@@ -376,7 +399,7 @@ def _is_confirmed(question: str) -> bool:
 def _target(saga: str | None, service: str | None, schedule: str | None = None) -> str:
     if schedule:
         return f"schedule {schedule}"
-    return f"saga {saga}" if saga else f"service {service}"
+    return f"saga {saga}" if saga else f"service {service}" if service else "the deployment"
 
 
 def _action_json(stored: StoredAct) -> dict[str, Any]:
@@ -392,6 +415,7 @@ def _action_json(stored: StoredAct) -> dict[str, Any]:
         },
         **({"schedule": act.schedule} if act.schedule else {}),
         **({"version": act.version} if act.version else {}),
+        **({} if act.served is None else {"served": list(act.served)}),
     }
 
 

@@ -2,17 +2,20 @@
 
 import time
 from collections.abc import Iterator
+from typing import Annotated
 
 import msgspec
+import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from raytx.cli.options import DATA_DEFAULT, Data, Json, app_path
+from raytx.cli.operate import Acting, Reason
+from raytx.cli.options import Json, app_path
 from raytx.cli.output import complete_commands, print_note, print_result
 from raytx.orchestrator.admin.deployed import existing, import_app
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.admin.reconcile import DoubtfulWork, Reconciliation, reconciliation
-from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
@@ -25,24 +28,46 @@ _ADVICE = """\
    as well as by key.
 2. For each item, run the first command that applies. Work is served if the provider has captured or
    delivered anything for it. Other work is cancelled if somebody cancelled it in the lost window,
-   if the provider has voided it, or if your retry cannot commit it.
-3. If the provider has served an item under other keys than those shown, do not retry it. Run
-   `raytx resolve ID --reason served`, and enter its other effects by hand.
+   or if the provider has voided any of its calls.
+3. In a key, the name of the step follows the prefix that is shown. Repeat --served for every step.
+   If an item was served under other keys, or was served and also has a voided call, do not retry
+   it. Run `raytx resolve ID --reason served`, and enter its other effects by hand.
 4. Run `raytx reconcile` again, because a retried transaction may start others that are parked.
-5. Look up the provider's other requests with `raytx list --key KEY`. Submit a missing key only
-   after its payment was refunded, because it runs under a new id."""
+5. Look up the provider's other requests with `raytx list --key KEY`, and enter the missing orders
+   by hand. Submitting one again would call its providers twice, because it gets new keys.
+6. When every request in the providers' records is accounted for, run `raytx reconcile --close`."""
 
 
-def reconcile(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
+def reconcile(
+    *,
+    close: Annotated[
+        bool, typer.Option("--close", help="End the doubt: all lost work is accounted for.")
+    ] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Close the loss although work is still listed.")
+    ] = False,
+    reason: Reason = "",
+    acting: Acting,
+    as_json: Json = False,
+) -> None:
     """List what to compare with each provider after a restore or a failover.
 
     The list has the period whose commits are lost, and the work that may have run or been
     cancelled in that period. For each item, it names the right command and what that command sends
-    to the provider. Nothing is changed.
+    to the provider. Nothing is changed, except by --close: no further work is then parked, and the
+    receipts of that period expire.
 
     Example: raytx reconcile --data orders
     """
-    place = existing(data)
+    if close:
+        with acting.operator() as operator:
+            changed = operator.close_loss(who=acting.name, reason=reason, force=force)
+        text = "the loss is closed" if changed else "no loss was open"
+        print_result({"closed": changed}, text, as_json=as_json)
+        return
+    if force:
+        raise invalid_input("--force: applies only together with --close")
+    place = existing(acting.data)
     found = reconciliation(place, _app_of(place), time.time_ns() // 1_000_000)
     running = place.running()
     if running is None or running.all_settings.get("paused"):
@@ -54,6 +79,7 @@ def reconcile(*, data: Data = DATA_DEFAULT, as_json: Json = False) -> None:
         "services": found.services,
         "parked": [_plain(one) for one in found.parked],
         "sleeping": [_plain(one) for one in found.sleeping],
+        "retried": redact(found.retried),
     }
     print_result(result, Group(*_text(found)), as_json=as_json)
 
@@ -74,7 +100,7 @@ def _plain(work: DoubtfulWork) -> dict[str, object]:
 
 def _text(found: Reconciliation) -> Iterator[RenderableType]:
     if not found.losses and not found.parked:
-        yield "nothing to compare: no restore or failover has lost commits"
+        yield "nothing to compare: no restore or failover has lost commits, or the loss is closed"
         return
     for loss in found.losses:
         yield Text(f"lost window: {iso(loss.kept_ms)} to {iso(loss.at_ms)}")
@@ -91,6 +117,9 @@ def _text(found: Reconciliation) -> Iterator[RenderableType]:
         yield from map(_item, sleeping[:_SLEEPERS_SHOWN])
         if len(sleeping) > _SLEEPERS_SHOWN:
             yield Text(f"\n  and {len(sleeping) - _SLEEPERS_SHOWN:,} more, which --json lists")
+    if retried := found.retried:
+        shown = ", ".join(redact(retried[:_SLEEPERS_SHOWN]))
+        yield Text(f"\n{plural(len(retried), 'served transaction')} still sleeping: {shown}")
     yield Text(f"\n{complete_commands(_ADVICE)}")
 
 
@@ -104,6 +133,7 @@ def _item(work: DoubtfulWork) -> Text:
     if work.committed_in:
         lines.append(f"    committed in {', '.join(work.committed_in)}, so it cannot be cancelled")
     cases = {
+        "if you know the served steps": work.if_steps_known,
         "if served": work.if_served,
         "if cancelled": work.if_cancelled,
         "otherwise": work.otherwise,

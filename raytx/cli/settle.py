@@ -9,12 +9,14 @@ from rich.text import Text
 
 from raytx.cli.operate import DryRun
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option
-from raytx.cli.output import EXIT_BAD, complete_commands, print_result
+from raytx.cli.output import EXIT_BAD, complete_commands, print_note, print_result
 from raytx.orchestrator.admin import settle as settling
 from raytx.orchestrator.admin.deployed import existing, import_app
 from raytx.orchestrator.admin.number_text import format_duration
 from raytx.orchestrator.admin.settle import Fate, Settlement
-from raytx.orchestrator.errors import invalid_input
+from raytx.orchestrator.errors import DefiniteError, invalid_input
+from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.storage.place import Place
 
 _DONE = {Fate.COMMIT: "committed", Fate.ROLL_BACK: "rolled back"}
 _IN_DOUBT = (
@@ -53,7 +55,7 @@ def settle(
     if accept_loss is not None and (dry_run or commit or roll_back):
         raise invalid_input("--accept-loss: give it without --dry-run, --commit and --roll-back")
     place = existing(data)
-    deployed, lines = import_app(place, app_path(place, app, "")), []
+    deployed, lines = _app_of(place, app), []
     if accept_loss is not None:
         settling.accept_loss(place, deployed, accept_loss)
         lines.append(f"accepted the database of {accept_loss} as it is now")
@@ -63,6 +65,19 @@ def settle(
     text = Text(complete_commands("\n".join([*lines, *_lines(found, dry_run=dry_run)])))
     print_result({"ok": is_ok, **msgspec.to_builtins(found)}, text, as_json=as_json)
     raise typer.Exit(0 if is_ok else EXIT_BAD)
+
+
+def _app_of(place: Place, chosen: str | None) -> App:
+    try:
+        return import_app(place, app_path(place, chosen, ""))
+    except DefiniteError as error:
+        if not (bare := settling.databases_without_code(place)).databases:
+            raise
+        variables = ", ".join(f"RAYTX_{name.upper()}_URL" for name in bare.databases)
+        print_note(
+            f"the app cannot be imported, so the URLs come from {variables}: {error.message}"
+        )
+        return bare
 
 
 def _lines(found: Settlement, *, dry_run: bool) -> Iterator[str]:

@@ -37,6 +37,8 @@ class ConsoleAction(NamedTuple):
     step: str = ""
     saga: str = ""
     service: str = ""
+    # See `Operator.retry`.
+    served: tuple[str, ...] | None = None
 
     @property
     def target(self) -> str:
@@ -53,7 +55,8 @@ class ConsoleAction(NamedTuple):
             return {"transaction": self.transactions[0], "step": self.step, **recorded}
         if self.name in _PAUSES:
             return {"saga": self.saga or None, "service": self.service or None, **recorded}
-        return {"transactions": list(self.transactions), **recorded}
+        finding = {} if self.served is None else {"served": self.served}
+        return {"transactions": list(self.transactions), **recorded, **finding}
 
     def applies_to(self, one: TransactionSummary | None) -> bool:
         if one is None or one.state not in ACTION_STATES[self.name]:
@@ -206,7 +209,17 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
         raise invalid_input("id: the id of a transaction has 32 hexadecimal digits")
     if name == "resolve" and not texts["step"]:
         raise invalid_input("resolve: name the step")
-    return ConsoleAction(name, transactions, step=texts["step"] if name == "resolve" else "")
+    step = texts["step"] if name == "resolve" else ""
+    return ConsoleAction(
+        name, transactions, step, served=_served(fields) if name == "retry" else None
+    )
+
+
+def _served(fields: QueryParams) -> tuple[str, ...] | None:
+    steps = tuple(fields.get("served", "").replace(",", " ").split())
+    if steps and fields.get("not_served"):
+        raise invalid_input("served: either name the served steps, or confirm that there are none")
+    return steps if steps or fields.get("not_served") else None
 
 
 def _local_path(target: str) -> str:

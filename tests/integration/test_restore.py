@@ -91,9 +91,21 @@ def test_a_series_repeats_no_period_of_the_lost_window(billing: Billing) -> None
         for period in (2, 3, 4):
             until(lambda: keys(client, sleeping=True), [f"renew/ann/{period}"])
             billing.days_ahead += 1.01
-        until(charges, ["ann/1", "ann/2", "ann/4"])
-        # The third period cannot have run, but its cancellation may have been lost.
-        assert parked(client) == ["collect/ann/1", "collect/ann/2", "collect/ann/3"]
+        # The lost run may have had other delays, so no date ends the doubt.
+        until(lambda: parked(client), [f"collect/ann/{period}" for period in (1, 2, 3, 4)])
+        until(lambda: keys(client, sleeping=True), ["renew/ann/5"])
+        assert "4 parked items, 1 unchecked" in billing.run("reconcile", "--close", "--json").output
+        for period in (1, 2):
+            billing.ask("resolve", f"collect/ann/{period}", "--reason", "served")
+        billing.ask("retry", "collect/ann/3", "collect/ann/4", "renew/ann/5", "--not-served")
+        until(lambda: parked(client), [])
+        assert "--close" in str(billing.ask("status")["advice"])
+        assert [billing.ask("reconcile", "--close")["closed"] for _ in range(2)] == [True, False]
+    billing.days_ahead += 1.01
+    with billing.start():
+        until(charges, [f"ann/{period}" for period in (1, 2, 3, 4, 5)])
+        assert "--close" not in str(billing.ask("status")["advice"])
+        assert billing.ask("acts")["acts"][0]["act"] == "close_loss"
 
 
 def test_a_delayed_start_is_parked_unless_an_operator_has_checked_it(billing: Billing) -> None:

@@ -131,10 +131,10 @@ def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order
         await follow(client, handle)
         following.remove(client)
 
-    def acted(client, *arguments):
+    def acted(client, *arguments, **finding):
         is_resubmitted = hasattr(client.cluster, "resubmit") and client in following
         acts.append(is_resubmitted)
-        act(client, *arguments)
+        act(client, *arguments, **finding)
 
     with patch.multiple(SimulatedClient, _follow=followed, act=acted):
         for run in runs(lookup=1.0, spread_ms=400, slow_disk_ms=400, **LOG_RESTORED):

@@ -138,6 +138,4 @@ def test_a_bug_after_a_restore_is_found(owner, name, wrong, sign) -> None:
 def test_a_child_whose_keys_change_in_a_restore_is_found() -> None:
     identities = (f"{number:032x}" for number in range(1 << 32))
     bug = patch.object(relay, "child_identity", lambda *_: next(identities))
-    assert_found(
-        bug, "renew", RESTORE | {"restore_after_ms": 60_000}, "/start run is charged twice"
-    )
+    assert_found(bug, "renew", RESTORE | {"restore_after_ms": 60_000}, "/next run is charged twice")

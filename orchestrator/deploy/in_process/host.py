@@ -34,6 +34,7 @@ from raytx.orchestrator.deploy.launch import (
 )
 from raytx.orchestrator.deploy.leftovers import clean_up, refuse_surviving_actors
 from raytx.orchestrator.deploy.open_votes import finish_votes
+from raytx.orchestrator.deploy.own_databases import refuse_connected_original
 from raytx.orchestrator.deploy.record import with_definitions
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 from raytx.orchestrator.patience import stretched
@@ -169,6 +170,7 @@ class Host:
         check_loaded_app(place, app, definitions)
         clean_up(place)
         manifest = place.create_stores(app.by_service)
+        refuse_connected_original(place, app)
         settings = settings or make_settings(**place.settings())
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)

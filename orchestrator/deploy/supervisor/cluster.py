@@ -38,6 +38,7 @@ from raytx.orchestrator.deploy.code_copy import (
 from raytx.orchestrator.deploy.launch import Supervision, checked_app, new_record
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.open_votes import finish_votes
+from raytx.orchestrator.deploy.own_databases import refuse_connected_original
 from raytx.orchestrator.deploy.record import actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import (
     Launcher,
@@ -246,6 +247,7 @@ class _Supervisor:
         """Start a stopped deployment, and mark it as stopped again if the start fails."""
         last = clean_up(self._place) or self._place.record()
         launcher = self._plan(self._options.app, self._settings)
+        refuse_connected_original(self._place, checked_app(self._options.app, None))
         launcher.check_nodes(self._progress)
         self._place.store_code(self._code.digest, pack_code(self._place.path, self._code))
         try:

@@ -37,6 +37,7 @@ from raytx.orchestrator.deploy.launch import (
     refusal_of,
 )
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.own_databases import refuse_connected_original
 from raytx.orchestrator.deploy.ray_logs import keep_logs
 from raytx.orchestrator.deploy.record import (
     START_S_MAX,
@@ -273,6 +274,7 @@ def start_deployment(
         check()
         last = clean_up(place)
         manifest = place.create_stores(app.by_service, progress)
+        refuse_connected_original(place, app)
         settings = settings or make_settings(**place.settings())
         record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
         place.begin_run(record.run)

@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.log_rows import StoredAct, decode_record, digest_of_key, stored_act
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
@@ -188,8 +189,8 @@ class LogContents(Contents):
                 self._set_step(txn, "parked", record.step, [record] if code else [])
                 if code == ErrorCode.FAILOVER:
                     self._update(txn, predates_loss=True)
-            elif record.loss_ms:
-                self._update(txn, checked_loss_ms=record.loss_ms)
+            elif txn in self.transactions:
+                self.transactions[txn] = with_act(self.transactions[txn], record)
         for txn, step, sequence, _ in sorted(changes.resolutions, key=lambda row: row[2]):
             self._set_step(txn, "resolved", step, [records[sequence]])
         for txn, step in changes.settled:

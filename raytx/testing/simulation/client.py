@@ -52,7 +52,7 @@ class SimulatedClient(SimulatedProcess):
     """One process with several callers."""
 
     # Callers that have no answer yet, and those among them that follow a submit's progress.
-    waiting = following = 0
+    waiting = following = acting = 0
 
     def boot(self) -> None:
         # By request number, how many more copies of a submit were sent than were answered.
@@ -106,9 +106,20 @@ class SimulatedClient(SimulatedProcess):
     def look_up(self, key: str) -> None:
         self._begin(lambda number: LookupRequest(number, key))
 
-    def act(self, kind: ActKind, transaction: str, step: str, who: str, reason: str) -> None:
-        at_ms = self.wall_ms()
-        self._begin(lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step))
+    def act(
+        self,
+        kind: ActKind,
+        transaction: str,
+        step: str,
+        who: str,
+        reason: str,
+        *,
+        served: tuple[str, ...] | None = None,
+    ) -> None:
+        at_ms, self.acting = self.wall_ms(), self.acting + 1
+        self._begin(
+            lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step, served)
+        )
 
     def pause(self, act: Act) -> None:
         """Pause or resume as an operator: first in the log, then in every shard."""
@@ -259,6 +270,7 @@ class SimulatedClient(SimulatedProcess):
                 # Do not retry. The transaction was purged between two polls, so a retry with the
                 # same key would begin a new transaction.
                 self.waiting -= 1
+                self.acting -= isinstance(request, ActRequest)
             else:
                 self.loop.call_later(RETRY_S, self._ask, make)
             return
@@ -266,6 +278,7 @@ class SimulatedClient(SimulatedProcess):
         if message.code == ErrorCode.UNKNOWN:
             self._check_unknown(known)
         self.waiting -= 1
+        self.acting -= isinstance(request, ActRequest)
         if self.cluster.calm is not None:
             self.cluster.calm.answered()
         if isinstance(request, SubmitRequest):

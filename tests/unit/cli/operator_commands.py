@@ -33,7 +33,14 @@ class OperatorClient:
         self._answers = list(answers)
 
     def act(
-        self, kind: ActKind, transaction: str, *, who: str, reason: str, step: str = ""
+        self,
+        kind: ActKind,
+        transaction: str,
+        *,
+        who: str,
+        reason: str,
+        step: str = "",
+        served: object = None,
     ) -> Handle:
         self.acts.append((kind, transaction, who, reason, step))
         handle = Handle("", 1, lambda one: one)

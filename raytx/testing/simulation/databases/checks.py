@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from raytx.actors.runtime.databases.jobs import Vote
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import BUILT_IN
-from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd, TransactionState
+from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.databases.server import Prepared, Server
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.operations.orders import begun_of, key_of
 from raytx.testing.simulation.situations import Situation
 
 Findings = Iterator[tuple[Guarantee, str]]
@@ -33,10 +34,12 @@ class DatabaseChecks:
         check = {"prepare": self._prepared, "commit": self._committed}.get(event, self._rolled_back)
         self._report(server, check(server, prepared))
 
-    def _prepared(self, _server: Server, prepared: Prepared) -> Findings:
+    def _prepared(self, server: Server, prepared: Prepared) -> Findings:
         self._cluster.reach(Situation.SEALED)
         if not self._is_known(txn := prepared.vote.transaction):
             yield Guarantee.DECIDED, f"prepares {txn}, whose Begun is not durable"
+        else:
+            server.contents.keys[txn] = key_of(self._cluster, txn)
 
     def _committed(self, server: Server, prepared: Prepared) -> Findings:
         vote, cluster = prepared.vote, self._cluster
@@ -44,10 +47,20 @@ class DatabaseChecks:
         if not (self._is_decided(vote) or any(vote in one.ever_committed for one in others)):
             yield Guarantee.ATOMIC, f"commits {vote}, which the log has not decided to commit"
         for earlier in _same_order(server, prepared) if prepared.steps else ():
-            other = earlier.vote.transaction
-            has_expired = began_ms_of(other) < cluster.stores.read_log().watermark_ms
-            if earlier.steps and (other == vote.transaction or not has_expired):
+            if earlier.steps and not self._is_key_reused(server, earlier, vote.transaction):
                 yield Guarantee.EXACTLY_ONCE, f"commits twice: {earlier.vote}, then {vote}"
+
+    def _is_key_reused(self, server: Server, earlier: Prepared, transaction: str) -> bool:
+        """Whether a log has known the earlier order for its retention period, and forgotten it."""
+        cluster, first, contents = self._cluster, earlier.vote.transaction, server.contents
+        if first == transaction:
+            return False
+        if earlier.vote not in contents.unlogged:
+            return began_ms_of(first) < cluster.stores.read_log().watermark_ms
+        if not (contents.unlogged[earlier.vote] or begun_of(cluster, transaction).due_ms):
+            return True
+        between = (txn for txn in cluster.ended if first <= txn < transaction)
+        return any(key_of(cluster, txn) == contents.keys[first] for txn in between)
 
     def _rolled_back(self, server: Server, prepared: Prepared) -> Findings:
         vote, servers = prepared.vote, self._cluster.databases.values()
@@ -81,16 +94,17 @@ class DatabaseChecks:
     def _aborts_of_lost_orders(self, server: Server) -> Findings:
         """Check the orders that have begun again under a new id, unless their key had expired."""
         lost = {
-            one.receipt.identity: one for one in server.contents.commits if one.era < server.era
+            server.contents.keys[commit.vote.transaction]: commit
+            for commit in server.contents.commits
+            if commit.vote in server.contents.unlogged
         }
-        watermark_ms = self._cluster.stores.read_log().watermark_ms if lost else 0
-        for stored in self._cluster.ended.values():
-            first = lost.get(stored.begun.receipt_identity)
-            is_aborted = stored.state is TransactionState.ABORTED
-            if (
-                first
-                and is_aborted
-                and watermark_ms <= began_ms_of(first.vote.transaction) < stored.begun.began_ms
+        for txn, stored in self._cluster.ended.items() if lost else ():
+            first, decided = lost.get(key_of(self._cluster, txn)), stored.decided
+            if not (first and decided and first.vote.transaction < txn):
+                continue
+            is_excused = _is_entered_by_hand(server, first, decided)
+            if decided.decision is Decision.ABORT and not (
+                is_excused or self._is_key_reused(server, first, txn)
             ):
                 yield Guarantee.KEPT, f"has committed {stored.begun.key}, whose repeat is ABORTED"
 
@@ -105,7 +119,7 @@ def differences_from_log(server: Server, decisions: list[Decided]) -> Findings:
     for decided in decisions:
         txn, commit = decided.transaction, commits.get(decided.transaction)
         if decided.decision is Decision.ABORT:
-            if commit:
+            if commit and not _is_entered_by_hand(server, commit, decided):
                 yield Guarantee.KEPT, f"has committed {txn}, which is ABORTED with {decided.code}"
         # An operator who resolves a whole transaction enters its other effects by hand.
         elif not decided.is_resolved and (
@@ -150,5 +164,13 @@ def _logged_results(service: str, decided: Decided) -> _Results:
 
 
 def _same_order(server: Server, commit: Prepared) -> list[Prepared]:
-    others = (one for one in server.contents.commits if one is not commit)
-    return [one for one in others if one.receipt.identity == commit.receipt.identity]
+    keys = server.contents.keys
+    others = (other for other in server.contents.commits if other is not commit)
+    return [
+        other for other in others if keys[other.vote.transaction] == keys[commit.vote.transaction]
+    ]
+
+
+def _is_entered_by_hand(server: Server, commit: Prepared, decided: Decided) -> bool:
+    """Whether an operator has resolved an order whose receipt had expired before the restore."""
+    return decided.is_resolved and server.contents.unlogged.get(commit.vote) is False

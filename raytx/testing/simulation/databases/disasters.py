@@ -22,27 +22,23 @@ class Moment(NamedTuple):
             server.ever_committed = {
                 one.vote: one.receipt.number for one in server.contents.commits
             }
+            receipts = server.contents.receipts.values()
+            server.contents.unlogged = {
+                commit.vote: commit.receipt in receipts
+                for commit in server.contents.commits
+                if commit.vote.transaction not in restored.decisions
+            }
 
 
 def moments_from_now(cluster: SimulatedCluster, requests: Sized) -> list[Moment]:
-    """Return a list that grows whenever a vote is made or finished.
-
-    It stops at the first expired receipt that a restore would need: raytx promises nothing about a
-    backup that is older than the retention period.
-    """
-    moments, ended = [], set(cluster.ended)
+    """Return a list that grows whenever a vote is made or finished."""
+    moments = []
 
     def keep(*_: object) -> None:
         contents = {name: one.contents.copy() for name, one in cluster.databases.items()}
-        if all(_has_receipts(one, ended) for one in contents.values()):
-            moments.append(Moment(cluster.wall_ms, len(requests), contents))
+        moments.append(Moment(cluster.wall_ms, len(requests), contents))
 
     keep()
     for server in cluster.databases.values():
         server.observers.append(keep)
     return moments
-
-
-def _has_receipts(contents: Contents, ended: set[str]) -> bool:
-    needed = (one.receipt for one in contents.commits if one.vote.transaction not in ended)
-    return all(contents.receipts.get(one.identity) is one for one in needed)

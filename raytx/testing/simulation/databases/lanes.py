@@ -15,7 +15,7 @@ from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing.simulation.databases.server import Blocked, OpenTransaction, RowWait, Savepoint
 from raytx.testing.simulation.process import SimulatedProcess
 from raytx.testing.simulation.situations import Situation
@@ -186,7 +186,7 @@ class SimulatedDatabase:
         match job:
             case jobs.Begin():
                 self._open[lane] = server.begin(job.ticket)
-                return jobs.Began(contents.receipts.get(job.identity), contents.top)
+                return jobs.Began(self._find(job.identity), contents.top)
             case jobs.Finish():
                 server.end(self._open.pop(lane, None))
                 return self._finish(job)
@@ -195,10 +195,7 @@ class SimulatedDatabase:
                 tickets = [one.name for one in server.open if isinstance(one.name, int)]
                 return jobs.Surveyed(ages, tickets, contents.top, VOTES_MAX)
             case jobs.FindReceipt():
-                found = (
-                    one for key, one in contents.receipts.items() if key.startswith(job.prefix)
-                )
-                return max(found, key=lambda one: one.number, default=None)
+                return self._find(job.prefix)
             case jobs.FindWaits():
                 return server.waits()
             case jobs.Interrupt():
@@ -206,6 +203,11 @@ class SimulatedDatabase:
             case jobs.Purge():
                 self._purge(*job)
         return None
+
+    def _find(self, identity: str) -> jobs.Receipt | None:
+        order, receipts = OrderName.decode(identity), self._server.contents.receipts.values()
+        found = (receipt for receipt in receipts if order.matches(receipt.identity))
+        return max(found, key=lambda receipt: receipt.number, default=None)
 
     def _finish(self, end: jobs.Finish) -> jobs.Finished:
         for execution in end.rollbacks:
@@ -226,12 +228,11 @@ class SimulatedDatabase:
     def _purge(self, retention: Retention, losses: Sequence[Loss]) -> None:
         contents = self._server.contents
         for receipt, _, sealed_ms, _ in contents.commits:
-            began_ms = began_ms_of(receipt.transaction)
             if (
                 contents.receipts.get(receipt.identity) is receipt
                 and sealed_ms < retention.watermark_ms
                 and retention.has_expired(receipt.transaction)
-                and not any(began_ms <= one.kept_ms <= sealed_ms <= one.at_ms for one in losses)
+                and not any(loss.kept_ms <= sealed_ms <= loss.at_ms for loss in losses)
                 and receipt.number < contents.top
                 and not self._server.holder_of(f"receipt {receipt.identity}")
             ):

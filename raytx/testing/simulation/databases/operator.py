@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raytx.actors.runtime.databases.jobs import Receipt
+from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.messages import ActKind
@@ -29,11 +30,13 @@ def _look(cluster: SimulatedCluster) -> None:
     for server in cluster.databases.values():
         _accept_loss(cluster, server)
         _settle_in_doubt(cluster, server, log)
+    lost = {vote.transaction for server in cluster.databases.values() for vote in server.lost}
     for txn, stored in log.held().items():
         for one in stored.parked:
             # A flow that has waited is parked if it violates a constraint.
-            has_failed = one.code == ErrorCode.SERVICE_ERROR and not one.step
-            if one.code == ErrorCode.VIOLATION:
+            is_planned = SIMULATED_FAILURE in one.message
+            has_failed = one.code == ErrorCode.SERVICE_ERROR and not one.step and is_planned
+            if one.code == ErrorCode.VIOLATION and txn in lost:
                 _act(cluster, ActKind.RESOLVE, txn, one.step)
             elif has_failed or "cannot wait after" in one.message:
                 _act(cluster, ActKind.CANCEL, txn, "")

@@ -54,6 +54,10 @@ class Contents:
     votes: dict[Vote, Prepared] = field(default_factory=dict)
     commits: list[Prepared] = field(default_factory=list)
     sequence: int = 0
+    # The key of each transaction that has voted; all copies share this.
+    keys: dict[str, str] = field(default_factory=dict)
+    # The commits that a restore of the log has lost, and whether each one still had its receipt.
+    unlogged: dict[Vote, bool] = field(default_factory=dict)
 
     def copy(self) -> Contents:
         names = ("rows", "receipts", "votes", "commits")

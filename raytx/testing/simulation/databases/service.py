@@ -63,7 +63,7 @@ class SimulatedDatabaseService(SimulatedService):
 
     def log_losses(self, _spec: ParticipantSpec) -> list[Loss]:
         stores = self.cluster.stores
-        return SimulatedPlace(stores).losses() if stores.notes else []
+        return SimulatedPlace(stores).open_losses() if stores.notes else []
 
     def died(self) -> None:
         if self._database is not None:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from raytx.actors.runtime.operation import Call
 from raytx.orchestrator.wire.messages import Kind
+from raytx.testing.simulation.operations.orders import purchase_of
 
 KEYS_KEPT_MS = 24 * 3_600_000
 
@@ -13,13 +14,19 @@ KEYS_KEPT_MS = 24 * 3_600_000
 class ProviderRequest(NamedTuple):
     """A request that a provider has accepted.
 
-    `work` names what the customer pays for. Unlike the call's keys, raytx has no part in that name.
+    `order` names the customer's order. Unlike the call's keys, raytx has no part in that name.
     """
 
     wall_ms: int
     kind: Kind
     call: Call
-    work: str
+    order: str
+
+    @property
+    def work(self) -> str:
+        """What the customer gets. An order may send any number of similar messages."""
+        step = self.call.step
+        return f"{self.order} {step if self.kind is Kind.PERFORM else purchase_of(step)}"
 
 
 class Payments:
@@ -28,18 +35,25 @@ class Payments:
     def __init__(self, before_restore: list[ProviderRequest]) -> None:
         # Whether the latest authorization of each `Call.key` is captured.
         self._is_captured: dict[str, bool] = {}
-        # The idempotency key of each piece of work that is paid or performed.
-        self._served: dict[str, str] = {}
+        # The request for each piece of work that is paid or performed.
+        self._served: dict[str, ProviderRequest] = {}
+        self._voided: set[str] = set()
         self._keys: set[str] = set()
         # Only these keys expire. The clock also skips days between two attempts of one call.
         self._old_keys_ms: dict[str, int] = {}
         for request in before_restore:
             self.apply(request)
         self._keys.clear()
+        self.served_before = list(self._served.values())
+        self._voided_before = set(self._voided)
         self._old_keys_ms = {one.call.request_key: one.wall_ms for one in reversed(before_restore)}
 
-    def has_served(self, key_prefix: str) -> bool:
-        return any(key.startswith(key_prefix) for key in self._served.values())
+    def served_steps(self, key_prefix: str) -> list[str]:
+        calls = (request.call for request in self._served.values())
+        return [call.step for call in calls if call.request_key.startswith(key_prefix)]
+
+    def has_voided(self, key_prefix: str) -> bool:
+        return any(key.startswith(key_prefix) for key in self._voided_before)
 
     def recognizes(self, request: ProviderRequest) -> bool:
         """Whether the request repeats one from before the restore, whose key is still known."""
@@ -48,12 +62,13 @@ class Payments:
 
     def apply(self, request: ProviderRequest) -> str:
         """Carry a request out, and return the harm that it does, or ""."""
-        _, kind, call, work = request
+        kind, call, work = request.kind, request.call, request.work
         is_repeat = call.request_key in self._keys or self.recognizes(request)
         self._keys.add(call.request_key)
         if is_repeat:
             return ""
         if kind is Kind.ROLLBACK:
+            self._voided.update({call.key} & self._is_captured.keys())
             is_captured = self._is_captured.pop(call.key, False)
             return f"the captured payment for {work} is voided" if is_captured else ""
         if kind is Kind.PREPARE:
@@ -61,9 +76,10 @@ class Payments:
             return ""
         if kind is Kind.COMMIT:
             if self._is_captured.get(call.key) is not False:
-                return ""
+                is_held = call.key in self._is_captured
+                return "" if is_held else f"{work} is committed, but its authorization is void"
             self._is_captured[call.key] = True
         if work in self._served:
             return f"{work} is {'charged' if kind is Kind.COMMIT else 'performed'} twice"
-        self._served[work] = call.request_key
+        self._served[work] = request
         return ""

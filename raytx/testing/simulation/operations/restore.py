@@ -7,7 +7,7 @@ afterwards: the provider keeps the requests that it had got by then, and the res
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
@@ -17,25 +17,25 @@ from raytx.actors.runtime.operation import Call
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
 from raytx.orchestrator.admin.reconcile import DoubtfulWork, reconciliation
-from raytx.orchestrator.definitions.settings import FaultSettings
+from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
-from raytx.orchestrator.transaction_log.lost_work import RESENT_EVENTS_MS
 from raytx.orchestrator.transaction_log.reader import StoredRecord
-from raytx.orchestrator.wire.messages import ActKind, Kind, Parent
+from raytx.orchestrator.wire.messages import ActKind, Kind
 from raytx.orchestrator.wire.records import (
     Act,
     AppendResult,
     AppendStatus,
     Begun,
+    Decision,
     Record,
     Signalled,
-    StoredTransaction,
 )
 from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.databases.disasters import Moment, moments_from_now
 from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.operations.orders import key_of, lineage_of
 from raytx.testing.simulation.operations.payments import Payments, ProviderRequest
 from raytx.testing.simulation.operations.releases import with_flaw
 from raytx.testing.simulation.operator import WHO, WHY
@@ -94,9 +94,10 @@ class BackupAndRestore:
                 "restore", f"of a backup that is {cluster.wall_ms - backup.wall_ms} ms old"
             )
             moment.hand_to(cluster)
-            _Reconciler(cluster, Payments(requests))
+            payments = Payments(requests)
+            _Reconciler(cluster, payments)
             _resend_events(lost, cluster)
-            _resubmit_committed(lost, cluster)
+            _resubmit_committed(lost, cluster, payments)
             run(cluster)
 
     def _stored(self, _records: Iterable[tuple[Record, AppendResult]]) -> None:
@@ -132,7 +133,7 @@ class BackupAndRestore:
         cluster = _RestoredCluster(
             backup.state, replace(options, migrations=0, deployments=0, variation=""), lost.rng
         )
-        vars(cluster).update(backup.history)
+        vars(cluster).update(backup.history, repeated={})
         cluster.stores.inherit_log(backup.records)
         cluster.succeed(lost, wall_ms)
         if wall_ms - backup.wall_ms > TICKS_LATE_MS_MAX:
@@ -147,37 +148,29 @@ class BackupAndRestore:
 
 
 class _RestoredCluster(AimedCluster):
-    """A cluster whose callers only repeat what the log has lost."""
+    """A cluster whose callers only cancel, and repeat what the log has lost."""
 
     events_sent = 0
-
-    @property
-    def has_commands_under_way(self) -> bool:
-        # An event or a submit may wait until the operator has dealt with its parked flow.
-        return bool(self.client.waiting > self.events_sent - len(self.signals) + self._submitting)
-
-    @property
-    def _submitting(self) -> int:
-        return len(self.submits) - len(self.answers) + int(self.client.following)
+    # The lost transaction of each key that a caller has submitted again.
+    repeated: dict[str, str]
 
     def resubmit(self, begun: Begun) -> None:
-        self.client.submit(begun.saga, begun.key, begun.input, 0)
+        """Submit a lost order again. A deploy may have added a field to its input."""
+        self.repeated[begun.key], payload = begun.transaction, begun.input
+        if self.rng.between("new field", 0, 2) == 0:
+            payload = encode_plain(decode_plain(payload) | {"note": ""})
+        self.client.submit(begun.saga, begun.key, payload, 0)
+
+    def cancel(self, key: str) -> None:
+        self.client.cancel(key)
 
     def send_event(self, signal: Signal) -> None:
         self.events_sent += 1
         self.client.signal(signal)
 
-    def _choose_service_faults(self) -> Mapping[str, FaultSettings]:
-        """Inject no refusals at providers, which repeat their answer to a key that they know."""
-        calling = {one.name for one in self.app.services if one.external_operations()}
-        return {
-            name: faults.model_copy(update={"decline": 0.0}) if name in calling else faults
-            for name, faults in super()._choose_service_faults().items()
-        }
-
     def has_requests_under_way(self) -> bool:
         """Keep the clock from skipping while a command of the operator may be sent again."""
-        return bool(self.client and self.client.waiting > self._submitting)
+        return bool(self.client and (self.client.acting or self.events_sent > len(self.signals)))
 
 
 class _Reconciler:
@@ -185,7 +178,9 @@ class _Reconciler:
 
     def __init__(self, cluster: _RestoredCluster, payments: Payments) -> None:
         self._cluster, self._payments = cluster, payments
-        self._retries, self._restored_ms = Counter[str](), cluster.wall_ms
+        self._retries, self._decided_before = Counter[str](), set(cluster.decisions)
+        cluster.final_checks.append(self._check_paid_orders)
+        self._checks_sleepers = cluster.rng.between("checks sleepers", 0, 1) == 0
         cluster.outside.on_request = self._check_request
         cluster.after(BOOT_MS, None, self._look)
         cluster.after(BOOT_MS, None, self._end_pauses)
@@ -204,73 +199,88 @@ class _Reconciler:
         request = _request(self._cluster, kind, call)
         if self._payments.recognizes(request):
             self._cluster.reach(Situation.KEY_RECOGNIZED)
-        if (harm := self._payments.apply(request)) and not self._has_missed_event(call):
+        if harm := self._payments.apply(request):
             text = f"after a restore, {harm}, although the operator has followed the advice"
             self._cluster.violation(Guarantee.EXACTLY_ONCE, f"{text} for {call.transaction}")
 
-    def _has_missed_event(self, call: Call) -> bool:
-        """Whether the work follows a wait for an event that has outlasted the week of doubt.
-
-        raytx then assumes that the lost run waited as well; see docs/how-to/back-up.md.
-        """
-        return any(
-            (wait := one.flow.stages[woken.stage].wait) and wait.event
-            for one in _with_ancestors(self._cluster, call.transaction)
-            if one.flow
-            for woken in one.flow.wakes
-            if woken.at_ms > self._restored_ms + RESENT_EVENTS_MS
-        )
+    def _check_paid_orders(self) -> None:
+        """Check that each order keeps the payments of its lost run, unless it was resolved."""
+        cluster = self._cluster
+        paid = [request for request in self._payments.served_before if request.kind is Kind.COMMIT]
+        for txn in sorted(cluster.decisions.keys() - self._decided_before) if paid else ():
+            decided, order = cluster.decisions[txn], lineage_of(cluster, txn)
+            for step in (request.call.step for request in paid if request.order == order):
+                is_kept = decided.commits is None or step in decided.commits
+                if not (decided.is_resolved or (decided.decision is Decision.COMMIT and is_kept)):
+                    text = f"after a restore, {txn} ends without its captured payment {step}"
+                    cluster.violation(Guarantee.ATOMIC, text)
 
     def _look(self) -> None:
         cluster = self._cluster
         cluster.after(LOOK_EVERY_MS, None, self._look)
         if not self._has_work():
             return
-        parked = reconciliation(SimulatedPlace(cluster.stores), cluster.app, cluster.wall_ms).parked
-        unresolved = {one.transaction for one in parked if one.step and self._is_served(one)}
-        for work in parked:
+        place, retention_ms = SimulatedPlace(cluster.stores), cluster.options.retention_ms
+        found = reconciliation(place, cluster.app, cluster.wall_ms, retention_ms)
+        unresolved = {work.transaction for work in found.parked if self._served_steps(work)}
+        for work in found.parked:
             advice = self._advice(work)
             if advice.first != RESOLVE_OTHER_STEPS or work.transaction not in unresolved:
                 self._run(advice.command)
+        for work in found.sleeping if self._checks_sleepers else ():
+            if (command := self._advice(work).command).startswith("raytx retry"):
+                self._run(command)
+        self._checks_sleepers = False
 
     def _has_work(self) -> bool:
         """Whether work is parked, and the earlier commands and parkings have reached the log."""
         cluster, log = self._cluster, self._cluster.served_log()
-        if log is None or cluster.has_commands_under_way:
+        if log is None or cluster.client.acting:
             return False
         for shard in map(cluster.roles.get, cluster.shard_roles):
             if not isinstance(shard, SimulatedShard) or not shard.serving or shard.unlogged:
                 return False
         parked = (step for one in log.held().values() for step in one.parked)
-        return any(step.code == ErrorCode.FAILOVER for step in parked)
+        return self._checks_sleepers or any(step.code == ErrorCode.FAILOVER for step in parked)
 
-    def _is_served(self, work: DoubtfulWork) -> bool:
-        if not work.step and self._has_receipt(work.key):
-            return True
-        return work.provider_key is not None and self._payments.has_served(work.provider_key)
+    def _served_steps(self, work: DoubtfulWork) -> list[str]:
+        return self._payments.served_steps(work.provider_key) if work.provider_key else []
 
-    def _has_receipt(self, key: str) -> bool:
-        servers = self._cluster.databases.values()
-        identities = {one.receipt.identity for server in servers for one in server.contents.commits}
-        stored = self._cluster.log.contents.by_key(key)
-        return stored is not None and stored.begun.receipt_identity in identities
+    def _is_in_tables(self, work: DoubtfulWork) -> bool:
+        key = key_of(self._cluster, work.transaction)
+        return not work.step and any(
+            server.contents.keys[commit.vote.transaction] == key
+            for server in self._cluster.databases.values()
+            for commit in server.contents.commits
+        )
 
     def _advice(self, work: DoubtfulWork) -> AdvisedCommand:
-        if self._is_served(work):
-            is_retry = work.if_served.command == work.otherwise.command
+        """Follow the numbered instructions of `raytx reconcile`."""
+        steps = self._served_steps(work)
+        is_voided = not work.step and self._payments.has_voided(work.provider_key or "?")
+        if steps or self._is_in_tables(work):
+            advice, named = work.if_served, work.if_steps_known
+            if is_voided:
+                advice = AdvisedCommand(f"raytx resolve {work.transaction}", "")
+            elif named and self._cluster.rng.between("names steps", 0, 3):
+                command = named.command.replace("STEP", " --served ".join(steps))
+                advice = AdvisedCommand(command, "") if steps else work.otherwise
+            is_retry = advice.command.startswith("raytx retry")
             self._cluster.reach(Situation.SERVED_RETRIED if is_retry else Situation.SERVED_RESOLVED)
-            return work.if_served
+            return advice
         self._retries[work.transaction] += 1
-        if work.if_cancelled and self._retries[work.transaction] > RETRIES_MAX:
+        if work.if_cancelled and (is_voided or self._retries[work.transaction] > RETRIES_MAX):
             return work.if_cancelled
         return work.otherwise
 
     def _run(self, command: str) -> None:
         client = self._cluster.client
         _, verb, transaction, *step = command.partition(" --")[0].split()
+        steps = tuple(command.split(" --served ")[1:])
+        served = steps if steps or command.endswith("--not-served") else None
         self._cluster.note("operator", command)
         act = partial(client.act, ActKind[verb.upper()], transaction, "".join(step), WHO, WHY)
-        self._cluster.run_as(client, act)
+        self._cluster.run_as(client, partial(act, served=served))
 
 
 def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
@@ -278,10 +288,10 @@ def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
     events: dict[str, list[Signalled]] = {}
     for one in lost.stores.whole_log():
         if isinstance(event := one.record, Signalled) and event.origin is None:
-            events.setdefault(_lineage(lost, event.transaction), []).append(event)
+            events.setdefault(lineage_of(lost, event.transaction), []).append(event)
 
     def resend(txn: str) -> None:
-        for one in events.pop(_lineage(cluster, txn), ()):
+        for one in events.pop(lineage_of(cluster, txn), ()):
             cluster.plan(0, partial(cluster.send_event, Signal(txn, one.event, one.item, one.body)))
 
     def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
@@ -294,32 +304,29 @@ def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
         resend(txn)
 
 
-def _resubmit_committed(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
-    """Let callers repeat the orders that a service's database has, but the log has lost."""
+def _resubmit_committed(
+    lost: SimulatedCluster, cluster: _RestoredCluster, payments: Payments
+) -> None:
+    """Let callers repeat the lost orders that have all their receipts, and no provider's call."""
     servers = cluster.databases.values()
-    committed = {vote.transaction for server in servers for vote in server.ever_committed}
-    for begun in (lost.ended[txn].begun for txn in sorted(committed - cluster.ended.keys())):
-        if begun.origin is None and not cluster.stores.read_log().by_key(begun.key):
-            cluster.plan(0, partial(cluster.resubmit, begun))
+    commits = [pair for server in servers for pair in server.contents.unlogged.items()]
+    unsafe = {vote.transaction for vote, has_receipt in commits if not has_receipt}
+    unsafe.update(request.order.partition("/")[0] for request in payments.served_before)
+    for txn in sorted({vote.transaction for vote, _ in commits} - unsafe):
+        stored = lost.ended[txn]
+        # A child's key may contain the order's id, and would then name a new order.
+        is_safe = stored.begun.origin is None and not stored.sent_steps
+        if is_safe and not cluster.stores.read_log().by_key(stored.begun.key):
+            cluster.plan(0, partial(cluster.resubmit, stored.begun))
+
+
+def _cancel_some(cluster: _RestoredCluster) -> None:
+    """Let callers cancel work that is undecided in the backup, whatever the lost run did."""
+    for stored in cluster.stores.read_log().transactions.values():
+        if stored.decided is None and cluster.rng.between("cancels", 0, 3) == 0:
+            delay_ms = cluster.rng.pick("cancels after", (0, 500, 2_000))
+            cluster.plan(delay_ms, partial(cluster.cancel, stored.begun.key))
 
 
 def _request(cluster: SimulatedCluster, kind: Kind, call: Call) -> ProviderRequest:
-    return ProviderRequest(
-        cluster.wall_ms, kind, call, f"{_lineage(cluster, call.transaction)} {call.step}"
-    )
-
-
-def _lineage(cluster: SimulatedCluster, transaction: str) -> str:
-    """Name a transaction by what caused it, which stays the same if it begins again."""
-    first, *started = [one.begun for one in _with_ancestors(cluster, transaction)]
-    steps = (one.origin.step for one in started if isinstance(one.origin, Parent))
-    return "/".join([first.key if first.origin else first.transaction, *steps])
-
-
-def _with_ancestors(cluster: SimulatedCluster, transaction: str) -> list[StoredTransaction]:
-    log = cluster.served_log()
-    known = cluster.ended.get(transaction) or (log.transactions.get(transaction) if log else None)
-    stored = known or cluster.stores.read_log().transactions[transaction]
-    if isinstance(parent := stored.begun.origin, Parent):
-        return [*_with_ancestors(cluster, parent.transaction), stored]
-    return [stored]
+    return ProviderRequest(cluster.wall_ms, kind, call, lineage_of(cluster, call.transaction))

@@ -159,7 +159,7 @@ def test_an_invalid_operator_action_is_refused(who: object, reason: object, prob
     assert check_act("ada", "because\nof that") is None
 
 
-@pytest.mark.parametrize("step", ["x" * 70, "a\nb", "caf\udce9", 5])
+@pytest.mark.parametrize("step", ["x" * 74, "a\nb", "caf\udce9", 5])
 def test_an_invalid_step_name_is_refused(step: object) -> None:
     assert str(check_act("ada", "why", step)).startswith("step: must be")
     assert check_act("ada", "why", "x" * 64 + ".1024") is None

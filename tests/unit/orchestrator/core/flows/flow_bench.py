@@ -167,9 +167,11 @@ class FlowBench:
         self.run(self.core.signal(caller, request, self.now_ms))
         return caller.number
 
-    def act(self, kind: ActKind, step: str = "") -> int:
+    def act(self, kind: ActKind, step: str = "", served: tuple[str, ...] | None = None) -> int:
         caller = self._caller()
-        request = ActRequest(caller.number, kind, self.id(), "operator", "", caller.number, step)
+        request = ActRequest(
+            caller.number, kind, self.id(), "operator", "", caller.number, step, served
+        )
         self.run(self.core.act(caller, request, self.now_ms))
         return caller.number
 
@@ -239,6 +241,7 @@ class FlowBench:
                 stored = contents.transactions.get(lookup.transaction) or self.stored(lookup.key)
                 if lookup.is_brief and stored and stored.flow:
                     stored = replace(stored, flow=FlowRecords(wake_ms=stored.flow.wake_ms))
+                stored = stored and self.log.last_loss().looked_up(stored)
                 waiting.append(core.loaded(lookup, stored, now_ms))
             if effects.due is not None:
                 waiting.append(core.wake(self.log.due(effects.due), now_ms))

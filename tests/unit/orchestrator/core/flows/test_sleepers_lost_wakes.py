@@ -85,11 +85,11 @@ def test_a_sleeper_that_an_operator_has_checked_commits_without_being_parked() -
     assert (bench.steps(Kind.COMMIT), bench.marks()) == (["pay"], [])
 
 
-def test_a_checked_sleeper_that_may_have_committed_is_still_not_rolled_back() -> None:
+def test_a_sleeper_that_is_confirmed_as_not_served_may_abort() -> None:
     bench = after_lost_commit(approved, FlowBench.signal)
     bench.act(ActKind.RETRY)
     bench.wait(3 * DAY_MS)
-    assert (bench.sent, bench.marks()) == ([], PARKED)
+    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == (["pay"], [])
 
 
 def test_only_a_parked_flow_is_resolved_and_its_rollback_then_spares_the_provider() -> None:

@@ -1,0 +1,36 @@
+"""Names work as its workload means it, without the identities that raytx derives."""
+
+import re
+
+from raytx.orchestrator.wire.messages import Parent
+from raytx.orchestrator.wire.records import Begun
+from raytx.testing.simulation.cluster import SimulatedCluster
+
+
+def begun_of(cluster: SimulatedCluster, transaction: str) -> Begun:
+    log = cluster.served_log()
+    known = cluster.ended.get(transaction) or (log.transactions.get(transaction) if log else None)
+    return (known or cluster.stores.read_log().transactions[transaction]).begun
+
+
+def key_of(cluster: SimulatedCluster, transaction: str) -> str:
+    """Return a transaction's key, in a form that stays the same if its parent begins again."""
+    begun = begun_of(cluster, transaction)
+    if isinstance(parent := begun.origin, Parent) and parent.transaction in begun.key:
+        return begun.key.replace(parent.transaction, lineage_of(cluster, parent.transaction))
+    return begun.key
+
+
+def lineage_of(cluster: SimulatedCluster, transaction: str) -> str:
+    """Name a transaction by what caused it. Unlike a key, this name is never reused."""
+    begun = begun_of(cluster, transaction)
+    if isinstance(parent := begun.origin, Parent):
+        key = begun.key.replace(parent.transaction, "")
+        return f"{lineage_of(cluster, parent.transaction)}/{key}"
+    repeated: dict[str, str] = getattr(cluster, "repeated", {})
+    return begun.key if begun.origin else repeated.get(begun.key, transaction)
+
+
+def purchase_of(step: str) -> str:
+    """Name what a step pays for: `charge`, `charge.2` and `charge_later` are one purchase."""
+    return re.split(r"[._]", step)[0]
