@@ -319,11 +319,14 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "by hand if necessary, then run `raytx resolve ID STEP`",
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
-        "a step was sent again with a different request. Either the code that builds the request "
-        "is not deterministic, or earlier steps ran again, as after a crash, and read other values",
-        "build the request only from values that are the same in every run",
-        parked_remedy="a step was prepared with values that have changed since: restore them and "
-        "run `raytx retry ID`, or give the work up with `raytx cancel ID`",
+        "a request differs from the one that was already sent, and cannot replace it. The code is "
+        "not deterministic, a flow has replaced its calls too often, or the earlier steps of a "
+        "declared Saga ran again and read other values",
+        "build requests only from the input and the results of steps; if those results can change, "
+        "write the transaction as a flow",
+        parked_remedy="a request has changed since it was sent: fix any code that the message "
+        "blames, and run `raytx retry ID`. For a declared Saga, run `raytx cancel ID` and submit "
+        "the work under a new key",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
         "a message contradicts the service's record of the step, so nothing was changed and the "

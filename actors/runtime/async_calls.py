@@ -224,6 +224,7 @@ class AsyncCalls:
             found = await self._run(operation, command, run)
         if is_final:
             return found
+        self._calls.note_undone(key)
         await asyncio.sleep(settled_s - time_s())
         async with self._slots:
             return await self._run(operation, command, run)
@@ -282,10 +283,10 @@ class Report(NamedTuple):
     reply: Reply
 
 
-def working(works: Iterable[Work], calls: int = 0) -> list[Report]:
+def working(works: Iterable[Work], calls: int = 0, code: str = "") -> list[Report]:
     """Report that messages are still being processed, with the number of calls made for them."""
     return [
-        Report(work.peer, ledger.answer(work.command, Status.WORKING, calls=calls))
+        Report(work.peer, ledger.answer(work.command, Status.WORKING, code, calls=calls))
         for work in works
         if work.peer
     ]
@@ -307,6 +308,8 @@ class _Pending:
     waiting: list[Work] = field(default_factory=list)
     since_ms: list[int] = field(default_factory=list)
     reported: int = 0
+    # Whether an unknown effect has been undone once, and only the repeat of that undo is left.
+    is_undone: bool = False
 
 
 class OutsideCalls:
@@ -383,6 +386,11 @@ class OutsideCalls:
         works.sort(key=lambda work: (work.command.kind is not Kind.ROLLBACK, -work.command.attempt))
         return works
 
+    def note_undone(self, key: Key) -> None:
+        """Report the waiting messages again, so that the shard can send the step's replacement."""
+        if pending := self.pending.get(key):
+            pending.is_undone, pending.reported = True, 0
+
     def failed(self, key: Key) -> list[Work]:
         """Record a failed call; return the waiting messages unless another call is running."""
         pending = self.pending.get(key)
@@ -403,7 +411,7 @@ class OutsideCalls:
         for pending in self.pending.values():
             due = sum(now_ms - since_ms >= REPORT_AFTER_MS for since_ms in pending.since_ms)
             new, pending.reported = pending.waiting[pending.reported : due], due
-            reports += working(new, pending.made)
+            reports += working(new, pending.made, ErrorCode.ABANDONED if pending.is_undone else "")
         return reports
 
 

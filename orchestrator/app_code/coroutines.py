@@ -4,6 +4,7 @@ import asyncio
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import Context
+from inspect import CO_ASYNC_GENERATOR
 from types import CodeType, FrameType
 from typing import Any, NoReturn, TypeVar
 
@@ -34,6 +35,20 @@ def caller_site() -> CallSite:
     """Return the call site of the function that calls `caller_site`."""
     frame = sys._getframe(2)  # noqa: SLF001 - `inspect` would create an object for each frame
     return CallSite(frame.f_code, frame.f_lasti)
+
+
+def calling_generator() -> FrameType | None:
+    """Return the frame of the innermost async generator of a flow that has led to this call.
+
+    A generator that implements a context manager does not count. The frame has an `f_back` only
+    while the generator runs.
+    """
+    frame = sys._getframe(1)  # noqa: SLF001
+    while (caller := frame.f_back) is not None and frame.f_code is not NoEventLoop.run.__code__:
+        if frame.f_code.co_flags & CO_ASYNC_GENERATOR and caller.f_code.co_name != "__aenter__":
+            return frame
+        frame = caller
+    return None
 
 
 def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:

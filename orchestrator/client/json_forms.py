@@ -47,6 +47,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
+from raytx.orchestrator.wire.replacements import plain_name
 
 # Maps each label to a service, a query and a request.
 Queries = Mapping[str, tuple[str, str, Any]]
@@ -284,7 +285,7 @@ def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
     end = stored.decided and stored.decided.flow
     steps = [step for stage in stored.flow.stages for step in stage.steps]
     steps += [one.step for part in stored.flow.parts for one in part.steps]
-    return {step.name: step for step in (*steps, *(end.locking if end else ()))}
+    return {plain_name(step.name): step for step in (*steps, *(end.locking if end else ()))}
 
 
 def _result_models(

@@ -87,12 +87,16 @@ class Driver(ABC, Generic[Txn]):
     def on_failure(self, txn: Txn, progress: StepProgress, code: str, message: str) -> None:
         """Handle a step that was refused or has timed out."""
 
-    def on_rollback_reply(self, txn: Txn, progress: StepProgress) -> None:
+    def on_rollback_reply(self, txn: Txn, progress: StepProgress, code: str) -> None:
         """Handle a reply to the rollback of an abandoned step before the decision."""
 
     def due_ms(self, _txn: Txn) -> int:
         """Return when to call `on_due`."""
         return NEVER_MS
+
+    def retry_pause_ms(self, _txn: Txn) -> int:
+        """Return the shortest pause before the shard retries a parked transaction."""
+        return 0
 
     def on_due(self, txn: Txn) -> None:
         """Handle the driver's own timer."""

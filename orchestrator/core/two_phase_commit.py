@@ -106,7 +106,7 @@ class TwoPhaseCommit:
         elif progress.phase is _FINISHING:
             self.finishing.on_reply(txn, progress, reply)
             if txn.decided is None:
-                txn.driver.on_rollback_reply(txn, progress)
+                txn.driver.on_rollback_reply(txn, progress, reply.code)
         if txn.waits:
             self.attempts.review_waits(txn)
 

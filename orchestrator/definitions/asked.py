@@ -10,6 +10,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Coroutine, Generator, Mapping
 from datetime import UTC, datetime, timedelta
+from types import FrameType
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
 import msgspec
@@ -33,6 +34,7 @@ from raytx.orchestrator.values.codec import Codec, encode_request
 from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.values.readers import describe
 from raytx.orchestrator.wire.records import StepAnswer, encode
+from raytx.orchestrator.wire.replacements import unused_name
 from raytx.orchestrator.wire.sends import OWN_SERVICE, SignalStep, StartStep
 
 T = TypeVar("T")
@@ -116,6 +118,21 @@ class Ask(msgspec.Struct):
         yield self
 
 
+class GeneratorAttempt(msgspec.Struct, eq=False):
+    """An attempt in an async generator. Across a `yield`, it collects the consumer's steps too."""
+
+    frame: FrameType
+    site: CallSite
+    steps: list[FlowStep]
+    consumers_steps: list[FlowStep] = []
+
+    def relied_on(self, *, is_closed: bool) -> list[FlowStep]:
+        """Return the steps of which the consumer cannot know that this attempt undoes them."""
+        has_seen_failure = any(map(_has_failed, self.consumers_steps))
+        steps = self.steps if is_closed and not has_seen_failure else self.consumers_steps
+        return [step for step in steps if not _has_failed(step)]
+
+
 class Asked:
     """The steps and waits that one run of a flow requested, and the run's first broken rule."""
 
@@ -141,6 +158,9 @@ class Asked:
         self.gather_depth = 0
         # The steps of every block that has not ended, also in suspended branches.
         self._open_blocks: list[list[FlowStep]] = []
+        self.generator_attempts: list[GeneratorAttempt] = []
+        # The steps that only such an attempt has undone, unnoticed by the flow, with its site.
+        self._lost: dict[FlowStep, CallSite] = {}
         # The names of the compensating steps that were sent but cannot commit, in order.
         self.abandoned: list[str] = []
         # The first rule that the function has broken, which ends the flow.
@@ -161,6 +181,8 @@ class Asked:
         self.is_replaying = False
         self.parks_on_fault = False
         self.has_branch_contexts = True
+        # The names of the steps that a rerun has replaced, which are never used again.
+        self.replaced: Collection[str] = ()
         self._counts: dict[str, int] = {}
         # The places in `performs` of the starts with each key.
         self._starts: dict[str, list[int]] = {}
@@ -240,6 +262,29 @@ class Asked:
             for step in steps:
                 step.is_given_up = True
 
+    def end_generator_attempt(
+        self, attempt: GeneratorAttempt, error: type[BaseException] | None
+    ) -> None:
+        self.generator_attempts.remove(attempt)
+        steps = attempt.relied_on(is_closed=error is GeneratorExit) if error else ()
+        lost = [step for step in steps if not step.abandoned or step in self._lost]
+        self.end_attempt(attempt.steps, has_failed=error is not None)
+        self._lost |= dict.fromkeys(lost, attempt.site)
+
+    def join_blocks(self, step: FlowStep) -> None:
+        for block in self.blocks:
+            block.append(step)
+            for attempt in self.generator_attempts:
+                if attempt.steps is block and attempt.frame.f_back is None:
+                    attempt.consumers_steps.append(step)
+
+    def attempt_left_open(self) -> CallSite | None:
+        """Find a generator's attempt that has undone steps unnoticed, or will when it is closed."""
+        for attempt in self.generator_attempts:
+            if not all(step.abandoned for step in attempt.relied_on(is_closed=True)):
+                return attempt.site
+        return next(iter(self._lost.values()), None)
+
     def revocable(self) -> list[FlowStep]:
         """Return the steps that a block has abandoned, or may yet abandon."""
         return [*self.undone, *(step for block in self._open_blocks for step in block)]
@@ -253,6 +298,7 @@ class Asked:
                 elif not step.answer.code:
                     self.undone.append(step)
             step.abandoned = True
+            self._lost.pop(step, None)
 
     def target_of(self, handler: Any) -> Target:
         key = handler
@@ -317,8 +363,9 @@ class Asked:
         service, operation, part = target
         name = operation if name is None else self._name(name)
         self._counts[name] = count = self._counts.get(name, 0) + 1
+        name = name if count == 1 else f"{name}.{count}"
         step = FlowStep(
-            name if count == 1 else f"{name}.{count}",
+            unused_name(name, self.replaced) if self.replaced else name,
             service,
             operation,
             payload,
@@ -326,8 +373,8 @@ class Asked:
             site,
             retry if retry is FINISH_RETRY else self.policy("finish_retry", retry),
         )
-        for begun in self.blocks:
-            begun.append(step)
+        if self.blocks:
+            self.join_blocks(step)
         return step
 
     def policy(self, name: str, policy: RetryPolicy) -> RetryPolicy:
@@ -433,6 +480,10 @@ class Asked:
         if not isinstance(name, str) or not NAME.fullmatch(name):
             self.refuse(f"`name` must be 1 to 64 lower-case letters, digits and _; got {name!r}")
         return str.__str__(name)
+
+
+def _has_failed(step: FlowStep) -> bool:
+    return bool(step.answer and step.answer.code)
 
 
 def spelled(target: Target) -> str:

@@ -38,6 +38,7 @@ from raytx.orchestrator.limits import (
 from raytx.orchestrator.retry import FINISH_RETRY, PREPARE_RETRY, RetryPolicy
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.wire.records import UNANSWERED
+from raytx.orchestrator.wire.replacements import plain_name
 from raytx.orchestrator.wire.sends import SignalStep, StartStep
 
 RequestT = TypeVar("RequestT")
@@ -277,9 +278,10 @@ class Tx:
         The exception propagates, and the flow can catch it and continue. The block's provider calls
         are rolled back, what it held becomes free, and its starts, signals and after-commit steps
         are dropped. Events that it has received stay received. Attempts may wait and nest.
-        In a `gather`, an attempt covers only its own branch.
+        In a `gather`, an attempt covers only its own branch. Do not `yield` inside an attempt,
+        except in a context manager.
         """
-        return Attempt(self._asked.checked())
+        return Attempt(self._asked.checked(), caller_site())
 
     @overload
     def after_commit(
@@ -473,8 +475,8 @@ class Tx:
         return asked.track(self._sleep(WaitFor(site, until_ms=until_ms)), site)
 
     async def _run_step(self, step: FlowStep, target: Target) -> Any:
-        for begun in self._asked.awaiting().blocks:
-            begun.append(step)
+        if self._asked.awaiting().blocks:
+            self._asked.join_blocks(step)
         if step.is_given_up:
             self._asked.refuse(
                 f"the step {step.name!r} belongs to a tx.attempt that has failed: await it inside "
@@ -488,7 +490,8 @@ class Tx:
         return unboxed(target.read_result(answer.result))
 
     def _error_of(self, step: FlowStep, code: str, message: str) -> StepError:
-        error = (StepError if step.locking else StepFailed)(code, message, step.service, step.name)
+        kind = StepError if step.locking else StepFailed
+        error = kind(code, message, step.service, plain_name(step.name))
         if step.is_uncaught:
             self._asked.uncaught = error
         return error
@@ -584,6 +587,8 @@ class Tx:
                         and not isinstance(cause_of(error), ENDINGS)
                     ):
                         failure = error
+                # The branch may have ended an attempt that a generator began before the gather.
+                depth = _depth_of(begun, blocks)
                 if len(blocks) > depth:
                     attempts[index], blocks[depth:] = blocks[depth:], ()
         finally:
@@ -593,6 +598,13 @@ class Tx:
         if failure is not None:
             raise failure
         return steps
+
+
+def _depth_of(block: list[FlowStep], blocks: list[list[FlowStep]]) -> int:
+    depth = len(blocks)
+    while blocks[depth - 1] is not block:
+        depth -= 1
+    return depth
 
 
 def branches_in(frame: FrameType) -> tuple[Any, ...]:

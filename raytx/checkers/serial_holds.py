@@ -110,12 +110,12 @@ class SerialHolds:
     Attributes:
         released: the amounts that holds have given back. A service learns of that only later, so
             it may still count them.
-        ever: the services at which each flow has had a hold.
+        ever: the keys that each flow has held.
     """
 
     def __init__(self) -> None:
         self.released: Counter[Place] = Counter()
-        self.ever: defaultdict[str, set[str]] = defaultdict(set)
+        self.ever: defaultdict[str, set[Place]] = defaultdict(set)
         self._floors: dict[Place, float] = {}
         self._changes: dict[str, list[HeldChange]] = {}
         self._writers: dict[Place, str] = {}
@@ -163,8 +163,9 @@ class SerialHolds:
         kept: list[HeldChange] = []
         amounts: dict[Place, int] = {}
         for service in dict.fromkeys(one.service for one in changes):
-            self.ever[transaction].add(service)
             own = [one for one in changes if one.service == service]
+            keys = (key for change in own for key in (*change.writes, *change.deltas))
+            self.ever[transaction].update((service, key) for key in keys)
             open_at = (n for n, one in enumerate(own) if unsettled is None or one.step in unsettled)
             settled = next(open_at, len(own))
             own[:settled] = _without_vanished(own[:settled], committed[service])

@@ -24,23 +24,16 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
-from raytx.actors.runtime.quantities import TooLittle
+from raytx.actors.runtime.quantities import TooLittle, shown
 from raytx.actors.runtime.state import BatchState, Items, QueryState, decode_value
 from raytx.actors.service import NotYet, Refused, Service
 from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState, removed_by
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
+from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
 from raytx.orchestrator.core.flows.parts import identity_of
 from raytx.orchestrator.core.flows.progress import logged_answers
-from raytx.orchestrator.core.flows.run import (
-    Commit,
-    Fail,
-    FlowRun,
-    Next,
-    Send,
-    Sleep,
-    wait_identity,
-)
+from raytx.orchestrator.core.flows.run import FlowRun, wait_identity
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain
@@ -530,14 +523,16 @@ class _Attempt:
             # passes through `_call`.
             records = FlowRecords(stages, logged.wakes, events)
             run = FlowRun(flow, begun, data, records, self._app.by_saga, limit=thread_limit())
+            # A serial run makes only the calls that have not been replaced.
+            run.replaced = logged.replaced()
             try:
                 following = run.start(0)
                 while isinstance(following, Send) and self._may_pass(following.record):
                     following = run.answer(self._call_all(following.steps), 0)
             finally:
                 run.close()
-            is_new_wait = isinstance(following, Sleep) and len(run.stages) > len(stages)
-            if not (is_new_wait and self._may_pass(run.stages[-1])):
+            wait = following.record if isinstance(following, Sleep) else None
+            if not (wait and wait.number >= len(stages) and self._may_pass(wait)):
                 return following
             # Have the input decoded again, because the flow's function may have modified it.
             stages, data = run.stages, None
@@ -559,7 +554,7 @@ class _Attempt:
             recorded = self._recorded.get(step.name)
             if step.operation in BUILT_IN:
                 answers[step.name] = self._run_built_in(step)
-            elif recorded and (recorded.is_left_out or self._is_external(step, recorded)):
+            elif recorded and (got_no_vote(recorded) or self._is_external(step, recorded)):
                 answers[step.name] = recorded
             elif step.service in self._states and (step.locking or not is_abandoned):
                 replayed[step.service].append(step)
@@ -589,8 +584,10 @@ class _Attempt:
         if recorded.code != ErrorCode.HELD or step.service not in self._states:
             return False
         holder = recorded.message.rpartition("by transaction ")[2].partition(":")[0]
-        if recorded.message != ERASED_TEXT and step.service not in self._holds.ever.get(holder, ()):
-            raise _EndError(f"step {step.name} was refused for {holder}, which has held nothing")
+        keys = (key for service, key in self._holds.ever.get(holder, ()) if service == step.service)
+        named = (ERASED_TEXT, *(f"key {shown(key)!r} is held" for key in keys))
+        if not recorded.message.startswith(named):
+            raise _EndError(f"step {step.name} was refused for {holder}, which never held that key")
         return True
 
     def _choose(self, options: int) -> int:
@@ -750,6 +747,12 @@ def _service(app: App, name: str) -> Service:
     service = app.by_service[name]
     assert isinstance(service, Service)
     return service
+
+
+def got_no_vote(answer: StepAnswer) -> bool:
+    """Whether a locking step failed for a reason that says nothing about the state."""
+    depends_on_state = answer.code in (ErrorCode.HELD, ErrorCode.TOO_LITTLE)
+    return answer.is_left_out and answer.code in _NOT_REFUSALS and not depends_on_state
 
 
 def _known_events(records: FlowRecords) -> int:

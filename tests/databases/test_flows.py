@@ -118,17 +118,19 @@ def test_a_flow_runs_again_until_another_program_releases_its_row(rig):
     assert handle.outcome(PATIENCE_S).value == [105, 45]
 
 
-@pytest.mark.parametrize(("sends_id", "code", "row"), [(0, "", 2), (1, "E_FINGERPRINT", None)])
-def test_after_a_lost_connection_the_result_belongs_to_the_committed_row(rig, sends_id, code, row):
+@pytest.mark.parametrize(
+    ("sends_id", "calls"),
+    [(0, "prepare visa, commit visa"), (1, "prepare 1, rollback 1, prepare 2, commit 2")],
+)
+def test_after_a_lost_connection_the_result_belongs_to_the_committed_row(rig, sends_id, calls):
     async def order(tx):
         number = await tx.step("east.run", ["INSERT INTO entries DEFAULT VALUES RETURNING id"])
         await tx.step("cards.charge", number if sends_id else "visa")
         return int(number)
 
-    rig.cards.during = lambda: sql(rig.urls[0], END_SESSIONS)
-    outcome = rig.run(order)
-    assert (outcome.code, None if code else outcome.value) == (code, row)
-    assert sql(rig.urls[0], "SELECT sum(id) FROM entries") == row
+    rig.cards.during = lambda: len(rig.cards.calls) == 1 and sql(rig.urls[0], END_SESSIONS)
+    assert rig.run(order).value == sql(rig.urls[0], "SELECT sum(id) FROM entries") == 2
+    assert ", ".join(rig.cards.calls) == calls
 
 
 @pytest.mark.parametrize(

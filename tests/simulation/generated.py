@@ -7,7 +7,7 @@ A transaction's input is a number, from which `plan_of` derives everything that 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -68,12 +68,15 @@ REPORTING = BLOCK * 2_000_000
 EXTREME = range(BLOCK * 1_500_000, REPORTING)
 # These flows are short, and all flows of a block consist of the same one or two kinds of stage.
 FOCUSED = range(BLOCK * 1_200_000, EXTREME.start)
+# These flows make calls that rest on their locking steps, and often have to run those steps again.
+RERUNS = ("locks", "reruns")
 SUBJECTS = (
     *[("locks",)] * 5,
     *[("waits", "sends")] * 2,
     *[("locks", "waits")] * 3,
     *[("locks", "holds")] * 2,
     ("holds", "waits"),
+    *[RERUNS] * 2,
 )
 # A deploy takes a second or two, so the load and the faults must last longer than that.
 _LASTING = {"phase_ms": 3_000, "spread_ms": 2_000, "in_doubt_after_ms": 100}
@@ -203,15 +206,40 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
         added = (draw.choices(choices, k=one) for one in draw.choice(shapes))
         return Stage("gather", [_add_branch(services, one) for one in added], catches=True)
 
-    stages = [stage(one) for one in (*subjects, *subjects[: draw.random() < 0.7])]
-    draw.shuffle(stages)
+    if subjects is RERUNS:
+        stages = _rerun_stages(stage, draw, style)
+    else:
+        stages = [stage(one) for one in (*subjects, *subjects[: draw.random() < 0.7])]
+        draw.shuffle(stages)
     stages += [Stage("abort", choice=draw.randrange(3))] * (draw.random() < 0.3)
     role = draw.choice(style.choice((("",), ("",), ("add", "look"))))
-    programs = _contending(draw, services, role, style.choice((CONFLICTS, CONFLICTS, AMOUNTS)))
-    tasks = [Task(*one, bool(role) or draw.random() < 0.3, is_optional=False) for one in programs]
+    operations = style.choice((CONFLICTS, CONFLICTS, AMOUNTS))
+    if subjects is RERUNS:
+        # The flows with calls sell out, and the others restock.
+        amounts = ("q take",) if {*services} & {*COMPENSATING} else ("q add",)
+        role, operations = "", style.choice((CONFLICTS, amounts, amounts))
+    programs = _contending(draw, services, role, operations)
+    depends = 0.7 if subjects is RERUNS else 0.3
+    tasks = [
+        Task(*one, bool(role) or draw.random() < depends, is_optional=False) for one in programs
+    ]
     plan = Plan(tasks, stages, role)
-    plan = _with_timeouts(plan, draw, style) if style.random() < 0.25 * len(subjects) else plan
+    hurries = 0.15 if subjects is RERUNS else 0.25 * len(subjects)
+    plan = _with_timeouts(plan, draw, style) if style.random() < hurries else plan
     return _keeping_the_counter(plan, has_parts=len(subjects) > 1)
+
+
+def _rerun_stages(
+    stage: Callable[[str], Stage], draw: random.Random, style: random.Random
+) -> list[Stage]:
+    """An outage parks a flow that has slept, whose locks then go to the flows without calls."""
+    if draw.random() < 0.4:
+        return [Stage("sleep", ms=2_000), stage("locks")]
+    tried = [*map(stage, style.choice(((), (), ("holds",), ("holds", "waits")))), stage("locks")]
+    if style.random() < 0.5:
+        tried = [Stage("attempt", body=[*tried, Stage("abort", choice=draw.randrange(3))])]
+    later = style.choice(((), ("locks",), ("waits", "locks"), ("holds",), ("holds", "locks")))
+    return [Stage("sleep"), *tried, *map(stage, later), stage("holds")]
 
 
 def _contending(
@@ -221,8 +249,8 @@ def _contending(
     for service, adds in zip(services, _additions(draw, services, role), strict=True):
         if role == "look" and service in LOCKING:
             ops = [Op("look", draw.choice(PIECES))]
-        elif kinds is AMOUNTS and service in LOCKING:
-            ops = [Op(draw.choice(kinds), "q0", None, draw.randrange(7))]
+        elif kinds is not CONFLICTS and service in LOCKING:
+            ops = [Op(draw.choice(kinds), "q0", None, draw.randrange(11))]
         else:
             ops = [Op(draw.choice(CONFLICTS), "a0")]
         salt, loops = draw.randrange(1_000), draw.random() < 0.5
@@ -594,6 +622,8 @@ def _focused(rng: SeededRandom) -> Options:
         erasures=1,
         ticks=False,
     )
+    if _subjects(first) is RERUNS:
+        return replace(options, call_outage_ms=7_000, kills=rng.pick("kills", (0, 2)), signal=0.0)
     return replace(options, **rng.pick("trouble", TROUBLES))
 
 

@@ -56,7 +56,8 @@ def plan_of(saga: str, number: int) -> Plan:
     draw, style = random.Random(f"sql {number}"), random.Random(f"sql style {number // BLOCK}")
     plan = plan if draw.random() < style.choice((0, 0, 0.3, 1)) else Plan([])
     tasks, rows = list(plan.tasks), ROWS[: style.choice((1, 2, 4))]
-    services = SQL * 4 + style.choice(((), LOCKING, COMPENSATING[2:], LOCKING + COMPENSATING[2:]))
+    calls = COMPENSATING[2:]
+    services = SQL * 4 + style.choice(((), LOCKING, calls * 3, LOCKING + calls))
     catches, attempts, depends, hurries = (style.choice((0, 0.3, 0.9)) for _ in range(4))
 
     def task() -> int:

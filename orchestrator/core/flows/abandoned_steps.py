@@ -11,12 +11,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep, logged_answers
-from raytx.orchestrator.core.flows.run import Commit, Fail, Next
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
-from raytx.orchestrator.wire.records import Staged
+from raytx.orchestrator.wire.records import UNANSWERED, Staged
 
 
 def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
@@ -44,7 +44,7 @@ def given_up_by(following: Next, flow: FlowProgress) -> list[StagedStep]:
     return [step for step in flow.logged_steps() if step.name in names]
 
 
-def note_reply(flow: FlowProgress, progress: StepProgress) -> None:
+def note_reply(flow: FlowProgress, progress: StepProgress, code: str) -> None:
     """Record a service's reply to a rollback, even if the rollback is not finished yet."""
     name = progress.step.name
     if progress.phase is Phase.DONE:
@@ -54,8 +54,10 @@ def note_reply(flow: FlowProgress, progress: StepProgress) -> None:
         # A step that did not vote yes has no known hold, so the flow's fallback step does not wait
         # for the rollback. Waiting could take long: the provider may be down, or a cancelled call
         # may take a minute to settle.
-        answers = logged_answers(flow.records)
-        flow.unreleased[name] = any(one.step == name and not one.code for one in answers)
+        answer = next((one for one in logged_answers(flow.records) if one.step == name), None)
+        # A replaced step has no answer if the shard has lost it, but may have voted yes.
+        # If it has not, its service reports with this code that the first undo has returned.
+        flow.unreleased[name] = code != UNANSWERED if answer is None else not answer.code
 
 
 def must_wait(txn: Transaction, flow: FlowProgress, service: str) -> bool:

@@ -19,6 +19,7 @@ from raytx.orchestrator.core.chains import conclude, may_be_misled, rests_on_oth
 from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.executions import execution_of
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
+from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
 from raytx.orchestrator.core.flows.progress import (
     UNLOGGED,
     FlowProgress,
@@ -26,7 +27,8 @@ from raytx.orchestrator.core.flows.progress import (
     logged_step,
     needless_steps,
 )
-from raytx.orchestrator.core.flows.run import Commit, Fail, FlowRun, Next, Send, Sleep
+from raytx.orchestrator.core.flows.replacements import is_within_limits, retry_pause_ms
+from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.core.parking import STEP_TIMEOUTS
 from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
@@ -36,6 +38,7 @@ from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, Caution, Kind, OutcomeMessage
 from raytx.orchestrator.wire.records import (
@@ -190,10 +193,14 @@ class FlowDriver(Driver[Transaction]):
             self._executions.hold(txn, record.part)
         if record.abandoned:
             self._roll_back(txn)
+        assert flow.run is not None
         if steps:
             self._send(txn, steps)
+        elif record.replaces is not None:
+            flow.run.note_replacement(record)
+            execution_of(txn).thaw()
+            self.replay(txn)
         else:
-            assert flow.run is not None
             self._follow(txn, flow.run.answer([], self._call.wall_ms))
 
     def on_vote(self, txn: Transaction, progress: StepProgress) -> None:
@@ -216,10 +223,10 @@ class FlowDriver(Driver[Transaction]):
         else:
             self._leave_out(txn, {step.name: answer})
 
-    def on_rollback_reply(self, txn: Transaction, progress: StepProgress) -> None:
+    def on_rollback_reply(self, txn: Transaction, progress: StepProgress, code: str) -> None:
         """Continue the rollbacks, steps or sleep that were waiting for an abandoned step."""
         flow, service = _flow_of(txn), progress.step.service
-        abandoned_steps.note_reply(flow, progress)
+        abandoned_steps.note_reply(flow, progress, code)
         if txn.deciding is not None:
             return
         self._roll_back(txn)
@@ -239,6 +246,9 @@ class FlowDriver(Driver[Transaction]):
 
     def due_ms(self, txn: Transaction) -> int:
         return _flow_of(txn).due_ms or NEVER_MS
+
+    def retry_pause_ms(self, txn: Transaction) -> int:
+        return retry_pause_ms(_flow_of(txn).records.stages)
 
     def on_due(self, txn: Transaction) -> None:
         """Handle the flow's own timer; see `FlowProgress.due_ms`."""
@@ -328,6 +338,8 @@ class FlowDriver(Driver[Transaction]):
             return
         flow.answers[answer.step] = answer
         flow.unanswered -= 1
+        if flow.unanswered_calls:
+            flow.unanswered_calls -= {answer.step}
         if flow.unanswered:
             flow.has_failure |= bool(answer.code)
             flow.has_new_refusal |= bool(answer.code) and not is_timeout
@@ -415,6 +427,8 @@ class FlowDriver(Driver[Transaction]):
     def _follow(self, txn: Transaction, following: Next) -> None:
         """Do what the function asks for, unless that would reveal results that are not final."""
         execution, executions = txn.execution, self._executions
+        if type(following) is Fail and following.first_stale is not None:
+            following = self._replacement(txn, following)
         if execution is None or not execution.sent:
             self._obey(txn, following)
         elif isinstance(following, Commit | Fail):
@@ -434,6 +448,18 @@ class FlowDriver(Driver[Transaction]):
             self._remember_pattern(txn, freezes=True)
             executions.chains.freeze(execution)
             self._obey(txn, following)
+
+    def _replacement(self, txn: Transaction, stale: Fail) -> Send | Fail:
+        flow = _flow_of(txn)
+        assert flow.run is not None
+        following = flow.run.replacement(stale, self._call.wall_ms, flow.unanswered_calls)
+        if isinstance(following, Fail) or following.record is None:
+            return following
+        # A flow that has reached the limit runs again only if an operator retries it.
+        if flow.has_reached_limit or is_within_limits([*flow.records.stages, following.record]):
+            return following
+        message = f"its calls have been replaced too often: {stale.message}"
+        return replace(stale, message=clipped(message), is_fault=True)
 
     def _obey(self, txn: Transaction, following: Next) -> None:
         flow = _flow_of(txn)
@@ -471,7 +497,9 @@ class FlowDriver(Driver[Transaction]):
 
     def _log_stage(self, txn: Transaction, record: Staged) -> None:
         flow = _flow_of(txn)
-        flow.awaits_stage = True
+        flow.awaits_stage, flow.has_reached_limit = True, False
+        if record.replaces is not None:
+            self._executions.chains.freeze(execution_of(txn))
         if record.part is not None:
             execution = execution_of(txn)
             self._executions.chains.freeze(execution)
@@ -535,6 +563,7 @@ class FlowDriver(Driver[Transaction]):
             message=fail.message,
             traceback=fail.traceback,
         )
+        _flow_of(txn).has_reached_limit = fail.first_stale is not None
         self._decisions.on_fault(txn, fail.code, fail.message)
 
 

@@ -16,7 +16,6 @@ import msgspec
 
 from raytx.orchestrator.app_code.coroutines import CallSite
 from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import FINISH_RETRY
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS, RESUME, SEAL, UNDO, seal_name
@@ -31,8 +30,6 @@ from raytx.orchestrator.wire.records import (
 )
 
 StepIdentity = tuple[str, str, str, bytes]
-# These refusals depend on other flows' holds, which no lock keeps from ending.
-_PASSING = (ErrorCode.HELD, ErrorCode.TOO_LITTLE)
 
 
 class Parts:
@@ -76,8 +73,6 @@ class Parts:
         self._settled: set[str] = set()
         unsettled = None
         for stage in stages:
-            for one in stage.left_out:
-                left_out[identity_of(one.step)] = one.answer
             if stage.part is not None:
                 self._note(stage.number, stage.part)
                 self.logged.update((one.step.name, one) for one in stage.part.steps)
@@ -88,6 +83,11 @@ class Parts:
     @property
     def must_resume(self) -> bool:
         return bool(self._services) and not self.steps
+
+    @property
+    def own_steps(self) -> list[FlowStep]:
+        """The steps of the running part, without the built-in ones."""
+        return [step for step in self.steps if step.operation not in BUILT_IN]
 
     @property
     def first_sql_step(self) -> FlowStep | None:
@@ -151,16 +151,6 @@ class Parts:
         self.steps.remove(step)
         step.answer = None
         return True
-
-    def unrepeatable(self) -> list[AnsweredStep]:
-        """Return the failures of the running part that another execution might not repeat."""
-        return [
-            AnsweredStep(logged_step_of(step), msgspec.structs.replace(answer, is_left_out=True))
-            for step in self.steps
-            if (answer := step.answer) and answer.code
-            # The refusal of an SQL step keeps no locks.
-            if answer.is_left_out or answer.code in _PASSING or step.service in self._databases
-        ]
 
     def end(self, stage: int, revocable: Iterable[FlowStep]) -> Part | None:
         """End the running part, if it has steps, and return its record without the execution."""

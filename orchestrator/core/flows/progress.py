@@ -29,6 +29,7 @@ from raytx.orchestrator.wire.records import (
     StepAnswer,
     resume_step,
 )
+from raytx.orchestrator.wire.replacements import plain_name
 
 # The stage number of locking steps and performs, which belong to no logged stage.
 UNLOGGED = -1
@@ -73,6 +74,8 @@ class FlowProgress:
         sleep: the stage of a wait that is postponed until the abandoned steps are rolled back.
         due_ms: when the flow's timer is due, or 0 if it has none. The flow then sleeps without
             waiting for rollbacks, or gives up on a failed step's siblings.
+        unanswered_calls: the steps that had no answer when the flow was parked, and have none yet.
+        has_reached_limit: whether the flow was parked instead of replacing its calls once more.
     """
 
     def __init__(self, records: FlowRecords) -> None:
@@ -88,6 +91,8 @@ class FlowProgress:
             self.unreleased = {name: True for name, done in records.abandoned().items() if not done}
         self.released: list[str] = []
         self.sleep: Staged | None = None
+        self.unanswered_calls: frozenset[str] = frozenset()
+        self.has_reached_limit = False
 
     def ordered_records(self) -> FlowRecords:
         """Return the records, without any events that may be out of the log's order."""
@@ -99,6 +104,8 @@ class FlowProgress:
         if self.run is not None:
             self.run.close()
         self.run, self.staging, self.sleep, self.due_ms = None, None, None, 0
+        if self.unanswered:
+            self.unanswered_calls |= {name for name, answer in self.answers.items() if not answer}
         self.answers = {}
 
     def end_of_abort(self) -> FlowEnd:
@@ -136,7 +143,7 @@ class FlowProgress:
         end, commits = decided.flow or FlowEnd(), set(decided.commits or ())
         commits.difference_update(step.name for step in end.locking if step.operation in BUILT_IN)
         results = [
-            StepResult(answer.step, answer.result)
+            StepResult(plain_name(answer.step), answer.result)
             for answer in (*logged_answers(self.records), *end.answers)
             if answer.step in commits
         ]
@@ -162,8 +169,9 @@ def logged_answers(records: FlowRecords) -> Iterator[StepAnswer]:
 def results_so_far(records: FlowRecords) -> list[StepResult]:
     """The results of a sleeping flow's steps, except those that were refused or undone."""
     undone = {name for part in records.parts for name in part.undone}
+    undone.update(step.name for stage in records.replaced().values() for step in stage.steps)
     answers = (one for one in logged_answers(records) if not (one.code or one.step in undone))
-    return [StepResult(one.step, one.result) for one in answers]
+    return [StepResult(plain_name(one.step), one.result) for one in answers]
 
 
 def needless_steps(decided: Decided) -> list[str]:

@@ -16,8 +16,9 @@ from hashlib import blake2b
 
 import msgspec
 
+from raytx.orchestrator.core.flows.parts import StepIdentity, identity_of
 from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.wire.records import Staged
+from raytx.orchestrator.wire.records import Staged, StepAnswer
 
 # How often one part may replace calls that may have been accepted, and any calls at all.
 REPLACEMENTS_MAX = 10
@@ -92,6 +93,19 @@ def basis_of(steps: Iterable[FlowStep]) -> bytes:
 
 def pinned_count(stages: Sequence[Staged]) -> int:
     return next((stage.number + 1 for stage in reversed(stages) if stage.wait or stage.part), 0)
+
+
+def binding_failures(stages: Sequence[Staged]) -> dict[StepIdentity, StepAnswer]:
+    """Return the failures after which a release before 0.4.0 has rolled back a pinned call.
+
+    Such a flow can finish only if those steps fail again.
+    """
+    count, found = pinned_count(stages), {}
+    for stage in stages[count:]:
+        pinned = (step.name for earlier in stages[:count] for step in earlier.steps)
+        if stage.left_out and not set(stage.abandoned).isdisjoint(pinned):
+            found.update({identity_of(failed.step): failed.answer for failed in stage.left_out})
+    return found
 
 
 def is_within_limits(stages: Sequence[Staged]) -> bool:

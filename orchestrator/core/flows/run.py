@@ -7,7 +7,7 @@ are logged only when their part ends; see `parts`.
 A step is abandoned if it has failed or belongs to a failed `gather` or attempt. The next record
 names the step, so that the shard can roll it back before the decision. If a wait or a new part
 comes next, the abandoned steps are logged as a separate stage. An abandoned locking step is undone
-by a built-in step instead.
+by a built-in step instead. A rerun may abandon whole stages; see `replacements`.
 """
 
 from __future__ import annotations
@@ -37,25 +37,36 @@ from raytx.orchestrator.app_code.user_code import (
     describe_failure,
     fresh_context,
     location_of,
-    traceback_end,
 )
 from raytx.orchestrator.core.flows.inbox import Inbox
-from raytx.orchestrator.core.flows.parts import (
-    Parts,
-    StepIdentity,
-    final_step_of,
-    identity_of,
-    logged_step_of,
+from raytx.orchestrator.core.flows.moves import (
+    Commit,
+    Fail,
+    Next,
+    Send,
+    Sleep,
+    failure_of,
+    fault_at,
+    steps_text,
+    wait_after_sql,
+    wait_text,
+)
+from raytx.orchestrator.core.flows.parts import Parts, final_step_of, identity_of, logged_step_of
+from raytx.orchestrator.core.flows.replacements import (
+    AbandonedCalls,
+    basis_of,
+    binding_failures,
+    pinned_count,
 )
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
-from raytx.orchestrator.definitions.tx import ENDINGS, Abort, StepError, Tx, branches_in, cause_of
+from raytx.orchestrator.definitions.tx import StepError, Tx, branches_in, cause_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX, clipped
 from raytx.orchestrator.retry import FINISH_RETRY
 from raytx.orchestrator.values.added_fields import extends_any
-from raytx.orchestrator.values.plain import as_text, encode_unchecked
+from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import (
@@ -68,56 +79,15 @@ from raytx.orchestrator.wire.records import (
     Staged,
     StepAnswer,
 )
+from raytx.orchestrator.wire.replacements import Replacement, unused_name
 
 _NOT_DETERMINISTIC = (
     "the flow asked for different locking steps when it ran again with the same results"
 )
-# Python's messages for `await None`, before and since version 3.14.
-_AWAITED_NONE = ("object NoneType can't be used in 'await'", "'NoneType' object can't be awaited")
-_DROP_THE_AWAIT = (
-    "; the call returned None, as tx.start, tx.signal, tx.after_commit and the methods of tx.log "
-    "do: drop the `await`"
+_LEFT_OPEN = (
+    "an async generator left this tx.attempt open at a `yield`, so it would undo steps on which "
+    "the flow relies: move the `yield` after the `async with` block"
 )
-
-
-class Send(msgspec.Struct, frozen=True):
-    """An instruction to send the prepares of these steps once `record` is durable.
-
-    The steps are either all locking steps or all compensating steps.
-    """
-
-    # Empty if the record only abandons steps or ends a part.
-    steps: list[FlowStep]
-    # None for a stage that is in the log already, and usually for locking steps.
-    record: Staged | None
-
-
-class Sleep(msgspec.Struct, frozen=True):
-    """An instruction to append the record of a wait and remove the flow from memory."""
-
-    record: Staged
-
-
-class Commit(msgspec.Struct, frozen=True):
-    """The result of a flow whose function has returned."""
-
-    commits: list[str]
-    end: FlowEnd
-
-
-class Fail(msgspec.Struct, frozen=True):
-    """The result of a flow whose function has aborted or, if `is_fault` is set, has a bug."""
-
-    code: str
-    message: str
-    service: str = ""
-    step: str = ""
-    is_fault: bool = False
-    traceback: str = ""
-    is_interrupted: bool = False
-
-
-Next = Send | Sleep | Commit | Fail
 _NO_PARTS = Parts((), {})
 
 
@@ -139,6 +109,7 @@ class FlowRun:
         left_out: the answers of the locking steps that fail at once, without being sent.
         is_premature: whether the function has awaited a step that was given up as `UNANSWERED`.
         changed_step: the step whose request differed from the logged one, if that ended the run.
+        replaced: the stages to skip; see `FlowRecords.replaced`. They may lie beyond `stages`.
     """
 
     changed_step: FlowStep | None = None
@@ -155,6 +126,7 @@ class FlowRun:
         new_context: ContextMaker = fresh_context,
     ) -> None:
         self.stages = list(records.stages)
+        self.replaced = records.replaced() if records.stages else {}
         self.has_slept = bool(records.wakes)
         self._flow, self._begun, self._input, self._new_context = flow, begun, data, new_context
         self._wakes = {woken.stage: woken for woken in records.wakes}
@@ -162,12 +134,10 @@ class FlowRun:
         # The logged answers, keyed by the number of the stage that they answer.
         self._answers = {stage.number - 1: stage.answers for stage in self.stages[1:]}
         self._function: Coroutine[Any, Any, Any] | None = None
-        self.left_out: dict[StepIdentity, StepAnswer] = {}
+        self.left_out = binding_failures(self.stages) if self.stages else {}
         self._parts = _NO_PARTS
         # The names of the left-out steps that a replay is about to send after all.
         self._needed: Collection[str] = ()
-        # The names of the steps whose votes a replay reuses. Their services have entries for them.
-        self._voted: Collection[str] = ()
         self.stays_open = self.has_log = self._is_asleep = False
         self._limit, self._may_run_again = limit, True
 
@@ -190,14 +160,14 @@ class FlowRun:
         self._loop = NoEventLoop(self._asked.refuse, self._limit, CALL_S_MAX)
         self._context = self._new_context()
         self._function = self._call()
-        # The number of the next stage.
-        self._position = self.size = self._waits = 0
+        # The numbers of the next stage, and of the stage that the function has passed last.
+        self._position = self._passed = self.size = self._waits = 0
+        stages, self._abandoned = self.stages, AbandonedCalls()
+        if replaced := self.replaced:
+            stages = [stage for stage in stages if stage.number not in replaced]
+            self._asked.replaced = {step.name for old in replaced.values() for step in old.steps}
         # Most flows declare no events, and need no inbox.
-        self._inbox = Inbox(self._events, self.stages) if self._flow.by_event else None
-        # The abandoned steps that no stage names yet, and the abandoned steps that a stage already
-        # names.
-        self._unlogged: dict[str, None] = {}
-        self._abandoned: set[str] = set()
+        self._inbox = Inbox(self._events, stages) if self._flow.by_event else None
         self.is_premature = False
         self._parts = Parts(self.stages, self.left_out, self._flow.databases)
         self._sent: list[FlowStep] = []
@@ -209,6 +179,7 @@ class FlowRun:
             if 0 not in self._wakes:
                 return self._advance(wall_ms, Sleep(self.stages[0]))
             self._position, self._asked.now_ms = 1, self._wakes[0].at_ms
+        self._skip_replaced()
         return self._advance(wall_ms)
 
     def restart(self, wall_ms: int) -> Next:
@@ -231,7 +202,7 @@ class FlowRun:
             return self._advance(wall_ms, self._follow(wall_ms))
         if sent[0].locking:
             return self._advance(wall_ms, self._after_locking(wall_ms))
-        self._answers[self._position - 1] = list(answers)
+        self._answers[self._passed] = list(answers)
         return self._advance(wall_ms)
 
     def answer_speculatively(self, answers: Sequence[StepAnswer], wall_ms: int) -> Next:
@@ -251,23 +222,51 @@ class FlowRun:
         need them, its branches have run in a different order than they would on replay. The
         function is therefore replayed up to the last `Send`.
         """
-        number = self._position - 1
+        number = self._passed
         following = self.answer(answers, wall_ms)
         if not self.is_premature:
             return following
         del self._answers[number]
         following = self._replay(wall_ms)
         if isinstance(following, Send) and following.steps and following.steps[0].locking:
-            return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, following.steps[0].site))
+            return self._advance(wall_ms, fault_at(_NOT_DETERMINISTIC, following.steps[0].site))
         return None if isinstance(following, Send) else following
 
     def wake(self, records: FlowRecords, wall_ms: int) -> Next:
         """Resume a function that stayed open during a wait; the last record is the wake."""
-        self.has_slept, self._position = True, self._position - 1
+        self.has_slept, self._position = True, len(self.stages) - 1
         self._wakes[self._position], self._events = records.wakes[-1], records.events
         if self._inbox is not None:
             self._inbox.extend(records.events)
         return self._advance(wall_ms, self._follow(wall_ms))
+
+    def replacement(self, stale: Fail, wall_ms: int, unanswered: Collection[str]) -> Send | Fail:
+        """Return the stage that replaces stale calls, unless the function is not deterministic.
+
+        Once that stage is durable, call `note_replacement` and run the function again.
+        """
+        first, number, requests = stale.first_stale, len(self.stages), self._requests()
+        assert first is not None
+        if self._replay(wall_ms) != stale or self._requests() != requests:
+            return _not_deterministic(stale.message)
+        abandoned = FlowRecords(self.stages).abandoned()
+        stages = (stage for stage in self.stages[first:] if stage.number not in self.replaced)
+        names = [step.name for stage in stages for step in stage.steps]
+        record = Staged(
+            self._begun.transaction,
+            number,
+            wall_ms,
+            self._answers.get(number - 1, []),
+            [],
+            abandoned=[name for name in names if name not in abandoned],
+            has_branch_contexts=True,
+            replaces=Replacement(first, all(name in unanswered for name in names)),
+        )
+        return Send([], record)
+
+    def note_replacement(self, record: Staged) -> None:
+        self.stages.append(record)
+        self.replaced = FlowRecords(self.stages).replaced()
 
     def end_of_abort(self) -> FlowEnd:
         """Return the flow's data that is stored with an ABORT."""
@@ -299,21 +298,27 @@ class FlowRun:
             self._input = self._flow.decode_input(self._begun.input)
         return await self._flow.run(Tx(self._begun.transaction, self._asked), self._input)
 
+    def _requests(self) -> list[bytes]:
+        return [fingerprint_of(step.operation, step.request) for step in self._asked.steps]
+
+    def _pass_stage(self) -> None:
+        self._passed, self._position = self._position, self._position + 1
+        self._skip_replaced()
+
+    def _skip_replaced(self) -> None:
+        while (stage := self.replaced.get(self._position)) is not None:
+            if not self.is_replaying:
+                self.stages.append(stage)
+            names = (name for name in stage.abandoned if name not in self._asked.replaced)
+            self._abandoned.note_logged(names, is_replaced=True)
+            self._position += 1
+
     def _replay(self, wall_ms: int) -> Next:
         """Run the function from its first line, with the answers that its locking steps had."""
         steps = [step for step in self._parts.steps if step.answer is not None]
         places = {step.name: place for place, step in enumerate(steps)}
         # A step that was left out appears in a `Send` only if it must be sent after all.
         locking = {one.name: one for one in steps if one.answer and not one.answer.is_left_out}
-        # A stage may have logged one of these steps as left out, but only for later executions.
-        outer, self._voted = self._voted, {*self._voted, *locking}
-        following = self._answer_again(locking, places, wall_ms)
-        self._voted = outer
-        return following
-
-    def _answer_again(
-        self, locking: Mapping[str, FlowStep], places: Mapping[str, int], wall_ms: int
-    ) -> Next:
         following = self.restart(wall_ms)
         while isinstance(following, Send) and any(step.name in locking for step in following.steps):
             # A step that is sent after all follows its siblings at its service, and so in the part.
@@ -327,7 +332,7 @@ class FlowRun:
                     or before.answer is None
                     or logged_step_of(before) != logged_step_of(step)
                 ):
-                    return self._advance(wall_ms, _fault(_NOT_DETERMINISTIC, step.site))
+                    return self._advance(wall_ms, fault_at(_NOT_DETERMINISTIC, step.site))
                 known.append(before.answer)
             if needed:
                 self._sent = needed
@@ -405,23 +410,24 @@ class FlowRun:
     def _pass_abandoned(self) -> Fail | None:
         """Record the function's abandoned steps, which must include all that the log names."""
         for name in self._asked.abandoned:
-            if name not in self._abandoned:
-                self._unlogged[name] = None
+            self._abandoned.add(name, self._position, rests_on_part=bool(self._parts.own_steps))
         self._asked.abandoned.clear()
         while self.is_replaying:
             stage = self.stages[self._position]
-            known = self._unlogged.keys() | self._abandoned if stage.abandoned else ()
-            if kept := next((name for name in stage.abandoned if name not in known), None):
+            if kept := self._abandoned.first_kept(stage.abandoned):
                 if self._may_yet_abandon(stage):
                     return None
                 return self._mismatch(f"kept the step {kept}", None, "has rolled it back")
-            for name in stage.abandoned:
-                self._unlogged.pop(name, None)
-                self._abandoned.add(name)
+            self._abandoned.note_logged(stage.abandoned)
             if not (stage.only_abandons and self._parts.is_replayed(stage)):
                 break
-            self._position += 1
+            self._pass_stage()
         return None
+
+    def _check_rolled_back(self) -> Fail | None:
+        """Fail if the function relies on a call that a replaced stage has rolled back."""
+        kept = self._abandoned.first_kept()
+        return self._mismatch(f"kept the step {kept}", None, "has rolled it back") if kept else None
 
     def _may_yet_abandon(self, stage: Staged) -> bool:
         """Whether the function awaits something that precedes a stage, and may fail a block."""
@@ -439,17 +445,17 @@ class FlowRun:
             return self._returned(wall_ms)
         if ask.wait is not None:
             sql = parts.first_sql_step
-            return _wait_after(sql, ask.wait) if sql else self._wait(ask.wait, wall_ms)
+            return wait_after_sql(sql, ask.wait) if sql else self._wait(ask.wait, wall_ms)
         locking, needed = [], []
         for step in ask.steps:
             if step.answer is not None:
                 if not parts.take_back(step):
                     self.is_premature = True
-                    message = f"on replay, the flow waited for {step.name}, which it had abandoned"
-                    return Fail(ErrorCode.REPLAY, f"{message} ({step.site})", is_fault=True)
+                    found = f"the flow waited for {step.name}, which it had abandoned ({step.site})"
+                    return self._diverged(found, self._passed)
                 needed.append(step)
             if step.name in self._flow.by_name:
-                return _fault(
+                return fault_at(
                     f"{step.name!r} is also the name of an after_abort step: pass a different "
                     "name=",
                     step.site,
@@ -509,16 +515,16 @@ class FlowRun:
         )
         return Fail(ErrorCode.REPLAY, message, is_fault=True)
 
-    def _log_only(self, wall_ms: int) -> Send:
+    def _log_only(self, wall_ms: int) -> Next:
         self._sent = []
-        return Send([], self._new_stage([], None, wall_ms))
+        return self._check_rolled_back() or Send([], self._new_stage([], None, wall_ms))
 
     def _replay_part(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
         """Answer locking steps from the log."""
         answers = []
         for step in steps:
             if (held := self._parts.logged.get(step.name)) is None:
-                return self._mismatch(f"asked for {_steps_text([step])}", step.site)
+                return self._mismatch(f"asked for {steps_text([step])}", step.site)
             if failure := self._compare([step], [held.step]):
                 return failure
             answers.append(self._parts.logged.pop(step.name).answer)
@@ -530,27 +536,19 @@ class FlowRun:
             # A locking step that reused a logged step's name would displace that step's rollback.
             taken = {step.name for stage in later for step in stage.steps}
             if any(stage.wait for stage in later) or any(step.name in taken for step in steps):
-                return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
+                return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
         unsent = steps
         if self.left_out:
             for step in steps:
-                if step.name not in self._needed and step.name not in self._voted:
-                    step.answer = self._left_out_answer(step)
+                if step.name not in self._needed:
+                    step.answer = self.left_out.get(identity_of(logged_step_of(step)))
             unsent = [step for step in steps if step.answer is None]
         # Within a part, the answers that abandon a step may still change, so they are not logged.
-        if self._unlogged and unsent and not (parts.steps or later):
+        if self._abandoned.unlogged and unsent and not (parts.steps or later):
             record = self._new_stage([], None, wall_ms)
         parts.steps += steps
         self._sent = unsent
         return Send(unsent, record) if unsent else self._after_locking(wall_ms)
-
-    def _left_out_answer(self, step: FlowStep) -> StepAnswer | None:
-        identity = identity_of(logged_step_of(step))
-        if identity not in self.left_out:
-            for one in (one for stage in self.stages for one in stage.left_out):
-                if identity_of(one.step)[:3] == identity[:3] and self._extends(step, one.step):
-                    self.left_out[identity] = one.answer
-        return self.left_out.get(identity)
 
     def _after_locking(self, wall_ms: int) -> Next | None:
         """Continue with the compensating steps of a mixed `gather`, unless a step has failed."""
@@ -561,24 +559,38 @@ class FlowRun:
                 others.append(step)
             elif step.answer.code:
                 return None
-        return self._stage(others, wall_ms) if others else None
+        if not others:
+            return None
+        self._ask = Ask(others)
+        return self._pass_abandoned() or self._stage(others, wall_ms)
 
     def _stage(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
+        if following := self._check_rolled_back() or self._release_for(steps, wall_ms):
+            return following
         number = self._position
         parts, self._sent = self._parts, steps
         parts.has_called = bool(parts.steps) and parts.first_sql_step is None
         if self._inbox is not None and self._inbox.logged_before(number):
-            return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
+            return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
         if number == len(self.stages):
             return Send(
                 steps, self._new_stage([logged_step_of(one) for one in steps], None, wall_ms)
             )
         if failure := self._compare(steps, self.stages[number].steps):
             return failure
-        self._position += 1
+        self._pass_stage()
         if number not in self._answers:
             return Send(steps, None)
         return self._take(steps, self._answers[number])
+
+    def _release_for(self, steps: list[FlowStep], wall_ms: int) -> Next | None:
+        """End the part if a call might be refused because of a rollback that is postponed."""
+        if not self._abandoned.unlogged or self.is_replaying or self._parts.first_sql_step:
+            return None
+        services = self._abandoned.postponed(self.stages).values()
+        if not any(step.service in services for step in steps):
+            return None
+        return self._log_only(wall_ms)
 
     def _wait(self, wait: WaitFor, wall_ms: int) -> Next | None:
         number, inbox = self._position, self._inbox
@@ -590,14 +602,14 @@ class FlowRun:
             return self._new_wait(wait, wall_ms)
         stored = self.stages[number].wait
         if event is not None or stored is None or wait_identity(stored) != wait_identity(wait):
-            return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
+            return self._mismatch(f"asked for {wait_text(wait)}", wait.site)
         if not self._parts.is_replayed(self.stages[number]):
-            return self._mismatch(f"asked for {_wait_text(wait)}", wait.site)
+            return self._mismatch(f"asked for {wait_text(wait)}", wait.site)
         woken = self._wakes.get(number)
         if woken is None:
             failure = self._check_undone() or self._check_unsettled(self._asked.revocable())
             return failure or Sleep(self.stages[number])
-        self._position += 1
+        self._pass_stage()
         self._asked.now_ms = woken.at_ms
         # The limit on events already bounds the waits that end by receiving one.
         self._waits += not (woken.by_event and stored.any_of)
@@ -617,31 +629,32 @@ class FlowRun:
             return None
         if inbox is not None and not wait.any_of and (wait.event, wait.item) in inbox.taken:
             item = f" for the item {wait.item!r}" if wait.item else ""
-            return _fault(
+            return fault_at(
                 f"the event {wait.event}{item} has already satisfied an earlier wait: give each "
                 "wait its own item=, and send each event with that item",
                 wait.site,
             )
         if self._waits >= FLOW_WAITS_MAX:
-            return _fault(
+            return fault_at(
                 f"a flow has at most {FLOW_WAITS_MAX} waits and sleeps: wait less often and for "
                 "longer",
                 wait.site,
             )
         if self._parts.to_undo(self._asked.undone):
             return self._begin_part(wall_ms)
-        if self._unlogged:
+        if self._abandoned.unlogged:
             return self._log_only(wall_ms)
         until_ms = wall_ms + wait.timeout_ms if wait.timeout_ms else wait.until_ms
         seen = inbox.seen if inbox and wait.any_of else 0
         logged = FlowWait(wait.event, wait.item, wall_ms, until_ms, wait.any_of, seen)
-        return Sleep(self._new_stage([], logged, wall_ms))
+        return self._check_rolled_back() or Sleep(self._new_stage([], logged, wall_ms))
 
     def _new_stage(self, steps: list[LoggedStep], wait: FlowWait | None, wall_ms: int) -> Staged:
-        number, abandoned = self._position, list(self._unlogged)
+        number, abandoned = self._position, list(self._abandoned.unlogged)
         if abandoned:
-            self._abandoned.update(abandoned)
-            self._unlogged.clear()
+            postponed = self._abandoned.postponed(self.stages) if steps else ()
+            abandoned = [name for name in abandoned if name not in postponed]
+            self._abandoned.note_logged(abandoned)
         taken: list[tuple[str, str]] = []
         if self._inbox is not None:
             taken, self._inbox.unlogged = self._inbox.unlogged, taken
@@ -658,10 +671,10 @@ class FlowRun:
             has_branch_contexts=True,
             taken=taken,
             part=None if steps else self._parts.end(number, self._asked.revocable()),
-            left_out=tuple(self._parts.unrepeatable()),
+            basis=basis_of(self._parts.own_steps) if self._parts.steps else b"",
         )
         self.stages.append(record)
-        self._position += 1
+        self._pass_stage()
         return record
 
     def _take(
@@ -706,11 +719,11 @@ class FlowRun:
 
     def _returned(self, wall_ms: int) -> Next:
         asked, parts = self._asked, self._parts
-        if site := asked.never_awaited():
-            return _fault("this call was never awaited: write await before it", site)
+        if failure := self._unfinished_call():
+            return failure
         if self.is_replaying or (self._inbox and self._inbox.logged_before(self._position)):
             return self._mismatch("returned", None)
-        if parts.last_stage >= 0 and (failure := self._check_undone()):
+        if self.stages and (failure := self._check_rolled_back() or self._check_undone()):
             return failure
         if parts.must_resume or (asked.undone and parts.to_undo(asked.undone)):
             return self._begin_part(wall_ms)
@@ -719,6 +732,12 @@ class FlowRun:
             parts.steps += seals
             return Send(seals, None)
         return self._commit(self._value)
+
+    def _unfinished_call(self) -> Fail | None:
+        if site := self._asked.never_awaited():
+            return fault_at("this call was never awaited: write await before it", site)
+        site = self._asked.attempt_left_open()
+        return fault_at(_LEFT_OPEN, site) if site else None
 
     def _commit(self, value: Any) -> Commit | Fail:
         asked, parts = self._asked, self._parts
@@ -751,40 +770,22 @@ class FlowRun:
         return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload, end.taken))
 
     def _failure(self, error: BaseException) -> Fail:
-        if not isinstance(error, ENDINGS):
-            message = describe_interruption(error) or f"the flow raised {describe_failure(error)}"
-            if isinstance(error, TypeError) and any(text in message for text in _AWAITED_NONE):
-                message += _DROP_THE_AWAIT
-            return Fail(
-                ErrorCode.FLOW_FAILED,
-                clipped(message),
-                is_fault=True,
-                traceback=traceback_end(error),
-                is_interrupted=isinstance(error, TookTooLongError),
-            )
-        try:
-            # Validate again, because a subclass or the function may have set the attributes to
-            # anything.
-            checked = Abort(as_text(error.code), as_text(error.message))
-        except Exception as problem:  # noqa: BLE001
-            message = (
-                f"the flow raised {describe_failure(error)}, which is not a valid Abort: "
-                f"call super().__init__(code, message) ({describe_failure(problem)})"
-            )
-            return Fail(ErrorCode.FLOW_FAILED, clipped(message), is_fault=True)
-        if fault := self._pass_abandoned():
-            return fault
-        if self.is_replaying:
-            return self._mismatch(f"aborted with {checked.code}", None)
-        if isinstance(error, StepError):
-            return Fail(checked.code, checked.message, error.service, error.step)
-        return Fail(checked.code, checked.message)
+        fail = failure_of(error)
+        if fail.is_fault:
+            return fail
+        mismatch = self._pass_abandoned()
+        if mismatch is None and self.is_replaying:
+            mismatch = self._mismatch(f"aborted with {fail.code}", None)
+        # An abort rolls back the stale calls too, so they need no replacement.
+        if mismatch is not None and mismatch.first_stale is None:
+            return mismatch
+        return msgspec.structs.replace(fail, step=unused_name(fail.step, self._asked.replaced))
 
     def _compare(self, steps: list[FlowStep], stored: list[LoggedStep]) -> Fail | None:
         """Return a failure unless the function has asked for the logged steps again."""
         asked = [(step.name, step.service, step.operation) for step in steps]
         if asked != [identity_of(one)[:3] for one in stored]:
-            return self._mismatch(f"asked for {_steps_text(steps)}", steps[0].site)
+            return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
         for step, old in zip(steps, stored, strict=True):
             if not (_was_sent(old, step.request) or _unsort(step, old) or self._extends(step, old)):
                 self.changed_step = step
@@ -807,36 +808,29 @@ class FlowRun:
             logged = f"has first received {event.event}"
         if not logged and (held := next(iter(self._parts.logged.values()), None)):
             is_due = not self._parts.is_replayed(stage)
-            logged = f"has {_steps_text([held.step])}" if is_due else ""
-        logged = (
-            logged or f"has {_wait_text(stage.wait) if stage.wait else _steps_text(stage.steps)}"
-        )
+            logged = f"has {steps_text([held.step])}" if is_due else ""
+        logged = logged or f"has {wait_text(stage.wait) if stage.wait else steps_text(stage.steps)}"
         where = f" ({site})" if site else location_of(self._flow.run)
         return self._diverged(
             f"the flow {did}{where}, but stage {stage.number} in the log {logged}"
         )
 
-    def _diverged(self, found: str) -> Fail:
-        if any(step.operation not in BUILT_IN for step in self._parts.steps):
-            # This is not a bug in the flow: the data that the locking steps read has changed since
-            # the crash.
-            return Fail(
-                ErrorCode.FINGERPRINT, clipped(f"after its locking steps ran again, {found}")
-            )
-        return Fail(ErrorCode.REPLAY, clipped(f"on replay, {found}"), is_fault=True)
+    def _diverged(self, found: str, number: int | None = None) -> Fail:
+        """Explain why the function has left the log at a stage, by default the next one."""
+        if not (steps := self._parts.own_steps):
+            return Fail(ErrorCode.REPLAY, clipped(f"on replay, {found}"), is_fault=True)
+        message = clipped(f"after its locking steps ran again, {found}")
+        if self.is_replaying and self.stages[self._position].basis == basis_of(steps):
+            return _not_deterministic(message)
+        number = self._position if number is None else number
+        first = self._abandoned.first_to_replace(self.stages, self.replaced, number)
+        is_pinned = first < pinned_count(self.stages)
+        return Fail(ErrorCode.FINGERPRINT, message, first_stale=None if is_pinned else first)
 
 
-def _fault(message: str, site: CallSite) -> Fail:
-    return Fail(ErrorCode.FLOW_FAILED, f"{message} ({site})", is_fault=True)
-
-
-def _wait_after(step: FlowStep, wait: WaitFor) -> Fail:
-    return _fault(
-        f"a flow cannot wait after step {step.name!r}, because its rows in the database of "
-        f"{step.service!r} would stay locked: wait before that step, or return and let a second "
-        "flow wait, which you start with tx.start",
-        wait.site,
-    )
+def _not_deterministic(found: str) -> Fail:
+    cause = "the flow is not deterministic, or its code has changed"
+    return Fail(ErrorCode.FINGERPRINT, clipped(f"{cause}: {found}"), is_fault=True)
 
 
 def _was_sent(logged: LoggedStep, request: bytes) -> bool:
@@ -856,18 +850,6 @@ def _performed(step: FlowStep) -> LoggedStep:
     return LoggedStep(step.name, step.service, step.operation, b"", policy, step.request)
 
 
-def _steps_text(steps: Sequence[FlowStep | LoggedStep]) -> str:
-    return clipped(", ".join(f"{step.name} at {step.service}" for step in steps), 200)
-
-
 def wait_identity(wait: WaitFor | FlowWait) -> tuple[object, ...]:
     """Return the parts of a wait that a replay must reproduce; the timeout may change."""
     return (frozenset(wait.any_of),) if wait.any_of else (wait.event, wait.item)
-
-
-def _wait_text(wait: WaitFor | FlowWait) -> str:
-    if not wait.event:
-        return "a timer"
-    if wait.any_of:
-        return f"a receive of {' or '.join(wait.any_of)}"
-    return f"a wait for {wait.event}" + (f" ({wait.item!r})" if wait.item else "")

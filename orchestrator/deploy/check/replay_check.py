@@ -14,7 +14,8 @@ from raytx.actors.runtime.locking.locks import LockRow
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error
 from raytx.orchestrator.core.executions import lock_plan
-from raytx.orchestrator.core.flows.run import Fail, FlowRun, Next, Send
+from raytx.orchestrator.core.flows.moves import Fail, Next, Send
+from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
@@ -531,6 +532,9 @@ class FlowReplay(Replay):
                 and (answers := self._lock_answers(following))
             ):
                 following = run.answer(answers, last.at_ms)
+        # The locking steps have read other values, so the flow will replace its calls in any case.
+        if isinstance(following, Fail) and following.first_stale is not None and last.basis:
+            return
         if (step := run.changed_step) and (row := self._rows.get(step.name)) and row.request:
             raise self._changed_request(step, row)
         if isinstance(following, Fail):

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from pydantic import BaseModel
 
-from raytx.orchestrator.core.flows.run import Commit, Fail, Next
+from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import (

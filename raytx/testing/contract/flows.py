@@ -23,15 +23,8 @@ import msgspec
 from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.core.flows.run import (
-    Commit,
-    Fail,
-    FlowRun,
-    Next,
-    Send,
-    Sleep,
-    wait_identity,
-)
+from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
+from raytx.orchestrator.core.flows.run import FlowRun, wait_identity
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -194,33 +187,7 @@ class FlowCheck:
             for count in sorted({*counts[:REPLAYS_MAX], *counts[-2:]}):
                 problem = _replay(self._app, flow, path, count)
                 self._expect(Rule.DETERMINISTIC, problem and f"{problem}; {_SAME_PROCESS}", path)
-        if flow.databases and path.records and not (keep or self._verdicts.found):
-            self._expect(Rule.RERUNS, self._rerun(path), path)
         return last
-
-    def _rerun(self, path: Path) -> str:
-        """Run a path's SQL steps again, as after a lost connection, and return what goes wrong."""
-        flow, records = self._flow, FlowRecords().extended(path.records)
-        self._services.begin()
-        run = FlowRun(flow, path.begun, None, records, self._app.by_saga, limit=thread_limit())
-
-        def answer(step: FlowStep) -> StepAnswer:
-            before = path.answers[step.name]
-            if step.service not in flow.databases or before.code:
-                return before
-            return self._services.prepare(step, unconditional=False)
-
-        move = run.start(BEGAN_MS)
-        while isinstance(move, Send) and all(step.name in path.answers for step in move.steps):
-            move = run.answer([*map(answer, move.steps)], BEGAN_MS)
-        run.close()
-        self._services.end(flow, path.begun.input, move, keep=False)
-        if not (isinstance(move, Fail) and move.code == ErrorCode.FINGERPRINT):
-            return ""
-        return (
-            f"{move.message}, so a lost connection or a deadlock would abort the flow: send "
-            "tx.transaction or a value of the input, not an id or time that the database generates"
-        )
 
     def _follow(self, path: Path, choices: _Choices) -> Next:
         watched, now_ms = self._nondeterminism.run, BEGAN_MS

@@ -51,9 +51,6 @@ APPEND = msgspec.msgpack.Decoder(AppendRequest)
 APPENDED = msgspec.msgpack.Decoder(AppendReply)
 INQUIRIES = msgspec.msgpack.Decoder(list[Inquiry])
 _FAILURES = (Status.ERROR, Status.NOT_SERVING, Status.FENCED)
-# The abort codes that a lock conflict would cause. Timeouts are omitted, because the silence that
-# precedes a timeout is already reported.
-_CONFLICTS = (ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.FINGERPRINT)
 
 Step = tuple[str, str]
 
@@ -157,7 +154,9 @@ class CalmPhase:
             self._once(repr(record))
             if isinstance(record, Decided) and record.transaction not in self._refused:
                 self._open.add(record.transaction)
-                if record.code in _CONFLICTS and not self._slow:
+                # A timeout needs no check, because the silence before it is already reported.
+                is_unavailable = record.code == ErrorCode.SERVICE_UNAVAILABLE and not self._slow
+                if is_unavailable or record.code == ErrorCode.FINGERPRINT:
                     self._needless(f"{record.transaction} is aborted with {record.code}")
             elif isinstance(record, Ended):
                 self._open.discard(record.transaction)

@@ -110,6 +110,7 @@ class Options:
         database_errors: the probability that a job in such a database is slow, or that its
             connection breaks. A PREPARE may then still run later.
         database_restores: how often such a database may go back to an earlier state.
+        call_outage_ms: for how long from the start half of the compensating prepares raise.
     """
 
     shards: int = 1
@@ -183,6 +184,7 @@ class Options:
     database_faults: int = 0
     database_errors: float = 0.0
     database_restores: int = 0
+    call_outage_ms: int = 0
 
     def __str__(self) -> str:
         base = asdict(Options())

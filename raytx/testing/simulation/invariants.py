@@ -15,6 +15,7 @@ from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import BUILT_IN, OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
+from raytx.orchestrator.wire.replacements import plain_name
 from raytx.testing.simulation.calm_phase import REQUESTS
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
@@ -193,6 +194,8 @@ def _isolation_and_waits(
         if code != ErrorCode.TOO_LATE or signal.transaction not in cluster.erasures.rows
     ]
     yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, answers))
+    stale = cluster.sql_answers.stale(cluster.decisions.values(), cluster.databases)
+    yield from ((Guarantee.SERIALIZABLE, text) for text in stale)
     # A replay needs the whole history, which the initial state may lack.
     if len(records) == log.meta["last_record"]:
         states = {
@@ -218,8 +221,10 @@ def _starts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
 def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
     """Find aborts whose codes can only result from a bug in the protocol."""
     for txn, decided in cluster.decisions.items():
+        # A declared saga cannot replace a step whose request has changed.
+        has_diverged = decided.flow and decided.code in (ErrorCode.REPLAY, ErrorCode.FINGERPRINT)
         if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (
-            decided.code == ErrorCode.REPLAY and not cluster.options.bad_release
+            has_diverged and not cluster.options.bad_release
         ):
             yield Guarantee.LIVE, f"{txn} was aborted with {decided.code}: {decided.message}"
 
@@ -311,18 +316,19 @@ def _results(
         ]
         logged = {one.step: one.result for one in entry.decided.flow.answers}
         for name in (one.name for one in steps if one.service in cluster.databases):
-            if results.get(name) != decode_plain(logged[name]):
+            if results.get(plain_name(name)) != decode_plain(logged[name]):
                 yield (
                     Guarantee.KEPT,
                     f"{answer.key} got another result of {name!r} than the log has",
                 )
     for step in (one for one in steps if one.service not in cluster.databases):
-        if step.name not in results and (entry.begun.transaction, step.name) in cluster.parked:
+        name = plain_name(step.name)
+        if name not in results and (entry.begun.transaction, step.name) in cluster.parked:
             # A caller does not wait for a parked step.
             continue
         stored = row_of(readers[step.service], entry.begun.transaction, step.name)
-        if stored is None or results.get(step.name) != to_plain(stored.result):
-            got = f"{answer.key} got {results.get(step.name)!r} from step {step.name!r}"
+        if stored is None or results.get(name) != to_plain(stored.result):
+            got = f"{answer.key} got {results.get(name)!r} from step {step.name!r}"
             yield Guarantee.KEPT, f"{got}, but the ledger has {stored}"
 
 

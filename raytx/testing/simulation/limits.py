@@ -15,6 +15,7 @@ from raytx.orchestrator.core import (
     finishing,
     lanes,
     not_yet,
+    parking,
     recovery,
 )
 from raytx.orchestrator.core.flows import driver, resident_flows, signals, sleepers, wake_quota
@@ -66,6 +67,7 @@ _OTHER_LIMITS = (
     (finishing, "SYNC_EVERY_MS", 20),
     (lanes, "SIZE_MIN", 1),
     (not_yet, "RECORD_AFTER_MS", 20),
+    (parking, "FAULT_ATTEMPTS", 2),
     (recovery, "ACTIVE_MAX", 1),
     (driver, "SIBLINGS_WAIT_MS", 20),
     (driver, "ROLLBACK_WAIT_MS", 20),

@@ -181,6 +181,7 @@ class Probes:
         elif status is AppendStatus.BETWEEN_WAITS and isinstance(record, Signalled):
             yield Situation.SIGNAL_HELD if record.origin else Situation.EVENT_HELD, True
         elif status is AppendStatus.STORED:
+            yield Situation.REPLACED, isinstance(record, Staged) and record.replaces
             yield Situation.ABANDONED, isinstance(record, Staged) and record.abandoned
             yield Situation.DEFERRED, isinstance(record, Parked) and record.deferral
             yield Situation.RESOLVED, isinstance(record, Resolved)

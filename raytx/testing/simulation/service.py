@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, cast
+from zlib import crc32
 
 from pydantic import BaseModel
 
@@ -92,8 +93,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:
         operations = dict(super().load_operations(service))
+        has_outage = self.cluster.options.outage_ms or self.cluster.options.call_outage_ms
         for name, inner in operations.items():
-            if inner.asks or inner.locks or self.cluster.refusals or self.cluster.options.outage_ms:
+            if inner.asks or inner.locks or self.cluster.refusals or has_outage:
                 real = self._with_observed_handlers(inner) if inner.is_async else inner
                 operations[name] = _SimulatedOperation(**inner.parts(), inner=real, service=self)
         return operations
@@ -452,6 +454,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 self._check_violation(reply)
             if reply.status is Status.ERROR:
                 self._note_error(reply)
+            if self.role in cluster.databases:
+                cluster.sql_answers.note(reply)
             self._check_durability(reply)
         put(peer, replies)
         if cluster.faulty and cluster.rng.hits("loss", cluster.options.losses):
@@ -596,6 +600,11 @@ class _SimulatedOperation(Operation):
         cluster = self.service.cluster
         if command.kind is Kind.PERFORM and cluster.now_ms < cluster.options.outage_ms:
             return NotYet("a simulated outage")
+        is_call = command.kind is Kind.PREPARE and not self.locks
+        # Half of the steps are spared, so that a flow's earlier calls may have succeeded.
+        is_call = is_call and crc32(f"{command.transaction}{command.step}".encode()) % 4 > 1
+        if is_call and cluster.now_ms < cluster.options.call_outage_ms:
+            raise ConnectionError("a simulated outage")
         if command.kind is not Kind.PREPARE or command.step not in cluster.refusals:
             return None
         cluster.refused.add(command.step)

@@ -54,6 +54,7 @@ class Situation(StrEnum):
     HOLD_ROLLED_BACK = "a rollback of a hold"
     HOLD_RELOADED = "a restart of a service with holds"
 
+    REPLACED = "a rerun that replaces its calls"
     ABANDONED = "a stage that abandons a step"
     EVENT_LATE = "an event that comes too late"
     EVENT_HELD = "an event that is held between two waits"

@@ -148,6 +148,8 @@ class _Waits:
         self._timed_out: set[tuple[str, str]] = set()
         # The time of each event that the flow has not taken, in the log's order.
         self._untaken: dict[tuple[str, str], int] = {}
+        # The events that each stage has taken. A replaced stage gives them back.
+        self._taken: list[dict[tuple[str, str], int]] = []
 
     def add(self, record: Record) -> str:
         if isinstance(record, Staged):
@@ -196,6 +198,13 @@ class _Waits:
             self._has_slept, self._drained = True, ()
             if not record.wait.any_of:
                 self._closed.discard((record.wait.event, record.wait.item))
+        self._taken.append({name: self._untaken.get(name, 0) for name in record.taken})
+        if record.replaces is not None:
+            for taken in self._taken[record.replaces.first_stage :]:
+                self._untaken |= taken
+                taken.clear()
+            untaken = self._untaken
+            self._untaken = {name: untaken[name] for name in self._bodies if name in untaken}
         return self._take(record.taken)
 
     def _take(self, taken: Iterable[tuple[str, str]]) -> str:

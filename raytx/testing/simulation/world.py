@@ -17,6 +17,7 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.messages import Kind, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
+from raytx.testing.simulation.databases.answers import SqlAnswers
 from raytx.testing.simulation.erasures import Erasures
 from raytx.testing.simulation.failure_coverage import FailureCoverage
 from raytx.testing.simulation.fault_options import Options
@@ -97,6 +98,7 @@ class World(ABC):
         self.signals: list[tuple[Signal, str]] = []
         self.snapshots: list[TimedSnapshot] = []
         # The number of comparisons by the serial replay, by kind.
+        self.sql_answers = SqlAnswers()
         self.replayed: Counter[str] = Counter()
         # The epoch and shard that got the last reply, by service and partition.
         self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}

@@ -57,7 +57,7 @@ def heal(bench: FlowBench) -> None:
     bench.silent = bench.failing = set()
     bench.tick(2 * MINUTE_MS)
     assert (bench.stored().state, bench.marks()) == (COMMITTED, [])
-    assert bench.steps(Kind.COMMIT).count("pay") == 1
+    assert sum(step.startswith("pay") for step in bench.steps(Kind.COMMIT)) == 1
 
 
 @either
@@ -282,7 +282,7 @@ async def pays_what_it_read(tx, _) -> None:
 
 
 @pytest.mark.parametrize("saga", [flow_of(pays_what_it_read), as_saga()])
-def test_values_that_change_during_an_outage_park_the_work(saga) -> None:
+def test_values_that_change_during_an_outage_park_only_a_declared_saga(saga) -> None:
     bench = started(saga, silent=["pay"])
     bench.tick(30_500)
     bench.silent = {"lock", "pay"}
@@ -290,7 +290,9 @@ def test_values_that_change_during_an_outage_park_the_work(saga) -> None:
     bench.reply(bench.sent[-1], Status.YES, result=encode_plain({"n": 2}))
     if saga.steps:
         bench.reply(bench.sent[-1], Status.NO, code="E_FINGERPRINT")
-    assert (bench.stored().decided, bench.marks()) == (None, [("", "E_FINGERPRINT")])
+    is_stuck = bench.marks() == [("", "E_FINGERPRINT")]
+    assert (bench.stored().decided, is_stuck) == (None, bool(saga.steps))
+    assert ("pay" in bench.steps(Kind.ROLLBACK)) != is_stuck
     bench.restart()
     heal(bench)
 

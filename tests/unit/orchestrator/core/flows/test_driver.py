@@ -260,18 +260,6 @@ def test_a_failed_locking_step_aborts_at_once_and_cannot_be_caught() -> None:
     assert bench.steps(ROLLBACK) == ["refused", "slow"]
 
 
-def test_after_a_crash_a_stage_that_follows_locking_steps_must_replay_identically() -> None:
-    bench = FlowBench(sweep)
-    bench.silent = {"after"}
-    bench.submit()
-    bench.silent = {"read"}
-    bench.restart()
-    bench.silent = set()
-    bench.reply(bench.sent[-1], Status.YES, result=encode_plain({"n": 2}))
-    assert bench.said(bench.lookup()) == ("ABORTED", "E_FINGERPRINT")
-    assert sorted(bench.steps(ROLLBACK)) == ["after", "before", "read", "write2"]
-
-
 def test_a_paused_service_refuses_a_flow_that_may_use_it() -> None:
     bench = FlowBench(with_fallback)
     bench.core.pause(Pauses(1, [Pause("", "wallet", "operator", "", 0)]), bench.now_ms)
@@ -325,7 +313,7 @@ def test_a_successor_resends_a_parked_rollback_of_an_earlier_stage(is_resolved: 
     assert (bench.stored().state, bench.stored().resolved) == (TransactionState.ABORTED, [])
 
 
-def test_after_a_crash_a_new_locking_step_does_not_replace_a_logged_step() -> None:
+def test_after_a_crash_a_new_locking_step_does_not_take_the_name_of_a_logged_step() -> None:
     async def depends(tx, _) -> None:
         if (await add(tx, name="read")).n > 1:
             await add(tx, name="reserve")
@@ -338,7 +326,8 @@ def test_after_a_crash_a_new_locking_step_does_not_replace_a_logged_step() -> No
     bench.restart()
     bench.silent = set()
     bench.reply(bench.sent[-1], Status.YES, result=encode_plain({"n": 2}))
-    assert bench.said(bench.lookup()) == ("ABORTED", "E_FINGERPRINT")
+    assert bench.said(bench.lookup()) == ("COMMITTED", "")
+    assert sorted(bench.steps(COMMIT)) == ["read", "reserve.2", "reserve.r1"]
     holds = [one.step for one in bench.sent if one.kind is ROLLBACK and not one.execution]
     assert holds == ["reserve"]
 

@@ -1,0 +1,120 @@
+"""What a flow's function can ask the shard to do next, and the failures with which it can end."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from raytx.orchestrator.app_code.coroutines import CallSite, describe_interruption
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
+from raytx.orchestrator.app_code.user_code import describe_failure, traceback_end
+from raytx.orchestrator.definitions.asked import FlowStep, WaitFor
+from raytx.orchestrator.definitions.tx import ENDINGS, Abort, StepError
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.plain import as_text
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import FlowEnd, LoggedStep, Staged
+
+# Python's messages for `await None`, before and since version 3.14.
+_AWAITED_NONE = ("object NoneType can't be used in 'await'", "'NoneType' object can't be awaited")
+_DROP_THE_AWAIT = (
+    "; the call returned None, as tx.start, tx.signal, tx.after_commit and the methods of tx.log "
+    "do: drop the `await`"
+)
+
+
+class Send(msgspec.Struct, frozen=True):
+    """An instruction to send the prepares of these steps once `record` is durable.
+
+    The steps are either all locking steps or all compensating steps.
+    """
+
+    # Empty if the record only abandons steps or ends a part.
+    steps: list[FlowStep]
+    # None for a stage that is in the log already, and usually for locking steps.
+    record: Staged | None
+
+
+class Sleep(msgspec.Struct, frozen=True):
+    """An instruction to append the record of a wait and remove the flow from memory."""
+
+    record: Staged
+
+
+class Commit(msgspec.Struct, frozen=True):
+    """The result of a flow whose function has returned."""
+
+    commits: list[str]
+    end: FlowEnd
+
+
+class Fail(msgspec.Struct, frozen=True):
+    """The result of a flow whose function has aborted or, if `is_fault` is set, has a bug."""
+
+    code: str
+    message: str
+    service: str = ""
+    step: str = ""
+    is_fault: bool = False
+    traceback: str = ""
+    is_interrupted: bool = False
+    # If this is set, the flow can go on by replacing its stages from this one on.
+    first_stale: int | None = None
+
+
+Next = Send | Sleep | Commit | Fail
+
+
+def failure_of(error: BaseException) -> Fail:
+    """Return the abort or the fault that an exception from a flow's function stands for."""
+    if not isinstance(error, ENDINGS):
+        message = describe_interruption(error) or f"the flow raised {describe_failure(error)}"
+        if isinstance(error, TypeError) and any(text in message for text in _AWAITED_NONE):
+            message += _DROP_THE_AWAIT
+        return Fail(
+            ErrorCode.FLOW_FAILED,
+            clipped(message),
+            is_fault=True,
+            traceback=traceback_end(error),
+            is_interrupted=isinstance(error, TookTooLongError),
+        )
+    try:
+        # Validate again, because a subclass or the function may have set the attributes to
+        # anything.
+        checked = Abort(as_text(error.code), as_text(error.message))
+    except Exception as problem:  # noqa: BLE001
+        message = (
+            f"the flow raised {describe_failure(error)}, which is not a valid Abort: "
+            f"call super().__init__(code, message) ({describe_failure(problem)})"
+        )
+        return Fail(ErrorCode.FLOW_FAILED, clipped(message), is_fault=True)
+    if isinstance(error, StepError):
+        return Fail(checked.code, checked.message, error.service, error.step)
+    return Fail(checked.code, checked.message)
+
+
+def fault_at(message: str, site: CallSite) -> Fail:
+    return Fail(ErrorCode.FLOW_FAILED, f"{message} ({site})", is_fault=True)
+
+
+def wait_after_sql(step: FlowStep, wait: WaitFor) -> Fail:
+    return fault_at(
+        f"a flow cannot wait after step {step.name!r}, because its rows in the database of "
+        f"{step.service!r} would stay locked: wait before that step, or return and let a second "
+        "flow wait, which you start with tx.start",
+        wait.site,
+    )
+
+
+def steps_text(steps: Sequence[FlowStep | LoggedStep]) -> str:
+    return clipped(", ".join(f"{step.name} at {step.service}" for step in steps), 200)
+
+
+def wait_text(wait: WaitFor | FlowWait) -> str:
+    if not wait.event:
+        return "a timer"
+    if wait.any_of:
+        return f"a receive of {' or '.join(wait.any_of)}"
+    return f"a wait for {wait.event}" + (f" ({wait.item!r})" if wait.item else "")
