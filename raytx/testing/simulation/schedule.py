@@ -11,6 +11,7 @@ from functools import partial
 from itertools import chain, islice
 
 from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import erasures
