@@ -23,7 +23,6 @@ from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.executions import Executions
-from raytx.orchestrator.core.flows.replacements import retry_pause_ms
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase, RunState
 from raytx.orchestrator.core.step_progress import StepProgress
@@ -213,8 +212,7 @@ class Parking:
     def _retry_later(self, txn: Transaction, fault: Fault, progress: StepProgress) -> None:
         fault.retries, fault.attempts[progress.step.name] = fault.retries + 1, progress.attempt
         pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(fault.retries, txn.id)
-        if txn.flow is not None:
-            pause_ms = max(pause_ms, retry_pause_ms(txn.flow.records.stages))
+        pause_ms = max(pause_ms, txn.driver.retry_pause_ms(txn))
         fault.retry_ms = self._call.now_ms + pause_ms
         self._delivery.arm(txn, fault.retry_ms)
 
