@@ -444,6 +444,8 @@ def log_events(stored: StoredRecord) -> Iterator[Ranked]:
             yield _FINISHED, event(what, record.step, record.reason)
         case Act():
             what = f"{record.kind.name.lower()} by {redact(record.who)}"
+            served = ", ".join(record.served or ()) or "nothing"
+            what += "" if record.served is None else f" (served: {served})"
             yield _FINISHED, event(what, message=record.reason)
         case Staged() | Signalled() | Woken():
             yield _PREPARED, event(_flow_event(record))

@@ -713,7 +713,7 @@ class Pauses(Wire, frozen=True):
     version: int = 0
     paused: list[Pause] = []  # noqa: RUF012
     pins: list[Pin] = []  # noqa: RUF012
-    # The times of the losses of commits that operators have closed; set only for the shards.
+    # The times of the losses of commits that operators have closed.
     closed_losses: list[int] = []  # noqa: RUF012
 
 

@@ -31,8 +31,8 @@ def rollbacks_due(txn: Transaction, flow: FlowProgress) -> list[StepProgress]:
     return [progress for progress in steps if progress.phase < Phase.FINISHING]
 
 
-def given_up_by(following: Next, flow: FlowProgress) -> list[StagedStep]:
-    """Return the steps that a new stage or COMMIT abandons, unless their handlers refused them."""
+def given_up_by(following: Next, flow: FlowProgress) -> list[tuple[StagedStep, bool]]:
+    """Return the steps that a new stage or COMMIT abandons, and whether each one was refused."""
     if isinstance(following, Commit):
         finished, answers = {*following.commits, *flow.records.abandoned()}, following.end.answers
         names = {step.name for step in flow.logged_steps()} - finished
@@ -40,8 +40,8 @@ def given_up_by(following: Next, flow: FlowProgress) -> list[StagedStep]:
         return []
     else:
         names, answers = set(following.record.abandoned), following.record.answers
-    names -= {one.step for one in answers if one.code and not one.code.startswith("E_")}
-    return [step for step in flow.logged_steps() if step.name in names]
+    refused = {one.step for one in answers if one.code and not one.code.startswith("E_")}
+    return [(step, step.name in refused) for step in flow.logged_steps() if step.name in names]
 
 
 def note_reply(flow: FlowProgress, progress: StepProgress, code: str) -> None:

@@ -484,9 +484,11 @@ class FlowDriver(Driver[Transaction]):
 
     def _voided_step(self, txn: Transaction, following: Next) -> str:
         """Name a step that would be rolled back at a provider, where it may have committed."""
-        steps = abandoned_steps.given_up_by(following, _flow_of(txn))
-        external = (one.name for one in steps if (one.service, one.operation) in self._external)
-        return next(external, "")
+        for step, is_refused in abandoned_steps.given_up_by(following, _flow_of(txn)):
+            is_external = (step.service, step.operation) in self._external
+            if is_external and txn.must_keep(step.name, is_refused=is_refused):
+                return step.name
+        return ""
 
     def _sleep(self, txn: Transaction, record: Staged) -> None:
         flow = _flow_of(txn)

@@ -164,7 +164,7 @@ class Sleepers:
     def answer(self, stored: StoredTransaction, subscribers: Iterable[Subscriber]) -> None:
         """Answer callers about an open transaction that may be asleep, or cancel it."""
         identity, flow = stored.begun.transaction, stored.flow or FlowRecords()
-        fitting = self._recovery.fitting(stored, subscribers)
+        fitting = self._recovery.permitted(stored, self._recovery.fitting(stored, subscribers))
         is_cancelled = stored.decided is not None or any(one.cancel for one in fitting)
         receipts = self._protocol.receipts
         if identity in self._waking:
