@@ -20,6 +20,7 @@ from raytx.orchestrator.definitions.saga import (
 )
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
+from raytx.orchestrator.wire.replacements import plain_name
 
 
 class MisledError(Exception):
@@ -74,7 +75,9 @@ def _build(txn: Transaction, step: Step, new_context: ContextMaker) -> bytes:
         results = dict(zip(names, map(decoded.__getitem__, names)))  # noqa: B905 - one length
     abort = None
     if step.after_abort and (decided := txn.decided) is not None:
-        abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
+        abort = AbortReason(
+            decided.code, decided.message, decided.service, plain_name(decided.step)
+        )
     request = step.build(Context(txn.id, txn.input, results, abort), new_context)
     if len(request) > REQUEST_BYTES_MAX:
         raise BuilderError(

@@ -52,6 +52,7 @@ from raytx.orchestrator.wire.records import (
     StepAnswer,
     StoredTransaction,
 )
+from raytx.orchestrator.wire.replacements import plain_name
 from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 
 _NEW_VERSION = "keep version {version} as it was, and make the change in a new version beside it"
@@ -231,7 +232,9 @@ class Replay:
         """
         data, abort = self._read_input(), _CANCELLED
         if (decided := self._stored.decided) is not None:
-            abort = AbortReason(decided.code, decided.message, decided.service, decided.step)
+            abort = AbortReason(
+                decided.code, decided.message, decided.service, plain_name(decided.step)
+            )
         results = {
             name: decode_plain(_as_reported(row.result))
             for name, row in self._rows.items()
