@@ -43,5 +43,5 @@ class _Wait:
         return False
 
     def pause_s(self):
-        """Start with single turns of the event loop, and poll less often as the wait grows."""
-        return min(max(self._reads - 20, 0) * 0.000_5, _PAUSE_S_MAX)
+        """Poll less often as the wait grows."""
+        return min(0.001 + self._reads * 0.000_5, _PAUSE_S_MAX)

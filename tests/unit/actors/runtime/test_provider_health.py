@@ -27,7 +27,8 @@ def of_httpx(headers: dict[str, str]) -> Exception:
 
 def of_urllib(headers: dict[str, str]) -> Exception:
     text = "".join(f"{name}: {value}\n" for name, value in headers.items())
-    return HTTPError("", 500, "", message_from_string(text), BytesIO())
+    with HTTPError("", 500, "", message_from_string(text), BytesIO()) as error:
+        return error
 
 
 def of_a_handler(headers: dict[str, str]) -> Exception:

@@ -67,7 +67,7 @@ async def test_new_wounds_are_sent_one_call_at_a_time_and_repeated() -> None:
 
     parts = SimpleNamespace(
         owner=SimpleNamespace(ask_holders=ask_holders),
-        writer=SimpleNamespace(result=asyncio.to_thread),
+        writer=SimpleNamespace(result=lambda job: asyncio.sleep(0, job())),
         meter=SimpleNamespace(wounds=0),
         spawn=jobs.append,
         obey=obeyed.append,
