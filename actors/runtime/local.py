@@ -80,7 +80,7 @@ class LocalService:
         # The descriptions of changes that watched handlers did not store.
         self.lost_changes = set[str]()
         if watch is not None:
-            checked = reporting_lost_changes(self._operations, self.lost_changes.add)
+            checked = reporting_lost_changes(service, self._operations, self.lost_changes.add)
             self._operations = watched(checked, watch)
             self._queries = {
                 name: _watched_query(query, watch) for name, query in self._queries.items()

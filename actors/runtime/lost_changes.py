@@ -30,12 +30,12 @@ _OWN_MODULES: Final = (__name__, State.__module__, Mapping.__module__)
 
 
 def reporting_lost_changes(
-    operations: Mapping[str, Operation], report: Callable[[str], None]
+    service: Any, operations: Mapping[str, Operation], report: Callable[[str], None]
 ) -> dict[str, Operation]:
     """Wrap the handlers that take the state. Each line that loses a change is reported once."""
     return {
         name: operation
-        if operation.is_async
+        if operation.is_async or service.has_own_tables or service.has_own_database
         else replace(
             operation,
             run=_watching(operation.run, report),
@@ -50,8 +50,8 @@ def _watching(handler: Callable[..., Any], report: Callable[[str], None]) -> Cal
     calls, reported = count(), set[str]()
 
     @wraps(handler)
-    def call(state: Any, *arguments: Any) -> Any:
-        if next(calls) >= CALLS_MAX or not isinstance(state, State):
+    def call(state: State, *arguments: Any) -> Any:
+        if next(calls) >= CALLS_MAX:
             return handler(state, *arguments)
         result = handler(watched := _WatchedState(state), *arguments)
         for line in () if isinstance(result, NoResult) else watched.lost_changes(result):

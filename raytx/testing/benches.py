@@ -79,7 +79,7 @@ class ServiceBench:
         self._locks = LockTable(self.state.layer().value)
         self._holds: dict[str, LockRow] = {}
         self._operations: Mapping[str, Operation] = reporting_lost_changes(
-            service.bound, partial(tell_program, logging.WARNING)
+            service, service.bound, partial(tell_program, logging.WARNING)
         )
 
     def prepare(self, transaction: str, operation: str, request: Any) -> Any:

@@ -52,8 +52,7 @@ def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
 
 
 @pytest.mark.parametrize(
-    ("statement", "rule"),
-    [("NOTIFY jobs", Rule.PREPARES), ("SELECT missing", Rule.ANSWERS)],
+    ("statement", "rule"), [("NOTIFY jobs", Rule.PREPARES), ("SELECT missing", Rule.ANSWERS)]
 )
 def test_a_mistake_is_found(check, statement, rule):
     results = check(statement, sends_result=True, parts=("contract",))

@@ -85,7 +85,7 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
                 log_event, "change_lost", level="WARNING", service=service.name, message=text
             )
 
-        return reporting_lost_changes(super().load_operations(service), report)
+        return reporting_lost_changes(service, super().load_operations(service), report)
 
     def port_maker(self, _deployment: str, _transport: Transport, _: Counter[str]) -> MakePort:
         return self._around.ports

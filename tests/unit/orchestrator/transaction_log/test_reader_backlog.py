@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from functools import partial
 from typing import TYPE_CHECKING
 
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
@@ -60,7 +61,12 @@ def backlog_at(path: Path) -> Callable[[int], Backlog]:
         [AppendRequest(1, 0, "first", 1, [EpochRecord(1, record) for record in HISTORY])], NOW
     )
     store.close()
-    return LogReader(SqliteLogSnapshot(path)).backlog
+    return partial(read_backlog, path)
+
+
+def read_backlog(path: Path, now_ms: int) -> Backlog:
+    with closing(LogReader(SqliteLogSnapshot(path))) as log:
+        return log.backlog(now_ms)
 
 
 def test_late_transactions_are_counted(tmp_path: Path) -> None:
@@ -108,4 +114,4 @@ def test_an_empty_log_has_no_backlog(tmp_path: Path) -> None:
     path = tmp_path / "log.sqlite"
     create_log(path)
     LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000).close()
-    assert LogReader(SqliteLogSnapshot(path)).backlog(NOW) == NO_BACKLOG
+    assert read_backlog(path, NOW) == NO_BACKLOG
