@@ -4,10 +4,11 @@
 
 import os
 from collections.abc import Callable, Iterable, Mapping
-from inspect import isfunction, signature
+from inspect import isfunction
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.actor import DatabaseActor
+from raytx.actors.runtime.databases.attributes import value_of
 from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.store_reader import StoreReader
@@ -15,6 +16,7 @@ from raytx.actors.service import Service
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.extras import from_extra
+from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
@@ -26,8 +28,9 @@ class DatabaseService(Service):
 
     A subclass has a `name` and one method for each operation x: `transact_x(db, request)`, which
     returns a result or `Refused`. `db` is a psycopg connection, or the SQLAlchemy `Session` or
-    `Connection` that its annotation names. There is no commit and no rollback to write: the steps
-    of a flow share one database transaction, which commits if and only if the flow does.
+    `Connection` that its annotation names. An `async def` method takes an `AsyncSession` or an
+    `AsyncConnection`. There is no commit and no rollback to write: the steps of a flow
+    share one database transaction, which commits if and only if the flow does.
 
     Rows stay locked until the flow's decision, so a flow cannot wait after such a step. Handlers
     run in several threads, and may run again after a conflict or a crash. They may use sequences,
@@ -42,8 +45,15 @@ class DatabaseService(Service):
         url: the database's URL, or a function that returns it. A function is called for each new
             connection. The default is the environment variable RAYTX_NAME_URL, where NAME is the
             service's name in capitals.
-        connections_max: how many flows may use the database at once. The service opens up to three
-            more connections.
+        engine: the app's SQLAlchemy `Engine` or `AsyncEngine`, or a function that returns it.
+            During a step, all sessions and connections of this engine join the step. No URL is
+            needed then.
+        refusals: the code of the refusal for each class of exception that is an answer.
+        transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". The default is
+            the level of the engine, of Django's settings or of the database.
+        connections_max: how many flows may use the database at once. The service opens two more
+            connections for itself.
+        queries_max: how many queries may run at once, each on its own connection; 4 by default.
         lock_timeout_ms: how long a statement may wait for a lock before its flow runs again.
         statement_timeout_ms: how long a statement may run before its step is retried.
 
@@ -52,20 +62,27 @@ class DatabaseService(Service):
     """
 
     is_serializable = has_own_database = True
+    uses_django = False
     url: Any = None
+    # These have no values here, which would hide the attributes of a subclass's other bases.
+    engine: Any
+    refusals: Any
+    transaction_isolation: Any
+    queries_max: Any
     connections_max: int = 16
     lock_timeout_ms: int = 2_000
-    statement_timeout_ms: int = 5_000
+    statement_timeout_ms: int = LOCK_MS_MAX
 
     def __init__(self, url: str | Callable[[], str] | None = None) -> None:
         if url is not None:
             self.url = url
-        adapt_to_sqlalchemy(self)
+        if not self.uses_django:
+            adapt_to_sqlalchemy(self)
         super().__init__()
         check_timeouts(self)
         check_limit(self, "connections_max", CONNECTIONS_MAX)
         if not isfunction(type(self).isolation_level):
-            problem = "is not a setting: set default_transaction_isolation for the service's role"
+            problem = "is not a setting: use the attribute transaction_isolation"
             raise definition_error(type(self), "isolation_level", problem)
 
     def audit(
@@ -85,15 +102,24 @@ class DatabaseService(Service):
             DefiniteError: E_CONFIG if the URL is missing or invalid.
         """
         with from_extra("postgres", f"service {self.name!r}"):
-            from raytx.actors.runtime.databases.connection import options_of
+            from raytx.actors.runtime.databases.connection import options_of, options_of_parts
+            from raytx.actors.runtime.databases.connector import engine_of, has_engine, url_variable
 
-        variable = f"RAYTX_{self.name.upper()}_URL"
-        url = os.environ.get(variable) if self.url is None else self._own_url()
+        variable = url_variable(self)
+        url: Any = os.environ.get(variable) if self.url is None else self._own_url()
+        if self.url is None and not url and has_engine(self):
+            return options_of_parts(engine_of(self).url)
+        for method in ("get_secret_value", "unicode_string"):
+            url = getattr(url, method)() if hasattr(url, method) else url
         if hasattr(url, "render_as_string"):
             address, mark, query = url.render_as_string(hide_password=False).partition("?")
             # SQLAlchemy writes a space in an option as a plus sign, which libpq does not decode.
             url = address + mark + query.replace("+", "%20")
-        if not (isinstance(url, str) and url.strip()):
+        if not isinstance(url, str | None):
+            remedy = ": assign it to `engine` instead" if hasattr(url, "dialect") else ""
+            problem = f"its `url` must be text, but is of the type {type(url).__name__}{remedy}"
+            raise config_error(f"service {self.name!r}: {problem}", "url")
+        if not (url and url.strip()):
             remedy = f"set {variable} or `url`" if self.url is None else "set its `url`"
             message = (
                 f"service {self.name!r} has no database: {remedy} to postgresql://USER@HOST/NAME"
@@ -107,10 +133,10 @@ class DatabaseService(Service):
 
     def check_database(self) -> None:
         """Raise E_CONFIG if the URL is wrong, or the server lacks prepared transactions."""
-        options = self.connection_options()
+        self.connection_options()
         from raytx.actors.runtime.databases.requirements import check_database
 
-        check_database(self.name, options, self.connections_max)
+        check_database(self)
 
     def external_operations(self) -> set[str]:
         """All operations, because a restore of the deployment does not undo them."""
@@ -125,18 +151,12 @@ class DatabaseService(Service):
         return StoreReader(snapshot)
 
     def _own_url(self) -> object:
-        if not callable(url := self.url):
-            return url
-        # A function without parameters becomes a method if it is assigned in the class body.
-        function = getattr(url, "__func__", url)
         try:
-            return (
-                function() if isfunction(function) and not signature(function).parameters else url()
-            )
+            return value_of(self.url)
         except Exception as error:  # noqa: BLE001 - its text may contain the password
             raised = repr(error) if isinstance(error, KeyError) else type(error).__name__
         message = (
-            f"service {self.name!r}: its `url` function raised {raised}{location_of(function)}"
+            f"service {self.name!r}: its `url` function raised {raised}{location_of(self.url)}"
         )
         raise config_error(message, "url")
 
@@ -149,9 +169,11 @@ class DjangoService(DatabaseService):
     after the flow has committed. Call `django.setup()` before the app's module imports any model.
 
     Attributes:
-        alias: a PostgreSQL database in Django's `DATABASES` setting, used unless `url` is set.
+        alias: a PostgreSQL database in Django's `DATABASES` setting. `url` or RAYTX_NAME_URL
+            overrides its address and login.
     """
 
+    uses_django = True
     alias: str = "default"
 
     def __init__(self, url: str | Callable[[], str] | None = None) -> None:
@@ -164,11 +186,12 @@ class DjangoService(DatabaseService):
         super().__init__(url)
 
     def connection_options(self) -> Mapping[str, Any]:
-        """Return libpq's options from `url`, or else from Django's settings."""
+        """Return libpq's options from the service's URL, or else from Django's settings."""
+        from raytx.actors.runtime.databases.connector import has_url
         from raytx.actors.runtime.databases.django_adapter import options_of_alias
 
         options = options_of_alias(self.name, self.alias)
-        return options if self.url is None else super().connection_options()
+        return super().connection_options() if has_url(self) else options
 
     def isolation_level(self) -> str:
         """Return the isolation level in the alias's `OPTIONS`, if it has one."""

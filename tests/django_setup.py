@@ -5,7 +5,7 @@ from django.conf import settings
 from django.db import models
 
 
-def model_of(table: str, **columns) -> type[models.Model]:
+def set_up_django() -> None:
     if not settings.configured:
         database = {"ENGINE": "django.db.backends.postgresql", "NAME": "unknown"}
         settings.configure(
@@ -16,5 +16,9 @@ def model_of(table: str, **columns) -> type[models.Model]:
             LOGGING_CONFIG=None,
         )
         django.setup()
+
+
+def model_of(table: str, **columns) -> type[models.Model]:
+    set_up_django()
     meta = type("Meta", (), {"app_label": "test", "db_table": table})
     return type(table, (models.Model,), {"__module__": __name__, "Meta": meta, **columns})

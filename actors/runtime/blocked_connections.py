@@ -6,8 +6,8 @@ removed, but they do nothing outside this module's `with` blocks.
 """
 
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import cache, wraps
 from importlib import import_module
 from threading import get_ident
@@ -29,6 +29,7 @@ _EVERY_THREAD = 0
 # The thread id of each active `with` block.
 _blocked: list[int] = []
 _allowed: WeakSet[Any] = WeakSet()
+_exemptions: list[Callable[[Any], bool]] = []
 
 
 def blocked_in_process() -> AbstractContextManager[None]:
@@ -44,6 +45,17 @@ def blocked_in_thread() -> AbstractContextManager[None]:
 def allow(connection: Any) -> None:
     """Exempt a psycopg connection to a scratch database or schema."""
     _allowed.add(connection)
+
+
+@contextmanager
+def exempting(is_harmless: Callable[[Any], bool]) -> Iterator[None]:
+    """Exempt uses of PostgreSQL. The test gets a connection or, for a new one, something else."""
+    _install()
+    _exemptions.append(is_harmless)
+    try:
+        yield
+    finally:
+        _exemptions.remove(is_harmless)
 
 
 def outside_call(address: object) -> OutsideCall:
@@ -109,7 +121,8 @@ def _guarded(function: Callable[..., Any], driver: str) -> Callable[..., Any]:
     @wraps(function)
     def guarded(first: Any, /, *arguments: Any, **options: Any) -> Any:
         # The arguments may contain a password, so the error shows none of them.
-        if _blocked and _is_blocked() and first not in _allowed:
+        is_blocked = _blocked and _is_blocked() and first not in _allowed
+        if is_blocked and not any(is_harmless(first) for is_harmless in _exemptions):
             raise _refusal(f"uses PostgreSQL through {driver}")
         return function(first, *arguments, **options)
 

@@ -333,7 +333,7 @@ def call_ms_max_of(service: object) -> int:
 
 def _bind(service: object, name: str, part: str) -> Operation:
     cls, method, locks = type(service), f"{part}_{name}", part == "transact"
-    is_async, ask = _is_async(cls, method), getattr(service, f"ask_{name}", None)
+    is_async, ask = not locks and _is_async(cls, method), getattr(service, f"ask_{name}", None)
     if locks and NotYet in _members(_annotations(cls, method)[1]):
         raise definition_error(
             cls,
@@ -634,10 +634,11 @@ def check_state_method(cls: type, method: str) -> None:
     if not NAME.fullmatch(name):
         raise definition_error(cls, method, bad_name)
     function = _plain_method(cls, method)
+    may_await = getattr(cls, "has_own_database", False)
     for one in _wrapped(function):
-        if inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one):
+        if not may_await and (inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)):
             raise definition_error(cls, method, f"is `async def`, but {why_synchronous}: {right}")
-        if inspect.isgeneratorfunction(one):
+        if inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one):
             raise definition_error(cls, method, _HAS_YIELD)
     given = len(signature_of(function).parameters) - 1
     if given != _STATE_AND_REQUEST:

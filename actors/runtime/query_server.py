@@ -39,7 +39,7 @@ PART_S_MAX = 1.0
 # How long a snapshot's view is kept until the client asks for the next part.
 VIEW_KEPT_S = 10.0
 
-_FULL = (ErrorCode.NOT_READY, "the answer is full")
+FULL = (ErrorCode.NOT_READY, "the answer is full")
 
 
 class SnapshotAt(NamedTuple):
@@ -108,7 +108,7 @@ class QueryServer:
         if call.refusal is not None:
             self._drop_view(key)
             return refuse_all(queries, *call.refusal)
-        replies += refuse_all(queries[len(replies) :], *_FULL)
+        replies += refuse_all(queries[len(replies) :], *FULL)
         if call.view is not None and replies and replies[-1].code == ErrorCode.NOT_READY:
             self._drop_view(key)
             self._kept[key] = call.view, loop.call_later(VIEW_KEPT_S, self._drop_view, key)
@@ -210,7 +210,7 @@ class QueryServer:
 
     def _reply(self, query: QueryRequest, state: State, *, is_full: bool) -> QueryReply:
         if is_full:
-            return QueryReply(query.number, b"", *_FULL)
+            return QueryReply(query.number, b"", *FULL)
         if self._quarantine is None:
             return self._ask_in_time(query, state)
         mark = mark_of_query(query)
@@ -221,23 +221,10 @@ class QueryServer:
         return reply
 
     def _ask_in_time(self, query: QueryRequest, state: State) -> QueryReply:
-        reply = thread_limit().run(QUERY_S_MAX, partial(self._ask, query, state))
+        reply = thread_limit().run(
+            QUERY_S_MAX, partial(reply_to, query, self._queries, self._service, state)
+        )
         return reply or self._too_long(query)
-
-    def _ask(self, query: QueryRequest, state: State) -> QueryReply:
-        try:
-            found = find_query(self._queries, self._service, query.query)
-            return QueryReply(
-                query.number, found.reply(state, query.request, is_typed=query.is_typed)
-            )
-        except DefiniteError as error:
-            return QueryReply(
-                query.number,
-                code=error.code,
-                message=error.message,
-                field=error.field,
-                is_missing=error.is_missing,
-            )
 
     def _too_long(self, query: QueryRequest) -> QueryReply:
         found = self._queries.get(query.query)
@@ -247,6 +234,22 @@ class QueryServer:
             code=ErrorCode.SERVICE_ERROR,
             message=f"query_{query.query} took longer than {QUERY_S_MAX:g} s{where}: "
             "a query blocks transactions while it runs, so make it read only a few known keys",
+        )
+
+
+def reply_to(
+    query: QueryRequest, queries: Mapping[str, Query], service: str, state: State
+) -> QueryReply:
+    try:
+        found = find_query(queries, service, query.query)
+        return QueryReply(query.number, found.reply(state, query.request, is_typed=query.is_typed))
+    except DefiniteError as error:
+        return QueryReply(
+            query.number,
+            code=error.code,
+            message=error.message,
+            field=error.field,
+            is_missing=error.is_missing,
         )
 
 

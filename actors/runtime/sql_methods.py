@@ -3,8 +3,10 @@
 # ruff: noqa: PLC0415 - SQLAlchemy is an extra
 
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterator
+from functools import wraps
 from types import MethodType
 from typing import Any, Final
 
@@ -13,6 +15,7 @@ from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.values.annotations import resolved, without_aliases
 
 TIMEOUT_MS_MAX: Final = 3_600_000
+_UNSPECIFIED: Final = (object, Any, inspect.Parameter.empty)
 _COMPENSATING: Final = ("prepare_", "commit_", "rollback_", "perform_", "query_")
 
 
@@ -24,23 +27,64 @@ def methods_with_connection(service: Any) -> Iterator[tuple[str, Callable[..., A
             yield name, method
 
 
-def adapt_to_sqlalchemy(service: object) -> None:
-    """Replace each method that asks for SQLAlchemy with one that takes a psycopg connection."""
-    if "sqlalchemy" not in sys.modules:
-        return
-    from sqlalchemy import Connection
-    from sqlalchemy.orm import Session
-
+def adapt_to_sqlalchemy(service: Any) -> None:
+    """Replace each method that asks for SQLAlchemy with one that takes the step's connection."""
+    cls = type(service)
     for name, method in methods_with_connection(service):
-        kind = class_of_connection(method)
-        if issubclass(kind, Session | Connection):
-            with from_extra("sqlalchemy", "a handler with SQLAlchemy"):
-                from raytx.actors.runtime.sqlalchemy_adapter import with_sqlalchemy
-
-            vars(service)[name] = MethodType(with_sqlalchemy(method, kind), service)
+        kind, awaits = class_of_connection(method), service.has_own_database and is_async(cls, name)
+        allowed = ("AsyncSession", "AsyncConnection") if awaits else ("Session", "Connection")
+        bases = {
+            base.__name__ for base in kind.__mro__ if base.__module__.startswith("sqlalchemy.")
+        }
+        if bases.intersection(allowed):
+            check_sqlalchemy(service, name)
+            vars(service)[name] = MethodType(_with_sqlalchemy(method, kind), service)
         elif kind.__module__.startswith("sqlalchemy."):
-            problem = f"cannot receive a {kind.__name__}: use SQLAlchemy's Session or Connection"
-            raise definition_error(type(service), name, problem)
+            problem = f"cannot receive a {kind.__name__}: use SQLAlchemy's {' or '.join(allowed)}"
+            raise definition_error(cls, name, problem)
+        elif awaits and name.startswith("transact_"):
+            problem = (
+                "is `async def`, so annotate `db` as SQLAlchemy's AsyncSession, or write `def`"
+            )
+            raise definition_error(cls, name, problem)
+        elif service.has_own_database and kind in _UNSPECIFIED and not awaits:
+            vars(service)[name] = MethodType(_with_sqlalchemy(method, None), service)
+
+
+def check_sqlalchemy(service: object, member: str) -> None:
+    version = sys.modules["sqlalchemy"].__version__
+    if tuple(map(int, re.findall(r"\d+", version)[:3])) < (2, 0, 22):
+        problem = f"needs SQLAlchemy 2.0.22 or later, but {version} is installed"
+        raise definition_error(type(service), member, problem)
+
+
+def is_async(cls: type, name: str) -> bool:
+    method = inspect.unwrap(inspect.getattr_static(cls, name), stop=inspect.iscoroutinefunction)
+    return inspect.iscoroutinefunction(method)
+
+
+def _with_sqlalchemy(method: Callable[..., Any], kind: type | None) -> Callable[..., Any]:
+    """Without a `kind`, the method gets a session only if there is no psycopg connection."""
+    with from_extra("postgres", "a handler with a database"):
+        from psycopg import Connection
+
+        from raytx.orchestrator.storage.postgres.link import Link
+
+    replaced = (Link, Connection) if kind else Link
+
+    @wraps(method)
+    def call(service: object, /, *arguments: Any, **options: Any) -> Any:
+        # One handler may call another, and pass on what it has received.
+        if not (arguments and isinstance(arguments[0], replaced)):
+            return method(service, *arguments, **options)
+        from sqlalchemy.orm import Session
+
+        from raytx.actors.runtime.sqlalchemy_adapter import call_with
+
+        db, *rest = arguments
+        return call_with(kind or Session, db, lambda lent: method(service, lent, *rest, **options))
+
+    return call
 
 
 def class_of_connection(method: Callable[..., Any]) -> type:

@@ -47,6 +47,7 @@ class SqlLimits(Protocol):
     lock_timeout_ms: int
     statement_timeout_ms: int
     batch_max: int
+    has_own_database: bool
 
 
 class SqlBatchRunner(BatchRunner):
@@ -169,7 +170,10 @@ def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
 
     Each query receives a read-only transaction instead of the state.
     """
-    statement_ms = min(service.statement_timeout_ms, QUERY_STATEMENT_MS_MAX)
+    statement_ms = service.statement_timeout_ms
+    if not service.has_own_database:
+        # Only the queries of a `SqlService` hold up its steps.
+        statement_ms = min(statement_ms, QUERY_STATEMENT_MS_MAX)
     timeouts = Timeouts(service.lock_timeout_ms, statement_ms)
 
     def bind(query: Query) -> Query:

@@ -1,105 +1,193 @@
-"""Gives a handler a SQLAlchemy `Session` or `Connection` on its step's database transaction.
+"""Runs a handler's SQLAlchemy code in its step's database transaction.
 
-SQLAlchemy believes that it opens connections, and runs transactions on them. The dialect below
-lends it the step's connection instead, and turns those transactions into savepoints.
+SQLAlchemy believes that it opens connections, and runs transactions on them. During a step, the
+service's engine gets `LentConnection`s instead. A service that names no engine gets one from raytx.
 """
 
+import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
-from contextvars import ContextVar
-from dataclasses import dataclass, fields, is_dataclass
-from functools import wraps
-from typing import Any, Final, cast
+from dataclasses import fields, is_dataclass
+from functools import cache, partial, wraps
+from inspect import isawaitable
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 import psycopg
 from psycopg.types import TypeInfo
 from psycopg.types.hstore import register_hstore
 from pydantic import BaseModel
-from sqlalchemy import Connection, Engine, NullPool, create_engine, event, inspect
-from sqlalchemy.dialects import registry
-from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
-from sqlalchemy.engine import ExceptionContext
+from sqlalchemy import Connection, Engine, NullPool, Pool, create_engine, event, inspect
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import InstanceState, Session
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.util import await_only
 
+from raytx.actors.runtime.databases.engine_links import EngineLink
+from raytx.actors.runtime.databases.errors import unwrapped, without_values
+from raytx.actors.runtime.databases.loan import HAS_RETURNED, LOAN, Loan
 from raytx.actors.runtime.operation import NotYet, Refused
-from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
-from raytx.orchestrator.storage.postgres.app_transaction import text_of
+from raytx.actors.runtime.sqlalchemy_connection import LentConnection
+from raytx.orchestrator.storage.postgres.app_savepoints import SharedSavepoints
+from raytx.orchestrator.storage.postgres.link import PsycopgLink
 
-# The attributes of a psycopg connection through which statements are sent.
-_SENDERS: Final = frozenset({"cursor", "execute", "pipeline", "transaction"})
-
-
-@dataclass(slots=True)
-class _Loan:
-    """The connection of a handler. `savepoints` is None once the handler has returned."""
-
-    savepoints: SharedSavepoints | None
-
-    def current(self) -> SharedSavepoints:
-        if self.savepoints is None:
-            raise RuntimeError(
-                "the handler that received this connection has returned: do not keep a session, a "
-                "connection or their engine"
-            )
-        return self.savepoints
-
-
-_LOAN: Final[ContextVar[_Loan]] = ContextVar("raytx_sqlalchemy")
 # An engine holds the cache of compiled statements, and what it has learned about its database.
 _ENGINES: Final[WeakKeyDictionary[psycopg.Connection[Any], Engine]] = WeakKeyDictionary()
+_INSTALLING: Final = threading.Lock()
 
 
-def with_sqlalchemy(method: Callable[..., Any], kind: type) -> Callable[..., Any]:
-    """Wrap a method that needs a `kind` instead of a psycopg connection after `self`."""
-
-    @wraps(method)
-    def call(service: object, db: Any, *arguments: Any, **options: Any) -> Any:
-        # One handler may call another, and pass on what it has received.
-        if not isinstance(db, psycopg.Connection):
-            return method(service, db, *arguments, **options)
-        return _lend(db, kind, lambda lent: method(service, lent, *arguments, **options))
-
-    return call
-
-
-def _lend(driver: psycopg.Connection[Any], kind: type, handler: Callable[[Any], Any]) -> Any:
-    loan = _Loan(SharedSavepoints(driver))
-    before = _LOAN.set(loan)
+def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
+    """Call a handler with a session or connection of this class, in place of the step's `db`."""
+    install_hooks()
+    if (loan := LOAN.get()) is not None:
+        with loan.for_orm():
+            return loan.link.call(partial(_sessions_of(loan).call, kind, handler))
+    loan = Loan(link := PsycopgLink(db), SharedSavepoints(link))
     try:
-        with (
-            _engine_for(driver).connect() as connection,
-            closing(_opened(kind, connection)) as lent,
-        ):
-            try:
-                result = handler(lent)
-                if not isinstance(result, Refused | NotYet):
-                    _commit(lent, result)
-                    loan.current().finish()
-                return result
-            finally:
-                # Closing must send nothing, because the caller keeps or undoes the step.
-                loan.savepoints = None
+        with without_values():
+            return loan.run(partial(call_with, kind, db, handler), _is_kept)
     except DBAPIError as error:
-        # The service recognizes lock timeouts and lost connections by psycopg's errors.
-        if not isinstance(error.orig, psycopg.Error):
-            raise
-        raise error.orig.with_traceback(error.__traceback__) from None
-    finally:
-        _LOAN.reset(before)
+        # A `SqlService` recognizes lock timeouts and lost connections by psycopg's errors.
+        raise unwrapped(error) from None
 
 
-def _commit(lent: Session | Connection, result: object) -> None:
-    """Keep the handler's writes, and load the ORM objects that will be encoded as its result."""
-    has_objects = False
-    if isinstance(lent, Session) and next(_objects_in(result, set()), None) is not None:
-        has_objects, lent.expire_on_commit = True, False
-    # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
-    lent.commit()
-    if has_objects:
-        # Reading a field loads it. SQLModel would silently encode the default of an unloaded field.
-        list(_objects_in(result, set()))
+def install_hooks() -> None:
+    """Hook into all pools and sessions. The hooks do nothing outside a step."""
+    with _INSTALLING:
+        _install_hooks()
+
+
+class StepSessions:
+    """The sessions and connections that take part in one step."""
+
+    def __init__(self, loan: Loan) -> None:
+        self._loan = loan
+        # Those that raytx has passed to the handler, and those that the app has opened.
+        self._given: list[Session | Connection] = []
+        self._joined: set[Session] = set()
+
+    def call(self, kind: type, handler: Callable[[Any], Any]) -> Any:
+        link = self._loan.link
+        engine = link.engine if isinstance(link, EngineLink) else _engine_for(link.driver)
+        db, own = self._open(kind, engine)
+        if isawaitable(result := handler(db)):
+            result = await_only(result)
+        if not _is_kept(result) or (isinstance(own, Connection) and own.closed):
+            return result
+        if isinstance(own, Session) and next(_objects_in(result, set()), None) is not None:
+            own.expire_on_commit = False
+        # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
+        own.commit()
+        _load(result)
+        return result
+
+    def join(self, session: Session) -> None:
+        self._joined.add(session)
+
+    def separate(self, session: Session) -> None:
+        """Give a session with `bind=db.connection()` a transaction of its own, as on an engine."""
+        bind = session.bind
+        if (
+            isinstance(bind, Connection)
+            and session.join_transaction_mode == "conditional_savepoint"
+        ):
+            for db in self._given:
+                # A session that a flush listener opens is meant to be a part of that flush.
+                if isinstance(db, Session) and db.bind is bind and not db._flushing:  # noqa: SLF001
+                    session.bind = bind.engine
+
+    def finish(self, result: object) -> None:
+        loan = self._loan
+        _load(result)
+        with loan.link.turn():
+            if loan.plain is not None:
+                loan.savepoints.commit(loan.plain)
+            is_named = isinstance(loan.link, EngineLink) and loan.link.is_named
+            if is_named and loan.savepoints.discard_open() and loan.warn:
+                loan.warn(
+                    "a handler returned while a session had written or locked rows without a "
+                    "commit, so that session was rolled back: commit or close it"
+                )
+            loan.savepoints.finish()
+
+    def close(self) -> None:
+        """End the sessions, because a `scoped_session` would carry its objects into later steps."""
+        # A task that the handler has left behind may be in the middle of a statement.
+        with self._loan.link.turn():
+            used = [*self._joined, *reversed(self._given)]
+        for db in used:
+            db.close()
+
+    def _open(self, kind: type[Any], engine: Engine) -> tuple[Any, Session | Connection]:
+        """Return the handler's `db`, and its synchronous form."""
+        self._given.append(connection := engine.connect())
+        if issubclass(kind, Connection):
+            return connection, connection
+        if issubclass(kind, Session):
+            self._given.append(session := kind(connection, join_transaction_mode="control_fully"))
+            return session, session
+        from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine  # noqa: PLC0415 - needs greenlet
+
+        outer = AsyncEngine._retrieve_proxy_for_target(engine)  # noqa: SLF001 - the app's own object
+        db: Any = AsyncConnection(outer, connection)
+        if issubclass(kind, AsyncConnection):
+            return db, connection
+        # Asynchronous code cannot load an expired attribute by reading it.
+        db = kind(db, join_transaction_mode="control_fully", expire_on_commit=False)
+        self._given.append(db.sync_session)
+        return db, db.sync_session
+
+
+@cache
+def _install_hooks() -> None:
+    own_connect, own_initialize = Pool.connect, Session.__init__
+
+    @wraps(own_connect)
+    def connect(pool: Pool) -> Any:
+        loan = LOAN.get()
+        if loan and isinstance(loan.link, EngineLink) and pool is loan.link.engine.pool:
+            _sessions_of(loan)
+            pool = loan.link.pool
+        return own_connect(pool)
+
+    @wraps(own_initialize)
+    def initialize(session: Session, /, *arguments: Any, **options: Any) -> None:
+        own_initialize(session, *arguments, **options)
+        if (loan := LOAN.get()) and loan.orm:
+            loan.orm.separate(session)
+
+    # Copies of an engine share its pool, and `dispose` replaces the pool, so the class is changed.
+    Pool.connect = connect  # type: ignore[method-assign,assignment]
+    Session.__init__ = initialize  # type: ignore[method-assign,assignment]
+    event.listen(Session, "after_transaction_create", _on_transaction)
+    event.listen(Session, "after_begin", _on_connection)
+
+
+def _on_transaction(session: Session, _transaction: SessionTransaction) -> None:
+    if (loan := LOAN.get()) is None:
+        return
+    link = loan.link
+    binds = filter(None, (session.bind, *getattr(session, "binds", {}).values()))
+    if isinstance(link, EngineLink) and any(bind.engine.pool is link.engine.pool for bind in binds):
+        _sessions_of(loan).join(session)
+
+
+def _on_connection(session: Session, _transaction: SessionTransaction, used: Connection) -> None:
+    if (loan := LOAN.get()) and hasattr(used.connection, "borrower"):
+        _sessions_of(loan).join(session)
+
+
+def _sessions_of(loan: Loan) -> StepSessions:
+    sessions: StepSessions = loan.orm or StepSessions(loan)
+    loan.orm = sessions
+    return sessions
+
+
+def _is_kept(result: object) -> bool:
+    return not isinstance(result, Refused | NotYet)
+
+
+def _load(result: object) -> None:
+    """Read the fields of ORM objects. SQLModel would encode the default of an unloaded field."""
+    list(_objects_in(result, set()))
 
 
 def _objects_in(value: object, seen: set[InstanceState[Any]]) -> Iterator[InstanceState[Any]]:
@@ -123,101 +211,27 @@ def _parts_of(value: object) -> Iterable[object]:
     return value if isinstance(value, list | tuple | set | frozenset) else ()
 
 
-def _opened(kind: type, connection: Connection) -> Session | Connection:
-    if not issubclass(kind, Session):
-        return connection
-    return kind(connection, join_transaction_mode="control_fully", close_resets_only=False)
-
-
-class _LentConnection:
-    """What SQLAlchemy gets for a new connection: the step's, with a transaction of its own."""
-
-    __slots__ = ("borrower", "driver", "loan")
-    borrower: Borrower
-    driver: psycopg.Connection[Any]
-    loan: _Loan
-
-    def __init__(self) -> None:
-        self.loan, self.borrower = _LOAN.get(_Loan(None)), Borrower()
-        self.driver = self.loan.current().driver
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.in_use() if name in _SENDERS else self.driver, name)
-
-    def __setattr__(self, name: str, value: object) -> None:
-        object.__setattr__(self if name in self.__slots__ else self.driver, name, value)
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        """Pass the type checks of libraries that register their adapters on a connection."""
-        return type(self.driver)
-
-    def in_use(self) -> psycopg.Connection[Any]:
-        self.loan.current().use(self.borrower)
-        return self.driver
-
-    def commit(self, name: str | None = None) -> None:
-        self.loan.current().commit(self.borrower, name)
-
-    def rollback(self, name: str | None = None) -> None:
-        if self.loan.savepoints is not None:
-            self.loan.savepoints.rollback(self.borrower, name)
-
-    def close(self) -> None:
-        """Do nothing, because the connection belongs to the service."""
-
-
-class StepDialect(PGDialect_psycopg):
-    """A dialect for `_LentConnection`."""
-
-    supports_statement_cache = True
-
-    def get_driver_connection(self, connection: Any) -> Any:
-        return connection.in_use()
-
-    def do_savepoint(self, connection: Connection, name: str) -> None:
-        lent = _lent_to(connection)
-        lent.loan.current().begin_nested(lent.borrower, name)
-
-    def do_release_savepoint(self, connection: Connection, name: str) -> None:
-        _lent_to(connection).commit(name)
-
-    def do_rollback_to_savepoint(self, connection: Connection, name: str) -> None:
-        _lent_to(connection).rollback(name)
-
-
-def _lent_to(connection: Connection) -> _LentConnection:
-    return cast("_LentConnection", connection.connection.dbapi_connection)
-
-
-def _engine_for(driver: psycopg.Connection[Any]) -> Engine:
+def _engine_for(driver: Any) -> Engine:
     if driver not in _ENGINES:
         _ENGINES[driver] = _new_engine(TypeInfo.fetch(driver, "hstore"))
     return _ENGINES[driver]
 
 
 def _new_engine(hstore: TypeInfo | None) -> Engine:
-    registry.register("postgresql.raytx", __name__, StepDialect.__name__)
-    engine = create_engine(
-        "postgresql+raytx://",
-        creator=_LentConnection,
+    def lend() -> Any:
+        if (loan := LOAN.get()) is None:
+            raise RuntimeError(HAS_RETURNED)
+        if hstore is not None:
+            # Adapters last only until the handler returns.
+            register_hstore(hstore, loan.link.driver)
+        return LentConnection(loan, loan.link.driver)
+
+    return create_engine(
+        "postgresql+psycopg://",
+        creator=lend,
         poolclass=NullPool,
         # The garbage collector may return a connection in the middle of another statement.
         pool_reset_on_return=None,
         hide_parameters=True,
         use_native_hstore=hstore is not None,
     )
-    if hstore is not None:
-        # Adapters last only until the handler returns.
-        event.listen(engine, "connect", lambda lent, _: register_hstore(hstore, lent.driver))
-    event.listen(engine, "handle_error", _hide_values)
-    # A column's default may have used another connection since the cursor was created.
-    event.listen(engine, "before_cursor_execute", lambda used, *_: _lent_to(used).in_use())
-    return engine
-
-
-def _hide_values(context: ExceptionContext) -> None:
-    """Strip row values from an error, because SQLAlchemy copies its text into other errors."""
-    error, original = context.sqlalchemy_exception, context.original_exception
-    if error is not None and isinstance(original, psycopg.Error):
-        error.args = (f"({type(original).__name__}) {text_of(original)}",)

@@ -275,6 +275,8 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
     for service, report in database_reports(observed.actors).items():
         if report["problem"]:
             yield problem(report["problem"], "see docs/how-to/operate-databases.md")
+        for text in report.get("warnings", ()):
+            yield warning(f"service {service}: {text}", "see docs/how-to/own-databases.md")
         if old := [one for one in votes_in({service: report}) if one.age_ms >= VOTE_AGE_MS_MAX]:
             more = f", as do {len(old) - 1} more" if old[1:] else ""
             yield problem(

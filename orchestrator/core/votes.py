@@ -180,7 +180,8 @@ def _timeout_of(
     # No step is pending if the saga is not deployed.
     first = next(filter(txn.lock_wait_of, pending), pending[0] if pending else None)
     waits = f" while {_waited_for(txn, first)}" if first else ""
-    return ErrorCode.TIMEOUT, why + waits, first
+    cause = f"; it last had to run again because of: {txn.rerun_cause}" if txn.rerun_cause else ""
+    return ErrorCode.TIMEOUT, why + waits + cause, first
 
 
 def _unavailable(progress: StepProgress) -> str:

@@ -4,9 +4,8 @@
 2. The old shards delay new submits, and the log delays appends. The transactions that have begun or
    advanced since step 1 are checked, and new migrations are tried on what has changed or is held by
    flows. Submits and appends are held under leases, which end if the supervisor is killed.
-   Before the log stops, the shards stop sealing and finish their prepared transactions.
-   Then the record announces the switch, and the log confirms that it has not moved. While that
-   announcement stands, the log holds appends even after a restart or the end of its lease.
+   Before the log stops, the shards stop sealing and finish their prepared transactions, and the
+   services finish their `on_commit` callbacks.
 3. One durable write of the record names the new run. Before it the old release runs, and after it
    the new one does, because the log and the new actors read the record by themselves.
 4. The old actors are killed. The new ones take their partitions and stores under higher epochs.
@@ -118,6 +117,7 @@ class Handover(ABC, Generic[CheckT]):
             self._go_on()
             pauses.renew(None)
             self._old_shards.freeze(None, delays_seals=True)
+            self._await_callbacks(partial(self._keep_frozen, pauses))
             position = self._freeze_log(LEASE_MS)
             if not (found := checker.latest_obstacles()):
                 self._is_frozen = True
@@ -137,6 +137,14 @@ class Handover(ABC, Generic[CheckT]):
             held = None if "" in sagas else sagas
             self._old_shards.freeze(held)
             refuse(checker.wait_out(found, until_s, lambda: self._old_shards.renew(held)))  # noqa: B023 - called at once
+
+    def _keep_frozen(self, pauses: "_MigrationPauses") -> None:
+        self._go_on()
+        self._old_shards.renew(None)
+        pauses.renew(None)
+
+    def _await_callbacks(self, _keep_frozen: Callable[[], None], /) -> None:
+        """Wait for the `on_commit` callbacks of the old services, if they can have any."""
 
     def _checking(self, _progress: str) -> None:
         """Keep the old run frozen through a check that takes longer than a lease."""

@@ -4,8 +4,9 @@ A vote is a prepared transaction, which keeps its rows locked for every program.
 """
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -24,6 +25,9 @@ from raytx.orchestrator.telemetry.event_log import log_event
 # How long a stop waits for the votes, and for an actor's answer; see `Patience`.
 VOTES_S_MAX: Final = 7.0
 ANSWER_S_MAX: Final = 5.0
+# A stop or a reload waits this long for Django's `on_commit` callbacks.
+CALLBACKS_S_MAX: Final = 20.0
+_CALLBACKS_POLL_S: Final = 0.1
 _FREEZE: Final = msgspec.msgpack.encode(Freeze(60_000, None, delays_seals=True))
 _NOTE: Final = "votes.json"
 
@@ -45,6 +49,9 @@ def finish_votes(place: Place, record: DeploymentRecord) -> None:
     """Stop a serving deployment from sealing, wait for its votes, and log those that remain."""
     if not (record.definitions and (databases := record.definitions.databases)):
         return
+    freeze = partial(_call, record, list(map(shard_actor, range(record.shards))), "freeze", _FREEZE)
+    freeze()
+    await_callbacks(record, freeze)
     is_quiet, reports = _stop_sealing(record), live_reports(record)
     _call(record, map(service_actor, reports), "save_mark", b"")
     votes = votes_in(reports)
@@ -57,6 +64,19 @@ def finish_votes(place: Place, record: DeploymentRecord) -> None:
         message = f"{text}: start the deployment again, or run `raytx settle`"
         log_event("votes_left", level="ERROR", message=message)
     note_votes(place, {name: [v.transaction for v in votes if v.service == name] for name in known})
+
+
+def await_callbacks(record: DeploymentRecord, keep_frozen: Callable[[], object]) -> None:
+    """Let the callbacks of the committed flows finish, while the shards seal nothing new."""
+    actors = list(map(service_actor, record.definitions.databases if record.definitions else ()))
+    until_s = time.monotonic() + stretched(CALLBACKS_S_MAX)
+    while actors and any(_call(record, actors, "has_callbacks", b"")):
+        if time.monotonic() >= until_s:
+            message = f"on_commit callbacks are abandoned after {CALLBACKS_S_MAX:g} s"
+            log_event("database_warning", level="WARNING", message=message)
+            return
+        keep_frozen()
+        time.sleep(_CALLBACKS_POLL_S)
 
 
 def live_reports(record: DeploymentRecord) -> dict[str, Mapping[str, Any]]:

@@ -74,6 +74,8 @@ EVENTS: Final = {
         "disk_full": "new transactions are rejected until the disk has space",
         "builder_failed": "a request builder raised an exception",
         "handler_failed": "a service's code raised an exception",
+        "database_warning": "the code or the settings of a DatabaseService have a fault, such as a "
+        "write that an abort would not undo",
         "unknown_step": "a shard received a reply for an unknown step",
         "call_failed": "an actor's method raised an exception",
         "connection_broken": "an answer could not be read",

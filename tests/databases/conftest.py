@@ -1,13 +1,12 @@
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from databases.banks import PATIENCE_S, BanksRig
+from databases.banks import BanksRig, new_database, sql
 from databases.incidents import Incidents
-from raytx import DatabaseService
-from raytx.orchestrator.deploy.attachment import Deployment
+from databases.stacks import NOTES, Steps
 from raytx.testing.postgres_server import PostgresServer
 
 
@@ -19,17 +18,7 @@ def server(postgres_installed):
 
 
 @pytest.fixture
-def long_timeouts(monkeypatch):
-    """Keep a slow host from failing a statement, a query, a stop or a request for statuses."""
-    statuses, patience_ms = Deployment.statuses, PATIENCE_S * 1_000
-    monkeypatch.setattr(DatabaseService, "statement_timeout_ms", patience_ms)
-    monkeypatch.setattr("raytx.actors.runtime.sql_runner.QUERY_STATEMENT_MS_MAX", patience_ms)
-    monkeypatch.setattr("raytx.orchestrator.deploy.open_votes.ANSWER_S_MAX", PATIENCE_S)
-    monkeypatch.setattr(Deployment, "statuses", lambda self, *_: statuses(self, PATIENCE_S))
-
-
-@pytest.fixture
-def rig(server, tmp_path, long_timeouts):
+def rig(server, tmp_path):
     with BanksRig(server, tmp_path / "data") as banks:
         yield banks
     # Deleting all of these files at the end, once they have reached the disk, can take minutes.
@@ -42,3 +31,21 @@ def rig(server, tmp_path, long_timeouts):
 @pytest.fixture
 def ops(rig, monkeypatch, tmp_path):
     return Incidents(rig, monkeypatch, tmp_path)
+
+
+@pytest.fixture(scope="package")
+def notes_database(server):
+    return new_database(server, NOTES)
+
+
+@pytest.fixture
+def url(notes_database):
+    """A database with only an empty table of notes."""
+    sql(notes_database, f"DROP SCHEMA public CASCADE; CREATE SCHEMA public; {NOTES}")
+    return notes_database
+
+
+@pytest.fixture
+def steps_of(url):
+    with ExitStack() as stack:
+        yield lambda service: stack.enter_context(Steps(service, url))

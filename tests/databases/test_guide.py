@@ -1,6 +1,10 @@
 """The example in the guide prints what the guide shows, and passes `raytx test`."""
 
-from databases.banks import new_database
+import sys
+from runpy import run_path
+from types import ModuleType
+
+from databases.banks import new_database, sql
 from integration.user_programs import run
 from manual import ROOT, blocks, write_examples
 
@@ -31,6 +35,20 @@ def test_django_staff_with_the_site_settings(server, tmp_path, monkeypatch):
     monkeypatch.setenv("PGHOST", str(server.directory))
     monkeypatch.setenv("PGUSER", "postgres")
     assert run(tmp_path, "-c", PROMOTE_TWICE) == ["1", "ALREADY_STAFF"]
+
+
+def test_members_service_with_the_engine_of_members(rig, tmp_path, monkeypatch):
+    async def join(tx, pays):
+        await tx.step("members.sign_up", "ann")
+        await tx.step("cards.charge", "visa" if pays else "bad")
+
+    write_examples(tmp_path)
+    sql(rig.urls[0], "CREATE TABLE members (name text PRIMARY KEY)")
+    monkeypatch.setenv("DATABASE_URL", rig.urls[0])
+    monkeypatch.setitem(sys.modules, "members", module := ModuleType("members"))
+    vars(module).update(run_path(str(tmp_path / "members.py")))
+    rig.east = run_path(str(tmp_path / "members_service.py"))["Members"]()
+    assert [rig.run(join, pays).code for pays in (0, 1, 1)] == ["DECLINED", "", "NAME_TAKEN"]
 
 
 def test_the_example(server, tmp_path, monkeypatch):

@@ -63,7 +63,7 @@ def test_logins_may_rotate_if_they_share_a_role(rig):
 
 
 def test_an_isolation_level_in_the_class_is_refused():
-    with pytest.raises(DefiniteError, match="default_transaction_isolation"):
+    with pytest.raises(DefiniteError, match="attribute transaction_isolation"):
         type("Strict", (Bank,), {"isolation_level": "SERIALIZABLE"})("east", None)
 
 

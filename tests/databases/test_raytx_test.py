@@ -1,14 +1,21 @@
 """`raytx test` runs SQL steps on scratch databases, and finds what would fail in production."""
 
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from types import ModuleType
 
 import pytest
+from sqlalchemy import QueuePool, text
+from sqlalchemy.orm import Session
 
-from databases.banks import SCHEMA, Bank, Cards, Points, Script, transfer
-from raytx import App, DefiniteError, Flow
+from databases.banks import SCHEMA, Bank, Cards, Points, Script, new_database, sql, transfer
+from databases.stacks import DRIVERS, new_engine
+from raytx import App, DatabaseService, DefiniteError, Flow, Refused, StepError
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing.contract import flows
+from raytx.testing.contract.check import check_app
+from raytx.testing.contract.database_harness import database_harnesses
 from raytx.testing.contract.report import Rule
 from raytx.testing.run_all import CheckPlan, run_all
 
@@ -21,11 +28,11 @@ def check(server, tmp_path, monkeypatch):
     for name in ("east", "west"):
         (tmp_path / f"{name}.sql").write_text(SCHEMA)
 
-    def run(statement, *, sends_result=False, **options):
+    def run(statement, **options):
         async def order(tx, _):
             await transfer(tx, 1)
-            result = await tx.step("east.run", [statement])
-            await tx.step("cards.charge", result if sends_result else tx.transaction)
+            await tx.step("east.run", [statement])
+            await tx.step("cards.charge", tx.transaction)
 
         async def earn(tx, script):
             await tx.step("points.earn", 1)
@@ -52,11 +59,73 @@ def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
 
 
 @pytest.mark.parametrize(
-    ("statement", "rule"), [("NOTIFY jobs", Rule.PREPARES), ("SELECT missing", Rule.ANSWERS)]
+    ("statement", "rule"),
+    [
+        ("NOTIFY jobs", Rule.PREPARES),
+        ("SELECT 1 / 0", Rule.ANSWERS),
+        ("SELECT missing", Rule.ANSWERS),
+    ],
 )
 def test_a_mistake_is_found(check, statement, rule):
-    results = check(statement, sends_result=True, parts=("contract",))
+    results = check(statement, parts=("contract",))
     assert rule in {found.rule for report in results.contracts for found in report.findings}
+
+
+def report_on(server, folder, east):
+    """Check a flow that falls back after a refusal, on one example."""
+
+    async def order(tx, _):
+        with suppress(StepError):
+            await tx.step("east.add", (0, 1))
+        await tx.step("east.run", [NEW_ID])
+
+    flow = Flow(
+        name="order", input=Script, run=order, services=[east], example=lambda _: {"name": ""}
+    )
+    with database_harnesses([east], find_url(server.url), folder) as databases:
+        return check_app(App([east], [flow]), examples=1, databases=databases, flows=())[0]
+
+
+class Teller(DatabaseService):
+    name = "east"
+
+    def transact_add(self, db: Session, request: tuple[int, int]) -> int | Refused:
+        return Refused("NO_FUNDS")
+
+    def transact_run(self, db: Session, statements: list[str]) -> None:
+        self.write(statements[0])
+
+    def write(self, statement: str) -> None:
+        with self.engine.begin() as own:
+            own.execute(text(statement))
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_an_engine_is_led_to_the_scratch_database(check, server, tmp_path, driver):
+    (east := Teller()).engine = new_engine("postgresql:///shop?host=/missing", driver)
+    is_strict = driver == "psycopg"
+    east.transaction_isolation = "SERIALIZABLE" if is_strict else None
+    report = report_on(server, tmp_path, east)
+    assert not report.findings
+    assert any("SERIALIZABLE" in note for note in report.notes) != is_strict
+
+
+@pytest.mark.parametrize("way", ["thread", "raw"])
+def test_an_escaped_write_is_found_and_misses_the_real_database(check, server, tmp_path, way):
+    class Leaky(Teller):
+        def write(self, statement: str) -> None:
+            if way == "raw":
+                sql(real, statement)
+                return
+            with ThreadPoolExecutor() as threads:
+                threads.submit(super().write, statement).result()
+
+    Leaky.engine = new_engine(real := new_database(server), "psycopg2", poolclass=QueuePool)
+    Leaky.engine.connect().close()
+    assert {found.rule for found in report_on(server, tmp_path, Leaky()).findings} == {
+        Rule.CONFINED
+    }
+    assert sql(real, "SELECT count(*) FROM entries") == 0
 
 
 def test_the_error_names_what_is_missing(check, postgres):

@@ -1,4 +1,4 @@
-"""Under the manual's recipe, Django behaves as it does on its own connection, or fails clearly."""
+"""Under `django_on`, Django behaves as it does on its own connection, or fails clearly."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from psycopg.types.range import Range
 from pydantic import BaseModel
 
 from django_setup import model_of
-from manual import EXAMPLES
 from raytx import SqlService
+from raytx.django import django_on
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing import SqlServiceBench
 from sql_example import own_tables
@@ -36,8 +36,7 @@ class Books(SqlService):
     name = "books"
 
     def perform_work(self, db: psycopg.Connection, request: Nothing) -> Nothing:
-        exec(EXAMPLES["django_step"], recipe := {})
-        with recipe["django_on"](db):
+        with django_on(db):
             self.found = self.work()
         return request
 

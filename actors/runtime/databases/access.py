@@ -8,6 +8,7 @@ from typing import Any, Final
 import psycopg
 
 from raytx.actors.runtime.databases.connection import DatabaseConnection, literal, name_of
+from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
 from raytx.actors.runtime.databases.session import AppSession
 from raytx.orchestrator.errors import unreachable_error
@@ -35,7 +36,7 @@ class DatabaseAccess:
         options = service.connection_options()
         self.name = name_of(options)
         with self._errors():
-            self._connection = DatabaseConnection(options, store)
+            self._connection = DatabaseConnection(Connector(service).open(), store)
             self._has_table = self._connection.has_table()
 
     def close(self) -> None:
@@ -83,7 +84,7 @@ class DatabaseAccess:
 
     def own_audit(self) -> ServiceAudit:
         with self._errors():
-            connection = DatabaseConnection(self._service.connection_options(), self._store)
+            connection = DatabaseConnection(Connector(self._service).open(), self._store)
         audit: Callable[..., ServiceAudit] = self._service.audit
         with closing(connection):
             return AppSession(connection).read(_TIMEOUTS, lambda db: audit(db, (), purged=True))

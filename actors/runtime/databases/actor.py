@@ -16,6 +16,7 @@ from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.jobs import Database
+from raytx.actors.runtime.databases.queries import QueryPool
 from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.query import Query
@@ -25,7 +26,15 @@ from raytx.orchestrator.storage.place import Loss, lost_period
 from raytx.orchestrator.storage.restores import RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled
 from raytx.orchestrator.wire.identities import service_identity
-from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, Reply, Status, first_ticket
+from raytx.orchestrator.wire.messages import (
+    CommandBatch,
+    Inquiry,
+    QueryBatch,
+    QueryReply,
+    Reply,
+    Status,
+    first_ticket,
+)
 from raytx.orchestrator.wire.records import RedoReply
 
 # A silent shard must not make the calls with inquiries pile up.
@@ -38,6 +47,7 @@ class DatabaseActor(ServiceActor):
     _core: DatabaseCore
     _sweeper: Sweeper
     _database: Database
+    _query_pool: QueryPool | None = None
     _saved_mark = _inquiry_calls = 0
 
     async def close(self) -> None:
@@ -49,6 +59,13 @@ class DatabaseActor(ServiceActor):
         if self._state == "serving":
             await self._save_mark()
         return b""
+
+    async def has_callbacks(self, _: bytes = b"") -> bytes:
+        """Return a true value if ending this process now would lose `on_commit` callbacks."""
+        if self._state != "serving":
+            return b""
+        report = self._database.report()
+        return b"1" if report["committed" if self._core.outage else "callbacks"] else b""
 
     async def _recover(self, held: list[Key], redo: RedoReply) -> None:
         """Look for votes and predecessors. The actor serves even if the database is down."""
@@ -64,7 +81,7 @@ class DatabaseActor(ServiceActor):
         self._database = self._process.open_database(
             service, store, self._runner.operations, self._watchdog, self._failed
         )
-        self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._database.close())
+        self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._disconnect())
         self._spawn(self._await_closing())
         await self._has_result.wait()
 
@@ -83,6 +100,17 @@ class DatabaseActor(ServiceActor):
             await asyncio.sleep(LOSSES_READ_MS / 1_000)
             await self._learn_losses()
 
+    def _disconnect(self) -> None:
+        self._database.close()
+        if self._query_pool is not None:
+            self._query_pool.close()
+
+    async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
+        if batch.position is not None or (self._state != "serving" and not await self._serves()):
+            return await super()._answer(batch)
+        self._query_pool = self._query_pool or QueryPool(self._service, self._queries())
+        return await self._query_pool.answer(batch.queries)
+
     def _queries(self) -> Mapping[str, Query]:
         return queries_of(self._service, self._database)
 
@@ -90,7 +118,15 @@ class DatabaseActor(ServiceActor):
         if self._state != "serving":
             return {}
         self._core.now_ms = int(self._monotonic_s() * 1_000)
-        return {"database": {"name": self._database.name, **self._sweeper.report()}}
+        report = {"name": self._database.name, **self._sweeper.report(), **self._database.report()}
+        committed = self._core.votes.keys() & report.pop("committed")
+        report["prepared"] -= len(committed)
+        report["votes"] = [
+            vote
+            for vote in report["votes"]
+            if (vote["transaction"], vote["execution"]) not in committed
+        ]
+        return {"database": report}
 
     def _metrics(self) -> dict[str, Any]:
         self._meter.database = self._locks_in_memory().get("database")
@@ -109,6 +145,7 @@ class DatabaseActor(ServiceActor):
                 self._active.clear()
                 await self._active.wait()
             await asyncio.sleep(TICK_MS / 1_000)
+            self._call(self._core.free_lanes)
             self._call(self._sweeper.tick)
 
     async def _sweep_regularly(self) -> None:

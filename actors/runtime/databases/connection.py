@@ -10,17 +10,18 @@ import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
+from urllib.parse import unquote
 
 import psycopg
 from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
-from psycopg.errors import error_from_result
 
 from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.connection import connect
+from raytx.orchestrator.storage.postgres.link import Link, PsycopgLink
 from raytx.orchestrator.storage.postgres.url import split_url
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.receipt_names import CLOCK_SKEW_MS, OrderName
@@ -48,32 +49,24 @@ SELECT w.pid, w.application_name, blocker, h.application_name, CASE WHEN blocker
 FROM pg_stat_activity w CROSS JOIN unnest(pg_blocking_pids(w.pid)) blocker
 LEFT JOIN pg_stat_activity h ON h.pid = blocker
 WHERE w.datname = current_database() AND (w.wait_event_type = 'Lock' OR w.state IS NULL)"""
-_FAILED: Final = pq.ExecStatus.FATAL_ERROR
+LIBPQ_OPTIONS: Final = {option.keyword.decode() for option in pq.Conninfo.get_defaults()}
+_URL: Final = re.compile(r"\s*postgres(ql)?(\+\w+)?://")
 
 
 class DatabaseConnection:
-    """`options` are libpq's, and `store` is the result of `service_identity`."""
+    """`to` is a link or libpq's options, and `store` is the result of `service_identity`."""
 
-    def __init__(self, options: Mapping[str, Any], store: str) -> None:
-        self.driver, _ = connect("service", options)
+    def __init__(self, to: Link | Mapping[str, Any], store: str) -> None:
+        self.link = to if isinstance(to, Link) else link_to(to)
         self._prefix, self._store = f"raytx:{store}:", literal(store)
         self._own = f"raytx_receipts WHERE store = {self._store}"
         self._top = f"SELECT coalesce(max(number), 0) FROM {self._own}"
 
     def rows(self, statements: str) -> list[list[str]]:
-        """Run statements in one round trip, and return the last one's rows as text."""
-        # libpq's blocking call takes the interpreter lock once, whereas a cursor polls.
-        result = self.driver.pgconn.exec_(statements.encode())
-        if result.status == _FAILED:
-            error = error_from_result(result)
-            raise error if error.sqlstate else psycopg.OperationalError(str(error))
-        return [
-            [(result.get_value(row, at) or b"").decode() for at in range(result.nfields)]
-            for row in range(result.ntuples)
-        ]
+        return self.link.rows(statements)
 
     def close(self) -> None:
-        self.driver.close()
+        self.link.close()
 
     def votes_max(self) -> int:
         return int(self.rows("SHOW max_prepared_transactions")[0][0])
@@ -185,10 +178,13 @@ class DatabaseConnection:
 
     def interrupt(self, tickets: Iterable[int], *, ends: bool) -> None:
         names = ", ".join(map(self.session_name, tickets))
-        self.rows(
+        signal = (
             f"SELECT pg_{'terminate' if ends else 'cancel'}_backend(pid) FROM pg_stat_activity "
             f"WHERE datname = current_database() AND application_name = ANY(ARRAY[{names}]::text[])"
         )
+        # A session belongs to its login, and not to a role that the login has assumed.
+        self.rows(f"SET ROLE NONE; {signal} AND usename = session_user; RESET ROLE")
+        self.rows(f"{signal} AND usename <> session_user")
 
     def waits(self) -> Waits:
         found: Waits = {}
@@ -214,6 +210,10 @@ class DatabaseConnection:
         return Vote(found[1], int(found[2])) if found else None
 
 
+def link_to(options: Mapping[str, Any]) -> Link:
+    return PsycopgLink(connect("service", options)[0])
+
+
 def literal(text: str) -> str:
     return "E'" + text.replace("\\", "\\\\").replace("'", "''") + "'"
 
@@ -231,15 +231,44 @@ def options_of(service: str, url: str) -> dict[str, Any]:
     """Parse a URL, or libpq's key=value form. The E_CONFIG for a bad one does not quote it."""
     problem = "it must have the form postgresql://USER@HOST:PORT/DATABASE"
     try:
-        if not re.match(r"\s*postgres(ql)?(\+\w+)?://", url):
-            return dict(conninfo_to_dict(url))
-        public, secrets = split_url(url)
-        return conninfo_to_dict(public.text) | secrets
+        options = _parsed(url)
+        # Like psql, accept a whole connection string in place of the database's name.
+        while re.search("=|://", options.get("dbname", "")):
+            options |= _parsed(options.pop("dbname"))
     except DefiniteError as error:
         problem = error.message.removeprefix("data: ")
     except (psycopg.Error, ValueError):
         problem += ", with only libpq's options"
+    else:
+        return options
     raise config_error(f"service {service!r} has an invalid `url`: {problem}", "url")
+
+
+def options_of_parts(url: Any) -> dict[str, Any]:
+    """Return libpq's options from SQLAlchemy's `URL`, without the options of other drivers."""
+    options = url.translate_connect_args(username="user", database="dbname")
+    query = url.normalized_query
+    options |= {name: values[-1] for name, values in query.items() if name in LIBPQ_OPTIONS}
+    return dict(options | _hosts(query.get("host", ()), options.get("port", "")))
+
+
+def _parsed(url: str) -> dict[str, Any]:
+    if not _URL.match(url):
+        return dict(conninfo_to_dict(url))
+    public, secrets = split_url(url)
+    options = conninfo_to_dict(public.text) | secrets
+    hosts = map(unquote, re.findall(r"[?&]host=([^&]*)", public.text))
+    return options | _hosts(hosts, options.get("port", ""))
+
+
+def _hosts(addresses: Iterable[str], port: object) -> dict[str, str]:
+    """Translate SQLAlchemy's `host=A:1&host=B:2`, of which libpq would keep only the last."""
+    pairs = [
+        found.groups() if (found := re.fullmatch(r"([^:]+):(\d+)", address)) else (address, port)
+        for address in addresses
+    ]
+    hosts, ports = (",".join(str(pair[at]) for pair in pairs) for at in (0, 1))
+    return {name: text for name, text in (("host", hosts), ("port", ports)) if text.strip(",")}
 
 
 def name_of(options: Mapping[str, Any]) -> str:

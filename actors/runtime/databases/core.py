@@ -18,6 +18,7 @@ import msgspec
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.crowds import Crowds
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Receipt, Vote
 from raytx.actors.runtime.locking.runner import age_of
@@ -35,8 +36,9 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
 
-# A violated constraint refuses its step at this attempt. Earlier ones may only have lost a race.
+# A permanent error refuses its step at this attempt. Earlier ones may only have lost a race.
 CONSTRAINT_ATTEMPTS: Final = 3
+_PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
 _DONE: Final = Answer(NO_FIELDS)
 
 
@@ -71,7 +73,7 @@ class DatabaseCore:
         # The entry on each lane that is in use. It may have been dropped.
         self.by_lane: dict[int, SqlEntry] = {}
         self.next_ticket = self._number = first_ticket
-        self._lanes_max = lanes
+        self._lanes_max, self._crowds = lanes, Crowds(lanes)
         self._free = list(reversed(range(lanes)))
         self._queue: list[tuple[tuple[int, str, str], int, SqlEntry]] = []
         # The commits and rollbacks that wait for a running `Finish` of their transaction.
@@ -101,6 +103,14 @@ class DatabaseCore:
 
     def limit_lanes(self, votes_max: int) -> None:
         self._lanes_max = max(votes_max, 1)
+
+    def free_lanes(self) -> None:
+        """Make room for queued flows, if too many others are waiting for the same holder."""
+        for entry in self._crowds.surplus(self.entries.values(), self.now_ms):
+            assert entry.lock is not None
+            message = f"a row that is locked by {entry.lock.holder}"
+            self._fail(entry, Failure(FailureCause.CONFLICT, "", message))
+        self._grant_lanes()
 
     def problem(self) -> tuple[str, str] | None:
         """Return the code and message with which new steps are turned away, if they are."""
@@ -216,13 +226,19 @@ class DatabaseCore:
                 self._refuse_second_commit(entry, f"a different request for {command.step!r}")
 
     def _grant_lanes(self) -> None:
+        passed_over = []
         while self._queue and self._free and len(self.by_lane) < self._lanes_max:
-            if self.is_live(entry := heappop(self._queue)[2]):
+            entry = (queued := heappop(self._queue))[2]
+            if self.is_live(entry) and self._crowds.must_wait(entry, self.by_lane.values()):
+                passed_over.append(queued)
+            elif self.is_live(entry):
                 self.end_wait(entry)
                 entry.lane = self._free.pop()
                 self.by_lane[entry.lane] = entry
                 begin = jobs.Begin(entry.ticket, entry.works[0].command.identity)
                 self._start(entry, begin, partial(self._on_began, self.mark))
+        for queued in passed_over:
+            heappush(self._queue, queued)
 
     def _on_began(self, mark_before: int, entry: SqlEntry, began: jobs.Began) -> None:
         self.note_top(began.top, mark_before)
@@ -293,7 +309,7 @@ class DatabaseCore:
         (cause, code, message), work = failure, entry.works[len(entry.answers)]
         command, is_seal = work.command, work.command.operation == SEAL
         is_final = command.attempt >= CONSTRAINT_ATTEMPTS and not command.may_park
-        if cause is FailureCause.CONSTRAINT and is_final:
+        if cause in _PERMANENT and is_final:
             self._answer(entry, Answer(b"", str(code), message))
             return
         del entry.works[command.position]
@@ -302,15 +318,11 @@ class DatabaseCore:
             self._reply(work, Status.NO, code, message, has_committed=entry.past is not None)
         elif cause is FailureCause.CONFLICT or is_seal:
             # Unlike a retry, a rerun frees the votes in the other databases at once.
-            why = ("", "") if cause is FailureCause.CONFLICT else (code, message)
-            self.reruns.append(Handled(work, ledger.answer(command, Status.DOUBTED, *why)))
+            self.reruns.append(Handled(work, ledger.answer(command, Status.DOUBTED, code, message)))
         else:
             status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
             self._reply(work, status, code, message)
-        is_usable = (
-            cause in (FailureCause.RAISED, FailureCause.CONSTRAINT, FailureCause.MISFIT)
-            and not is_seal
-        )
+        is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT) and not is_seal
         if not (is_usable and entry.works):
             self._end(entry, jobs.Finish(entry.transaction))
 

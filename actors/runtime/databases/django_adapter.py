@@ -2,31 +2,52 @@
 
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import fields, is_dataclass
 from functools import partial, wraps
-from types import MethodType
+from types import MethodType, SimpleNamespace
 from typing import Any, Final, NoReturn
 
 import psycopg
 from django.core.exceptions import ImproperlyConfigured
-from django.db import Error, connections
+from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError, atomic
-from psycopg import pq
 from psycopg.adapt import AdaptersMap
 
-from raytx.actors.runtime.databases.session import ON_COMMIT
+from raytx.actors.runtime.databases.connection import LIBPQ_OPTIONS
+from raytx.actors.runtime.databases.loan import LOAN, Loan, watched
+from raytx.actors.runtime.databases.session_state import statement_for, without_own
 from raytx.actors.runtime.operation import Refused, definition_error
-from raytx.actors.runtime.sql_methods import class_of_connection, methods_with_connection
+from raytx.actors.runtime.sql_methods import class_of_connection, is_async, methods_with_connection
 from raytx.orchestrator.errors import config_error
 
-_LIBPQ_OPTIONS: Final = {one.keyword.decode() for one in pq.Conninfo.get_defaults()}
 _LAZY: Final = (QuerySet, RawQuerySet, Iterator)
 _IS_LENT: Final = ContextVar("raytx_django", default=False)
+
+
+@contextmanager
+def django_on(db: psycopg.Connection[Any], alias: str = "default") -> Iterator[None]:
+    """Make Django use the connection of a `SqlService`'s handler, as if inside `atomic()`.
+
+    Args:
+        db: the connection that the handler has received.
+        alias: the key in Django's `DATABASES` whose queries are to use that connection.
+
+    Raises:
+        TransactionManagementError: the block has used `on_commit`, or has caught a database error
+            without an `atomic()` of its own.
+    """
+    with _attached(alias, db) as wrapper:
+        yield
+        _check_no_rollback(wrapper)
+        if wrapper.run_on_commit:
+            raise TransactionManagementError(
+                "a step of a SqlService cannot use on_commit: use an after-commit step instead"
+            )
 
 
 def adapt_to_django(service: Any) -> None:
@@ -38,6 +59,9 @@ def adapt_to_django(service: Any) -> None:
                 f"cannot receive a {kind.__name__}, because a DjangoService lends its connection "
                 "to Django: annotate `db` as a psycopg Connection, or derive from DatabaseService"
             )
+            raise definition_error(type(service), name, problem)
+        if name.startswith("transact_") and is_async(type(service), name):
+            problem = "is `async def`, but Django has no asynchronous transactions: write `def`"
             raise definition_error(type(service), name, problem)
         vars(service)[name] = MethodType(_with_django(method), service)
 
@@ -51,7 +75,7 @@ def options_of_alias(service: str, alias: str) -> dict[str, Any]:
             problem = f"is a {wrapper.display_name} database, but only PostgreSQL can take part"
         else:
             given = wrapper.get_connection_params()
-            return {name: value for name, value in given.items() if name in _LIBPQ_OPTIONS}
+            return {name: value for name, value in given.items() if name in LIBPQ_OPTIONS}
     except ImproperlyConfigured as error:
         problem = f"cannot be used: {error}"
     raise config_error(f"service {service!r}: its alias {alias!r} {problem}", "alias")
@@ -68,17 +92,18 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
         # One handler may call another, and the app's own views may call a handler too.
         if _IS_LENT.get() or not isinstance(db, psycopg.Connection):
             return method(service, db, *arguments, **options)
-        try:
-            with _lent(service, db) as wrapper, atomic(service.alias, savepoint=False):
-                result = _evaluated(method(service, db, *arguments, **options))
-                if not isinstance(result, Refused):
-                    _keep(wrapper)
-                return result
-        except Error as error:
-            # The service recognizes lock timeouts and constraints by psycopg's errors.
-            if not isinstance(cause := error.__cause__, psycopg.Error):
-                raise
-            raise cause.with_traceback(error.__traceback__) from None
+        loan = LOAN.get()
+        with (
+            loan.for_orm() if loan else nullcontext(),
+            _without_other_aliases(service),
+            _attached(service.alias, db) as wrapper,
+        ):
+            result = _evaluated(method(service, db, *arguments, **options))
+            if not isinstance(result, Refused):
+                _check_no_rollback(wrapper)
+                if loan and wrapper.run_on_commit:
+                    _keep_callbacks(service, wrapper, loan)
+            return result
 
     return call
 
@@ -100,62 +125,113 @@ def _evaluated(result: Any) -> Any:
     return result
 
 
-def _keep(wrapper: Any) -> None:
+def _check_no_rollback(wrapper: Any) -> None:
     if wrapper.needs_rollback:
         raise TransactionManagementError(
             "the handler caught a database error and continued, or called set_rollback: put the "
             "statement that may fail in `with transaction.atomic():`, or return Refused"
         )
-    ON_COMMIT.get([]).extend(partial(_call_back, one[1]) for one in wrapper.run_on_commit)
 
 
-def _call_back(callback: Callable[[], object]) -> None:
-    try:
-        callback()
-    finally:
-        # No request ever ends in this thread, so Django would never close them.
-        connections.close_all()
+def _keep_callbacks(service: Any, wrapper: Any, loan: Loan) -> None:
+    """Let the callbacks use the handler's wrapper and settings, which may select a tenant."""
+    assert loan.mentions is not None
+    # Behind a pooler, settings last only for a transaction.
+    is_local = loan.is_pooled
+    settings = statement_for(without_own(loan.mentions.settings_of(loan.link)), is_local=is_local)
+
+    def open_connection(**given: Any) -> psycopg.Connection[Any]:
+        others = {name: value for name, value in given.items() if name not in LIBPQ_OPTIONS}
+        return psycopg.connect(
+            **{"client_encoding": "UTF8", **service.connection_options()}, **others
+        )
+
+    def connect() -> None:
+        _connect_with(wrapper, open_connection)
+        if not is_local:
+            wrapper.connection.execute(settings)
+
+    def call_back(callback: Callable[[], object]) -> None:
+        before, connections[wrapper.alias] = connections[wrapper.alias], wrapper
+        wrapper.connect = connect
+        try:
+            with atomic(wrapper.alias) if is_local else nullcontext():
+                if is_local:
+                    wrapper.connection.execute(settings)
+                callback()
+        finally:
+            # No request ever ends in this thread, so Django would never close them.
+            connections.close_all()
+            connections[wrapper.alias] = before
+
+    wrapper.inc_thread_sharing()
+    loan.callbacks.extend(partial(call_back, entry[1]) for entry in wrapper.run_on_commit)
 
 
 @contextmanager
-def _lent(service: Any, db: psycopg.Connection[Any]) -> Iterator[Any]:
-    """Replace this thread's connections: the service's alias gets `db`, and the others refuse."""
-    before, token = {alias: connections[alias] for alias in connections}, _IS_LENT.set(True)
+def _without_other_aliases(service: Any) -> Iterator[None]:
+    before = {alias: connections[alias] for alias in connections if alias != service.alias}
+    token = _IS_LENT.set(True)
     try:
         for alias in before:
             connections[alias] = other = connections.create_connection(alias)
             other.connect = partial(_refuse, service, alias)
-        wrapper = connections[service.alias]
-        try:
-            _attach(wrapper, db)
-            yield wrapper
-        finally:
-            wrapper.connection = None
+        yield
     finally:
         _IS_LENT.reset(token)
         for alias, own in before.items():
             connections[alias] = own
 
 
-def _attach(wrapper: Any, db: psycopg.Connection[Any]) -> None:
-    """Set the connection up as Django would. The service restores it after the handler."""
-    options = wrapper.get_connection_params()
-    vars(db).update(
-        _adapters=AdaptersMap(options["context"]), cursor_factory=options["cursor_factory"]
-    )
-    role = wrapper.settings_dict["OPTIONS"].get("assume_role")
-    for name, value in (("TimeZone", wrapper.timezone_name), ("role", role)):
-        if value and db.info.parameter_status(name) != value:
-            db.execute("SELECT set_config(%s, %s, true)", [name, value])
-    wrapper.connection, wrapper.autocommit = db, False
+@contextmanager
+def _attached(alias: str, db: psycopg.Connection[Any]) -> Iterator[Any]:
+    """Let the backend set `db` up as a new connection. The service restores it afterwards."""
+
+    def lend(*, context: Any, cursor_factory: Any, **_: Any) -> psycopg.Connection[Any]:
+        vars(db).update(_adapters=AdaptersMap(context), cursor_factory=watched(cursor_factory))
+        return db
+
+    before, wrapper = connections[alias], connections.create_connection(alias)
+    # The transaction has its isolation level already, and its connection comes from no pool.
+    options = dict(wrapper.settings_dict["OPTIONS"], pool=None)
+    options.pop("isolation_level", None)
+    wrapper.settings_dict = wrapper.settings_dict | {"OPTIONS": options, "AUTOCOMMIT": True}
     # Code such as `close_old_connections` must not end the step's transaction.
-    wrapper.close = lambda: None
-    connection_created.send(type(wrapper), connection=wrapper)
+    disabled = dict.fromkeys(("close", "_set_autocommit", "_commit", "_rollback"), lambda *_: None)
+    vars(wrapper).update(disabled, connect=_refuse_after_return)
+    connections[alias] = wrapper
+    try:
+        _connect_with(wrapper, lend)
+        if wrapper.connection is not db:
+            # This backend takes its connections from a pool of its own.
+            type(wrapper).close(wrapper)
+            wrapper.connection = lend(**wrapper.get_connection_params())
+            wrapper.init_connection_state()
+            connection_created.send(type(wrapper), connection=wrapper)
+        wrapper.autocommit = False
+        with atomic(alias, savepoint=False):
+            yield wrapper
+    finally:
+        connections[alias], wrapper.connection = before, None
+        for name in disabled:
+            delattr(wrapper, name)
+        # The backend forgets what it has set on the connection.
+        wrapper.close()
+
+
+def _connect_with(wrapper: Any, connect: Callable[..., psycopg.Connection[Any]]) -> None:
+    wrapper.Database = SimpleNamespace(**vars(psycopg) | {"connect": connect})
+    try:
+        type(wrapper).connect(wrapper)
+    finally:
+        del wrapper.Database
+
+
+def _refuse_after_return() -> NoReturn:
+    raise TransactionManagementError("the handler that received this connection has returned")
 
 
 def _refuse(service: Any, alias: str) -> NoReturn:
-    if alias == service.alias:
-        raise TransactionManagementError("the handler that received this connection has returned")
     raise TransactionManagementError(
         f"service {service.name!r} may use only the database alias {service.alias!r}, because "
         f"changes to {alias!r} would commit at once: pass using={service.alias!r}, or give "

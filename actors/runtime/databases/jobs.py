@@ -53,9 +53,11 @@ class Receipt(NamedTuple):
 class FailureCause(Enum):
     """Why a job has failed. After the last three, an open transaction is unusable."""
 
-    # The handler raised, or violated a constraint. Its step was undone.
+    # The handler raised, violated a constraint, or caused another error of the database that a
+    # retry will not cure. Its step was undone.
     RAISED = auto()
     CONSTRAINT = auto()
+    INVALID = auto()
     # The request, the result or the whole transaction can never be accepted.
     MISFIT = auto()
     # A lock timeout, a deadlock, or a second receipt for the same order.
@@ -181,6 +183,13 @@ class Database(Protocol):
 
     def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
         """Queue a job. `done` later receives the result on the event loop."""
+
+    def report(self) -> dict[str, Any]:
+        """Return what only the lanes know.
+
+        "warnings" describes faults in the app's code. "callbacks" counts the votes with `on_commit`
+        callbacks that have not finished, and "committed" lists those that lock nothing any more.
+        """
 
     def close(self) -> None:
         """Drop the queued jobs, and close the connections, without waiting."""

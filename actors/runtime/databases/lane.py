@@ -20,10 +20,15 @@ from raytx.actors.runtime.batch import (
     read_request,
 )
 from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.connection import DatabaseConnection, name_of
+from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
+from raytx.actors.runtime.databases.connection import DatabaseConnection
+from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.databases.constraints import Deferrables
+from raytx.actors.runtime.databases.errors import database_error, is_permanent, unwrapped
+from raytx.actors.runtime.databases.escapes import EscapedWriteError
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.databases.requirements import without_votes
-from raytx.actors.runtime.databases.session import AppSession, deferred_constraints
+from raytx.actors.runtime.databases.session import AppSession
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, traceback_end
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
@@ -36,6 +41,7 @@ from raytx.orchestrator.wire.messages import Command
 
 T = TypeVar("T")
 
+WARNINGS_MAX: Final = 20
 _UNPREPARABLE: Final = (
     ". A prepared transaction cannot use NOTIFY, LISTEN or temporary tables, not even in a "
     "trigger: move that work into a tx.after_commit step"
@@ -62,10 +68,40 @@ class Shared:
     service: DatabaseSettings
     store: str
     operations: Mapping[str, Operation]
-    name: str = ""
-    deferred: str = ""
+    deferrables: Deferrables = field(default_factory=Deferrables)
     # The receipt's number and the callbacks of each vote that this process has sealed.
     sealed: dict[Vote, tuple[int, list[Callable[[], object]]]] = field(default_factory=dict)
+    # The votes that have committed, and whose callbacks are running.
+    calling_back: set[Vote] = field(default_factory=set)
+    warnings: list[str] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.connector, self.lock = Connector(self.service), threading.Lock()
+        for text in ignored_attributes(self.service):
+            self.warn(text)
+
+    @property
+    def name(self) -> str:
+        return self.connector.name
+
+    def warn(self, text: str) -> None:
+        """Log a fault in the app's code once, and keep it for the status."""
+        if unused := self.connector.unused:
+            text += f" (the present `engine` is ignored: {unused})"
+        if text not in self.warnings and len(self.warnings) < WARNINGS_MAX:
+            self.warnings.append(text)
+            log_event("database_warning", level="WARNING", service=self.service.name, message=text)
+
+    def report(self) -> dict[str, Any]:
+        """See `Database.report`."""
+        with self.lock:
+            waiting = {vote for vote, (_, callbacks) in self.sealed.copy().items() if callbacks}
+            running = self.calling_back.copy()
+        return {
+            "warnings": self.warnings.copy(),
+            "callbacks": len(waiting | running),
+            "committed": list(running),
+        }
 
 
 class _UnreachableError(Exception):
@@ -89,7 +125,7 @@ class PostgresLane:
         session = self._session
         if not (self._is_handling and session):
             return False
-        return session.connection.driver.pgconn.transaction_status != TransactionStatus.ACTIVE
+        return not session.connection.link.is_waiting()
 
     def do(self, job: jobs.Job) -> Any:
         try:
@@ -107,14 +143,25 @@ class PostgresLane:
             message = f"{self._shared.name}: {text.strip().splitlines()[0]}"
             return Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, clipped(message))
 
-    def read(self, timeouts: app.Timeouts, query: Callable[..., T], *arguments: Any) -> T:
+    def read(self, timeouts: app.Timeouts, query: Callable[..., T], *arguments: Any) -> T | Refused:
         """See `AppSession.read`. Raises `TransactionLostError` if the database does not answer."""
+
+        def read_in(session: AppSession) -> T | Refused:
+            try:
+                return session.read(timeouts, query, *arguments)
+            except Exception as error:
+                if (refusal := self._refusal_for(error)) is not None:
+                    return refusal
+                if (plain := unwrapped(error)) is error:
+                    raise
+                raise plain from None
+
         if self._is_open:
             # A query's time limit has interrupted the previous call.
             self.close()
         self._is_open = True
         try:
-            found = self._connected(lambda session: session.read(timeouts, query, *arguments))
+            found = self._connected(read_in)
         except _UnreachableError as error:
             raise app.TransactionLostError(str(error)) from None
         self._is_open = False
@@ -143,12 +190,13 @@ class PostgresLane:
             case jobs.Begin(ticket, identity):
                 self._is_open = True
                 timeouts = app.Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
-                return session.begin(ticket, identity, timeouts, service.isolation_level())
+                isolation = isolation_of(service) or service.isolation_level()
+                return session.begin(ticket, identity, timeouts, isolation)
             case jobs.Survey():
                 if not (votes_max := connection.votes_max()):
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
                 connection.create_table()
-                self._shared.deferred = deferred_constraints(connection)
+                self._shared.deferrables = Deferrables.of(connection.link)
                 votes, tickets = connection.votes(), connection.tickets()
                 return jobs.Surveyed(votes, tickets, connection.top(), votes_max)
             case jobs.FindReceipt(prefix):
@@ -163,6 +211,7 @@ class PostgresLane:
 
     def _run(self, command: Command) -> Answer | Failure:
         session = self._current()
+        session.deferrables = self._shared.deferrables
         session.enter(command.position)
         self._is_handling = True
         try:
@@ -171,7 +220,9 @@ class PostgresLane:
             raise
         except BaseException as error:  # noqa: BLE001 - a handler may raise anything
             session.undo(command.position)
-            return self._failure_of(command, error)
+            if (refusal := self._refusal_for(error)) is not None:
+                return Answer(b"", refusal.code, refusal.message)
+            return self._failure_of(command, unwrapped(error))
         finally:
             self._is_handling = False
         if answer.code:
@@ -187,24 +238,33 @@ class PostgresLane:
         if isinstance(result, Refused):
             return Answer(b"", result.code, result.message)
         encoded, _ = encode_result(operation, result)
-        session.keep(self._shared.deferred)
+        session.keep()
         return Answer(encoded)
+
+    def _refusal_for(self, error: BaseException) -> Refused | None:
+        """An outage or a conflict is no answer, even if the app wraps it in a listed class."""
+        cause = database_error(error)
+        is_passing = cause and may_pass(cause) and not _is_nowait(cause)
+        if is_passing or isinstance(error, RefusedRequest | EscapedWriteError):
+            return None
+        return refusal_for(self._service, error)
 
     def _failure_of(self, command: Command, error: BaseException) -> Failure:
         if isinstance(error, RefusedRequest):
             return Failure(FailureCause.MISFIT, *error.args)
         if isinstance(error, RaytxError):
             return Failure(FailureCause.RAISED, error.code, clipped(redact(error.message)))
-        if app.is_conflict(error):
-            return Failure(FailureCause.CONFLICT, "", "")
-        if isinstance(error, psycopg.errors.QueryCanceled):
+        if isinstance(error, EscapedWriteError):
+            self._shared.warn(str(error))
+            return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(str(error)))
+        if (original := database_error(error)) and app.is_conflict(original):
+            return _conflict(original)
+        if isinstance(original, psycopg.errors.QueryCanceled):
             # The service itself cancels the statements of flows that give way, so log nothing.
             return Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, describe_failure(error))
-        cause = (
-            FailureCause.CONSTRAINT
-            if isinstance(error, psycopg.IntegrityError)
-            else FailureCause.RAISED
-        )
+        cause = FailureCause.INVALID if original and is_permanent(original) else FailureCause.RAISED
+        if isinstance(original, psycopg.IntegrityError):
+            cause = FailureCause.CONSTRAINT
         return Failure(
             cause, ErrorCode.SERVICE_ERROR, log_failure(self._service.name, command, error)
         )
@@ -214,8 +274,9 @@ class PostgresLane:
         try:
             callbacks = self._current().seal(seal)
         except psycopg.Error as error:
-            if app.is_conflict(error) or error.diag.table_name == "raytx_receipts":
-                return Failure(FailureCause.CONFLICT, "", "")
+            is_second = isinstance(error, psycopg.IntegrityError) and "raytx_receipts" in str(error)
+            if is_second or app.is_conflict(error):
+                return _conflict(error)
             if may_pass(error) or isinstance(error, InvalidSavepointSpecification):
                 raise
             advice = _UNPREPARABLE if isinstance(error, psycopg.NotSupportedError) else ""
@@ -246,19 +307,23 @@ class PostgresLane:
     def _finish(self, vote: Vote, *, commits: bool) -> int:
         """Finish a vote, and return the number of its receipt if it has committed."""
         existed = self._connected(lambda session: session.connection.finish(vote, commits=commits))
-        number, callbacks = self._shared.sealed.pop(vote, (0, []))
-        if not commits:
-            return 0
-        if not (existed and number):
+        number, callbacks = self._shared.sealed.get(vote, (0, []))
+        if commits and not (existed and number):
             number = self._connected(lambda session: session.connection.number_of(vote))
-        if number and callbacks:
+        # Another lane may be finishing the same vote, and only one of them gets its callbacks.
+        with self._shared.lock:
+            calls_back = self._shared.sealed.pop(vote, None) and commits and number and callbacks
+            if calls_back:
+                self._shared.calling_back.add(vote)
+        if calls_back:
             self._start_callbacks(vote, callbacks)
-        return number
+        return number if commits else 0
 
     def _start_callbacks(self, vote: Vote, callbacks: list[Callable[[], object]]) -> None:
         def call_all() -> None:
             for callback in callbacks:
                 self._call_after_commit(vote, callback)
+            self._shared.calling_back.discard(vote)
 
         if self._is_common:
             # A callback may wait for a row of the next vote in this lane's queue.
@@ -295,7 +360,7 @@ class PostgresLane:
             try:
                 return work(session)
             except psycopg.Error:
-                if not session.connection.driver.closed:
+                if session.connection.link.status() is not TransactionStatus.UNKNOWN:
                     raise
             self.close()
         self._session = self._connect()
@@ -304,10 +369,19 @@ class PostgresLane:
     def _connect(self) -> AppSession:
         shared = self._shared
         try:
-            options = self._service.connection_options()
-            shared.name = name_of(options)
-            return AppSession(DatabaseConnection(options, shared.store))
+            return AppSession(
+                DatabaseConnection(shared.connector.open(), shared.store), shared.warn
+            )
         except DefiniteError as error:
             raise _UnreachableError(error.message) from None
         except psycopg.Error as error:
             raise _UnreachableError(f"cannot reach {shared.name}: {describe(error)}") from None
+
+
+def _conflict(error: psycopg.Error) -> Failure:
+    return Failure(FailureCause.CONFLICT, "", clipped(app.text_of(error)))
+
+
+def _is_nowait(error: psycopg.Error) -> bool:
+    """Whether the app has chosen not to wait. A lock timeout has the same SQLSTATE."""
+    return isinstance(error, psycopg.errors.LockNotAvailable) and "timeout" not in str(error)

@@ -9,6 +9,7 @@ from psycopg import pq
 from psycopg.conninfo import make_conninfo
 
 from raytx.actors.runtime.databases.connection import DatabaseConnection, name_of
+from raytx.actors.runtime.databases.connector import Connector
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.postgres.connection import describe, may_pass
 
@@ -18,16 +19,17 @@ SELECT coalesce(bool_and(has_table_privilege(to_regclass('raytx_receipts'), one)
 FROM unnest('{SELECT, INSERT, UPDATE, DELETE}'::text[]) one"""
 
 
-def check_database(service: str, options: Mapping[str, Any], connections_max: int) -> None:
+def check_database(service: Any) -> None:
     """Raise E_CONFIG if the server answers, but cannot be used. This changes nothing.
 
     A server that is down passes, because the other databases may have votes to finish.
     """
-    where = f"service {service!r} cannot use {name_of(options)}"
+    options = service.connection_options()
+    where = f"service {service.name!r} cannot use {name_of(options)}"
     try:
-        with closing(DatabaseConnection(options, "")) as connection:
+        with closing(DatabaseConnection(Connector(service).open(), "")) as connection:
             if not connection.votes_max():
-                raise config_error(without_votes(service, connections_max))
+                raise config_error(without_votes(service.name, service.connections_max))
             if connection.rows(_MAY_USE_TABLE) != [["t"]]:
                 raise config_error(
                     f"{where}: its role needs the table raytx_receipts. Grant the role CREATE on "
@@ -50,6 +52,9 @@ def _is_login_refused(error: psycopg.Error, options: Mapping[str, Any]) -> bool:
     # libpq gives no SQLSTATE for a failed connection, so these passing causes are known by text.
     passing = ("too many", "slots are reserved", "read-only", "system is", "Connection refused")
     if any(text in str(error) for text in passing):
+        return False
+    if not (options.keys() & {"host", "hostaddr", "dbname", "service"}):
+        # An engine's `creator` or `connect_args` has the address, so there is nothing to ping.
         return False
     conninfo = make_conninfo(**{"connect_timeout": 3, **options})
     return pq.PGconn.ping(conninfo.encode()) == pq.Ping.OK

@@ -6,40 +6,53 @@ neither commit nor write outside the transaction.
 
 from collections.abc import Callable
 from contextlib import suppress
-from contextvars import ContextVar
+from copy import copy
+from dataclasses import dataclass, field
+from functools import partial
 from traceback import clear_frames
 from typing import Any, Final, TypeVar
 
 import psycopg
 
 from raytx.actors.runtime.databases.connection import DatabaseConnection, literal
+from raytx.actors.runtime.databases.constraints import Deferrables, checks_by_name, declared_timing
+from raytx.actors.runtime.databases.errors import without_values
+from raytx.actors.runtime.databases.escapes import watch_engines
 from raytx.actors.runtime.databases.jobs import Began, Seal, Vote
+from raytx.actors.runtime.databases.loan import Loan, PlainConnection
+from raytx.actors.runtime.databases.session_state import (
+    LOCKS_INTO_TRANSACTION,
+    Mentions,
+    Settings,
+    statement_for,
+    without_own,
+)
+from raytx.actors.runtime.operation import Refused
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.postgres import app_transaction as app
-from raytx.orchestrator.storage.postgres.app_savepoints import OUTER_LEVELS
+from raytx.orchestrator.storage.postgres.app_savepoints import SharedSavepoints
 
 T = TypeVar("T")
 
-# The functions that the running handler wants to have called after the commit.
-ON_COMMIT: Final[ContextVar[list[Callable[[], object]]]] = ContextVar("raytx_on_commit")
 # The server frees the rows of a frozen process soon after a shard would have given up.
 IDLE_MS_MAX: Final = LOCK_MS_MAX + 5_000
-# The deferred constraints to check after each step, where a flow can still fall back. Constraint
-# triggers wait for the seal, because they may span steps, as do constraints without a unique name.
-_DEFERRED: Final = """
-SELECT CASE WHEN bool_and(is_checked) THEN 'ALL'
-    ELSE string_agg(name, ', ') FILTER (WHERE is_checked) END
-FROM (
-    SELECT format('%s.%I', connamespace::regnamespace, conname) AS name,
-        has_schema_privilege(connamespace, 'USAGE')
-            AND bool_and(condeferred AND contype <> 't') AS is_checked
-    FROM pg_constraint WHERE NOT pg_is_other_temp_schema(connamespace)
-    GROUP BY connamespace, conname HAVING bool_or(condeferrable)
-) deferrables"""
+# Statements after a handler's own ROLLBACK would commit at once, so they must be read-only. The
+# chained transaction keeps the mode that the server has given to the first one.
+_READ_ONLY_OUTSIDE: Final = "SET default_transaction_read_only = on; COMMIT AND CHAIN"
+_PREPARED: Final = (
+    "SELECT format('DEALLOCATE %I', name) FROM pg_prepared_statement() WHERE from_sql"
+)
+_UNLOCK: Final = "SELECT pg_advisory_unlock_all()"
+_CHECK_ALL: Final = "SET CONSTRAINTS ALL IMMEDIATE"
+_TRY, _TAKE_BACK = "SAVEPOINT raytx_check", "ROLLBACK TO raytx_check; RELEASE raytx_check"
 
 
-def deferred_constraints(connection: DatabaseConnection) -> str:
-    return connection.rows(_DEFERRED)[0][0]
+@dataclass(slots=True)
+class _Step:
+    """`settings` is the SQL for the step's settings, if deferred triggers still need them."""
+
+    callbacks: list[Callable[[], object]] = field(default_factory=list)
+    settings: str = ""
 
 
 class AppSession:
@@ -48,112 +61,189 @@ class AppSession:
     Methods may raise `psycopg.Error` and `TransactionLostError`.
     """
 
-    def __init__(self, connection: DatabaseConnection) -> None:
-        self.connection, driver = connection, connection.driver
+    def __init__(
+        self, connection: DatabaseConnection, warn: Callable[[str], None] | None = None
+    ) -> None:
+        self.connection, self._link, self._warn = connection, connection.link, warn
+        self.deferrables = Deferrables()
         ((pid, isolation),) = connection.rows(
             "SELECT pg_backend_pid(), current_setting('default_transaction_isolation')"
         )
         # A pooler announces a made-up process id. Other programs may inherit its sessions.
-        self._is_pooled, self._isolation = int(pid) != driver.info.backend_pid, isolation
-        # A prepared statement would fail behind a pooler, and after a migration of its table.
-        driver.prepare_threshold = None
-        self._settings = ""
-        # The callbacks of each step that has a savepoint, by position.
-        self._steps: dict[int, list[Callable[[], object]]] = {}
+        self._is_pooled = int(pid) != self._link.pid
+        self._default_isolation = self._isolation = isolation
+        if self._link.driver is not None:
+            # A prepared statement would fail behind a pooler, and after a migration of its table.
+            self._link.driver.prepare_threshold = None
+        self._usual_mentions = self._mentions = Mentions()
+        # What each handler finds, once the connection has been set up for the app.
+        self._usual_settings: Settings | None = None
+        self._usual_prepared: list[list[str]] = []
+        # The SQL that restores the session as it was opened, and that for the two layers above it.
+        self._restore = self._own_settings = self._app_settings = ""
+        # The steps that have a savepoint, by position.
+        self._steps: dict[int, _Step] = {}
 
     def begin(self, ticket: int, identity: str, timeouts: app.Timeouts, isolation: str) -> Began:
-        connection, isolation = self.connection, isolation or self._isolation
-        self._settings = (
+        self._set_up()
+        connection, self._isolation = self.connection, isolation or self._default_isolation
+        self._own_settings = (
             f"{_local(timeouts)}; SET LOCAL application_name = {connection.session_name(ticket)}"
         )
-        self._steps = {}
-        begin = self._opening(f"ISOLATION LEVEL {isolation} READ WRITE")
-        if isolation != "serializable":
+        begin = self._opening(f"ISOLATION LEVEL {self._isolation}")
+        if self._isolation != "serializable" and not self._app_settings:
             return Began(*connection.look_up(identity, after=begin))
-        # Inside the transaction, this read would conflict with every other seal.
+        # Inside the transaction, this read would conflict with every other seal, or would have the
+        # app's role and search path.
         began = Began(*connection.look_up(identity))
         connection.rows(begin)
         return began
 
     def read(self, timeouts: app.Timeouts, query: Callable[..., T], *arguments: Any) -> T:
         """Call the app's code in a read-only transaction with one snapshot."""
-        self._settings = _local(timeouts)
+        self._set_up()
+        # One snapshot is enough for code that only reads, whichever level it asks for.
+        self._own_settings, self._isolation = _local(timeouts), "serializable"
         try:
             self.connection.rows(self._opening(app.READ_ONLY))
-            return self._lend(query, *arguments)
+            self.enter(0)
+            return self.call(lambda db: query(db, *arguments))
         finally:
             self.rollback()
 
     def enter(self, position: int) -> None:
         """Set the savepoint of a step. That of the first attempt exists from the beginning."""
         if self._steps or position:
-            self._reset(then=f"{app.FORBID_COMMIT}; SAVEPOINT raytx_{position}")
-        self._steps[position] = []
+            self._run_triggers()
+            timing = declared_timing(self._link) if self._mentions.sets_constraints else ""
+            self._release(
+                f"{self._reset()}; {self._app_settings}; {timing}; {app.FORBID_COMMIT}; "
+                f"SAVEPOINT raytx_{position}"
+            )
+        self._steps[position] = _Step()
 
-    def call(self, handler: Callable[..., T], *arguments: Any) -> T:
-        """Call the handler of the latest step, in a context that belongs to that step."""
-        ON_COMMIT.set(self._steps[max(self._steps)])
-        OUTER_LEVELS.set(len(self._steps.keys() | {0}) + 1)
-        return self._lend(handler, *arguments)
+    def call(self, handler: Callable[[Any], T]) -> T:
+        """Call the latest step's handler with the psycopg connection, or else with the link."""
+        link, position = self._link, max(self._steps)
+        savepoints = SharedSavepoints(link, len(self._steps.keys() | {0}) + 1, f"raytx_{position}")
+        loan = Loan(link, savepoints, self._mentions, self.deferrables, self._isolation)
+        loan.is_pooled, loan.warn = self._is_pooled, self._warn
+        loan.callbacks = self._steps[position].callbacks
 
-    def keep(self, deferred: str) -> None:
+        def run(db: Any) -> T:
+            try:
+                return loan.run(partial(handler, db), lambda found: not isinstance(found, Refused))
+            except BaseException as error:
+                _drop_locals(error)
+                raise
+
+        watch_engines()
+        with without_values():
+            return (
+                run(link) if link.driver is None else PlainConnection(loan, link.driver).lend(run)
+            )
+
+    def keep(self) -> None:
         """Check the latest step. If this raises `psycopg.Error`, the caller must undo the step."""
-        app.check_no_error_was_caught(self.connection.driver)
-        if deferred:
-            with app.without_values():
-                self.connection.rows(
-                    f"SET CONSTRAINTS {deferred} IMMEDIATE; SET CONSTRAINTS {deferred} DEFERRED"
-                )
+        app.check_no_error_was_caught(self._link.status())
+        is_changed = self._mentions.sets_constraints
+        if checks := self.deferrables.key_checks(self._link, is_timing_changed=is_changed):
+            with without_values():
+                self.connection.rows("; ".join(checks))
 
     def undo(self, position: int) -> None:
-        """Roll back the steps from this position on, and release their locks."""
-        app.status_of(self.connection.driver)
+        """Roll back the steps from this position on, and release their row locks."""
+        app.check_open(self._link.status())
         release = f"RELEASE raytx_{position}" if position else ""
         self.connection.rows(f"ROLLBACK TO raytx_{position}; {release}")
-        self._steps = {at: calls for at, calls in self._steps.items() if at < position}
+        self._steps = {at: step for at, step in self._steps.items() if at < position}
 
     def seal(self, seal: Seal) -> list[Callable[[], object]]:
         """Prepare the transaction, and return the functions to call after its commit."""
         connection, receipt = self.connection, seal.receipt
         gid = literal(connection.gid(Vote(receipt.transaction, receipt.execution)))
+        locks = LOCKS_INTO_TRANSACTION if self._mentions.has_locks else ""
         # In a failed or replaced transaction, PREPARE would seem to succeed, but RELEASE fails.
-        self._reset(
-            first="RELEASE raytx_0; SET CONSTRAINTS ALL IMMEDIATE",
-            then=f"{connection.insertion(receipt, seal.replaces)}; PREPARE TRANSACTION {gid}",
+        self._release(
+            f"RELEASE raytx_0; {self._final_checks()}; {self._reset()}; {locks}; {_UNLOCK}; "
+            f"{connection.insertion(receipt, seal.replaces)}; PREPARE TRANSACTION {gid}"
         )
-        return [call for calls in self._steps.values() for call in calls]
+        return [callback for step in self._steps.values() for callback in step.callbacks]
 
     def rollback(self) -> None:
         """Undo everything; close the connection if its session cannot be reset."""
         try:
-            self._release(app.ROLLBACK)
+            self._release(f"{app.ROLLBACK}; {_UNLOCK}")
         except psycopg.Error:
             self.connection.close()
 
-    def _lend(self, function: Callable[..., T], *arguments: Any) -> T:
-        with app.without_values(), app.guarded(self.connection.driver) as driver:
-            if self._is_pooled:
-                # After a handler's own ROLLBACK, psycopg then begins a transaction that never ends.
-                vars(driver)["_autocommit"] = False
-            try:
-                return function(driver, *arguments)
-            except BaseException as error:
-                _drop_locals(error)
-                raise
+    def _set_up(self) -> None:
+        """Let the app set the connection up once, and turn its settings into those of each step."""
+        if self._usual_settings is not None:
+            return
+        link, mentions = self._link, self._usual_mentions
+        mentions.note_functions(link)
+        opened = settings = mentions.settings_of(link)
+        self._restore = f"{app.RESET}; {statement_for(opened, is_local=False)}"
+        if isolation := link.set_up(mentions.note):
+            self._default_isolation, settings = isolation, mentions.settings_of(link)
+            added = {name: value for name, value in settings.items() if opened.get(name) != value}
+            # The service finds its sessions by their names.
+            added.pop("application_name", None)
+            self._app_settings = statement_for(added, is_local=True)
+            self._usual_prepared = link.rows(f"{self._restore}; {_PREPARED}")
+        self._usual_settings = without_own(settings)
+
+    def _run_triggers(self) -> None:
+        """Run the deferred triggers of a step that has changed settings, before those are reset.
+
+        A later step may satisfy a trigger that fails now, so it gets another try at the seal.
+        """
+        if not (self.deferrables.has_triggers and self._steps):
+            return
+        checks = checks_by_name(self._link, are_triggers=True)
+        if not (checks and (settings := self._changed_settings())):
+            return
+        if not any(step.settings for step in self._steps.values()):
+            with suppress(psycopg.Error):
+                self._link.rows("; ".join([_TRY, *checks, "RELEASE raytx_check"]))
+                return
+            self._link.rows(_TAKE_BACK)
+        self._steps[max(self._steps)].settings = settings
+
+    def _final_checks(self) -> str:
+        """Return the statements that run the remaining triggers, under each step's settings."""
+        waiting = [step.settings for step in self._steps.values() if step.settings]
+        if not waiting:
+            return _CHECK_ALL
+        *trials, last = (
+            f"{self._reset()}; {settings}; {_CHECK_ALL}"
+            for settings in dict.fromkeys(filter(None, [*waiting, self._changed_settings()]))
+        )
+        return "; ".join([*(f"{_TRY}; {trial}; {_TAKE_BACK}" for trial in trials), last])
+
+    def _changed_settings(self) -> str:
+        settings = without_own(self._mentions.settings_of(self._link))
+        return "" if settings == self._usual_settings else statement_for(settings, is_local=True)
 
     def _opening(self, mode: str) -> str:
-        begin = f"BEGIN {mode}" if self._is_pooled else app.BEGIN.format(mode=mode)
-        return f"{begin}; {self._settings}; {app.FORBID_COMMIT}; SAVEPOINT raytx_0"
+        """Forget the previous transaction, and return the statements that begin the next one."""
+        self._steps, self._mentions = {}, copy(self._usual_mentions)
+        return (
+            f"BEGIN {mode}; {'' if self._is_pooled else _READ_ONLY_OUTSIDE}; {self._own_settings}; "
+            f"{self._app_settings}; {app.FORBID_COMMIT}; SAVEPOINT raytx_0"
+        )
 
-    def _reset(self, *, first: str = "", then: str) -> None:
-        self._release(f"{first}; {app.RESET}; {self._settings}; {then}")
+    def _reset(self) -> str:
+        return f"{self._restore}; {self._own_settings}"
 
     def _release(self, after: str) -> None:
-        ((_, remaining),) = self.connection.rows(f"{after}; {app.RELEASE}")
-        if remaining:
-            # Behind a pooler, another session may run this.
-            with suppress(psycopg.errors.InvalidSqlStatementName):
-                self.connection.rows(remaining)
+        """Run statements, and then drop the session state that would survive a rollback."""
+        for row in self.connection.rows(f"{after}; DISCARD SEQUENCES; {_PREPARED}"):
+            if row not in self._usual_prepared:
+                # Behind a pooler, another session may run this.
+                with suppress(psycopg.errors.InvalidSqlStatementName):
+                    self.connection.rows(row[0])
 
 
 def _drop_locals(error: BaseException | None) -> None:

@@ -27,7 +27,8 @@ class ThreadedDatabase:
         self._loop = asyncio.get_running_loop()
         self._queues: dict[int, _Queue] = {}
         self._is_closed = False
-        self._reader, self._reading = PostgresLane(shared), threading.Lock()
+        # The lanes for queries that are not in use.
+        self._readers: list[PostgresLane] = []
 
     @property
     def name(self) -> str:
@@ -39,26 +40,37 @@ class ThreadedDatabase:
 
     def read(self, *arguments: Any) -> Any:
         """See `PostgresLane.read`."""
-        with self._reading:
-            try:
-                return self._reader.read(*arguments)
-            except TransactionLostError:
-                self._make_room()
-                raise
-            finally:
-                if self._is_closed:
-                    self._reader.close()
+        try:
+            reader = self._readers.pop()
+        except IndexError:
+            reader = PostgresLane(self._shared)
+        try:
+            return reader.read(*arguments)
+        except TransactionLostError:
+            self._make_room()
+            raise
+        finally:
+            self._readers.append(reader)
+            if self._is_closed:
+                self._close_readers()
+
+    def report(self) -> dict[str, Any]:
+        return self._shared.report()
 
     def close(self) -> None:
         self._is_closed = True
         for queue in self._queues.values():
             queue.put(None)
-        if self._reading.acquire(blocking=False):
-            self._reader.close()
-            self._reading.release()
+        self._close_readers()
+
+    def _close_readers(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self._readers.pop().close()
 
     def _make_room(self) -> None:
         """Close the idle lanes' connections, because the server may have none to spare."""
+        self._close_readers()
         for number, queue in self._queues.copy().items():
             if number >= 0:
                 queue.put("spare")

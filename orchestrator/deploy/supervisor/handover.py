@@ -18,6 +18,7 @@ from raytx.orchestrator.deploy.check.release_check import DeployClock
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
 from raytx.orchestrator.deploy.handover import SHARD_S_MAX, Handover, deploy_or_return
 from raytx.orchestrator.deploy.launch import app_path_of
+from raytx.orchestrator.deploy.open_votes import await_callbacks
 from raytx.orchestrator.deploy.record import actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import Launcher, ServingDeployment
 from raytx.orchestrator.deploy.supervisor.ray_head import find_actor, kill_other_runs
@@ -89,6 +90,9 @@ class _HandoverOnRay(Handover[Checker]):
     def _go_on(self, _progress: str = "") -> None:
         if self._is_cancelled():
             raise unreachable_error("the deployment is stopping")
+
+    def _await_callbacks(self, keep_frozen: Callable[[], None], /) -> None:
+        await_callbacks(self._old, keep_frozen)
 
     def _open_check(self, progress: Callable[[str], None]) -> Checker:
         release = release_of(self._place.path, self._old.app, self._code)

@@ -7,23 +7,22 @@ writes fails the handler instead.
 """
 
 import itertools
-from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 import psycopg
 from psycopg.pq import TransactionStatus
+
+from raytx.orchestrator.storage.postgres.link import Link
 
 # A transaction or savepoint gets an id when it or a savepoint in it first writes, and locks that id
 # until it ends. The innermost savepoint has therefore written if every level holds such a lock.
 _LEVELS_WITH_WRITES: Final = (
     "SELECT count(*) FROM pg_locks WHERE locktype = 'transactionid' AND pid = pg_backend_pid()"
 )
-# The database transaction, the handler's own savepoint, and those of any earlier steps.
-OUTER_LEVELS: Final = ContextVar("raytx_outer_levels", default=2)
 _ONE_TRANSACTION: Final = (
-    "All sessions and connections of a handler share one database transaction: write through the "
-    "one that the handler received"
+    "All sessions and connections of a handler share one database transaction: commit or close "
+    "each one before another one writes"
 )
 _numbers: Final = itertools.count(1)
 
@@ -45,21 +44,44 @@ class _Savepoint:
     number: int
     # None once the borrower has committed.
     owner: Borrower | None
+    # The name of the step's own savepoint, which the first borrower shares. It is never released.
+    of_step: str = ""
 
     def __str__(self) -> str:
-        return f"raytx_orm_{self.number}"
+        return self.of_step or f"raytx_orm_{self.number}"
 
 
 class SharedSavepoints:
-    """The savepoints of one handler's borrowers. Methods may raise `psycopg.Error`."""
+    """The savepoints of one handler's borrowers. Methods may raise `psycopg.Error`.
 
-    def __init__(self, driver: psycopg.Connection[Any]) -> None:
-        self.driver = driver
+    `levels` counts the database transaction and the savepoints that are open already. `step` may
+    name the newest of them, if nothing has happened since it was set.
+    """
+
+    def __init__(self, link: Link, levels: int = 2, step: str = "") -> None:
+        self._link, self._levels, self._step = link, levels, step
         self._stack: list[_Savepoint] = []
+        self._abandoned: list[Borrower] = []
         self._has_conflict = False
+
+    def claim_step(self, borrower: Borrower) -> None:
+        """Give the step's savepoint to the first borrower, which saves two round trips."""
+        if self._step:
+            self._stack.append(_Savepoint(next(_numbers), borrower, self._step))
+            self._step = ""
+
+    def abandon(self, borrower: Borrower) -> None:
+        """Roll a borrower back before the next statement."""
+        self._abandoned.append(borrower)
+
+    def is_only_user(self, borrower: Borrower) -> bool:
+        """Whether this borrower, and no other one, has an open transaction that can commit."""
+        owners = {savepoint.owner for savepoint in self._stack} - {None}
+        return owners == {borrower} and not self._has_failed()
 
     def use(self, borrower: Borrower) -> None:
         """Attribute the statements that follow to a borrower."""
+        self.claim_step(borrower)
         self._check_conflict()
         if self._has_failed():
             return
@@ -68,7 +90,7 @@ class SharedSavepoints:
         top = self._stack[-1] if self._stack else None
         if top is None or top.owner is not borrower or top.number < newest:
             savepoint = _Savepoint(next(_numbers), borrower)
-            self._run(f"SAVEPOINT {savepoint}")
+            self._link.rows(f"SAVEPOINT {savepoint}")
             self._stack.append(savepoint)
 
     def begin_nested(self, borrower: Borrower, name: str) -> None:
@@ -98,8 +120,23 @@ class SharedSavepoints:
             # Report this later, because the handler may be about to fail or refuse anyway.
             self._has_conflict = True
             return
-        self._run(f"ROLLBACK TO {own[0]}; RELEASE {own[0]}")
+        release = "" if own[0].of_step else f"RELEASE {own[0]}"
+        self._link.rows(f"ROLLBACK TO {own[0]}; {release}")
+        self._step = own[0].of_step
         del self._stack[-len(own) :]
+
+    def discard_open(self) -> bool:
+        """Roll back the borrowers that have not committed; return whether any had written."""
+        self._check_usable()
+        self._drop_unwritten(unless_of=None)
+        owners = [savepoint.owner for savepoint in self._stack if savepoint.owner]
+        if any(savepoint.owner is None for savepoint in self._stack[-len(owners) :]):
+            return False
+        for savepoint in self._stack[-len(owners) :]:
+            savepoint.owner = owners[0]
+        if owners:
+            self.rollback(owners[0])
+        return bool(owners)
 
     def finish(self) -> None:
         """Check that no write of the handler is lost, and that none is kept without a commit."""
@@ -121,21 +158,25 @@ class SharedSavepoints:
 
     def _drop_unwritten(self, unless_of: Borrower | None) -> None:
         while self._stack and (unless_of is None or self._stack[-1].owner is not unless_of):
-            if int(self._run(_LEVELS_WITH_WRITES)) >= OUTER_LEVELS.get() + len(self._stack):
+            levels = self._levels + len(self._stack) - bool(self._stack[0].of_step)
+            if int(self._link.rows(_LEVELS_WITH_WRITES)[0][0]) >= levels:
                 return
             self._release_top()
 
     def _release_top(self) -> None:
-        self._run(f"RELEASE {self._stack[-1]}")
+        if not self._stack[-1].of_step:
+            self._link.rows(f"RELEASE {self._stack[-1]}")
         self._stack.pop()
 
     def _check_usable(self) -> None:
         self._check_conflict()
         if self._has_failed():
             # Any statement raises PostgreSQL's own error.
-            self._run("SELECT")
+            self._link.rows("SELECT")
 
     def _check_conflict(self) -> None:
+        while self._abandoned:
+            self.rollback(self._abandoned.pop())
         if self._has_conflict:
             raise psycopg.ProgrammingError(
                 "a session or connection was rolled back or closed, which would also undo the "
@@ -143,12 +184,7 @@ class SharedSavepoints:
             )
 
     def _has_failed(self) -> bool:
-        return self.driver.pgconn.transaction_status == TransactionStatus.INERROR
-
-    def _run(self, statements: Any) -> bytes:
-        """Return the first value of the result, whatever row factory the handler has set."""
-        result = psycopg.Cursor(self.driver).execute(statements, prepare=False).pgresult
-        return (result.get_value(0, 0) if result and result.nfields else None) or b""
+        return self._link.status() is TransactionStatus.INERROR
 
 
 def _end_nested(borrower: Borrower, name: str | None) -> int:

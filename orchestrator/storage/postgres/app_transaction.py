@@ -50,7 +50,7 @@ FROM pg_prepared_statement() WHERE from_sql"""
 # therefore deferred, and those that this query selects are then made immediate by name. A
 # constraint can be named only if the role has access to its schema and no deferred constraint has
 # the same name.
-_INITIALLY_IMMEDIATE: Final = """
+INITIALLY_IMMEDIATE: Final = """
 SELECT string_agg(DISTINCT format('%s.%I', connamespace::regnamespace, conname), ', ')
         FILTER (WHERE has_name),
     string_agg(oid::text, ', ') FILTER (WHERE NOT has_name AND contype = 't')
@@ -116,14 +116,14 @@ class AppTransaction:
         self._immediate = self._unnamed = None
         begin, rest = BEGIN.format(mode=mode), f"{first}; {self._new_session()}; {_SAVEPOINT}"
         if mode == _READ_WRITE:
-            script = f"{begin}; {_INITIALLY_IMMEDIATE}; {rest}"
+            script = f"{begin}; {INITIALLY_IMMEDIATE}; {rest}"
             self._immediate, self._unnamed = connection.first_row(script)
         else:
             connection.script(f"{begin}; {rest}")
 
     def reread_constraints(self) -> None:
         """Pick up constraints that were created or dropped; may raise `psycopg.Error`."""
-        self._immediate, self._unnamed = self.connection.first_row(_INITIALLY_IMMEDIATE)
+        self._immediate, self._unnamed = self.connection.first_row(INITIALLY_IMMEDIATE)
 
     def call(self, handler: Callable[..., T], *arguments: Any) -> T:
         """Call the app's code with psycopg's connection; call `keep` or `undo` afterwards."""
@@ -136,7 +136,7 @@ class AppTransaction:
         Raises `psycopg.Error` on failure, for example if a deferred constraint is violated. The
         caller must then call `undo`.
         """
-        check_no_error_was_caught(self.connection.driver)
+        check_no_error_was_caught(self.connection.driver.info.transaction_status)
         if self._unnamed and (
             late := self.connection.value(_TRIGGER_ON_WRITTEN_TABLE.format(triggers=self._unnamed))
         ):
@@ -152,7 +152,7 @@ class AppTransaction:
 
     def undo(self) -> None:
         """Undo the writes since the savepoint, and release their locks."""
-        status_of(self.connection.driver)
+        check_open(self.connection.driver.info.transaction_status)
         try:
             self._next_savepoint(after=f"ROLLBACK TO {_SAVEPOINT}")
         except psycopg.Error as error:
@@ -165,7 +165,7 @@ class AppTransaction:
     def rollback(self) -> None:
         """Undo everything and reset the connection; close the connection if the reset fails."""
         try:
-            status_of(self.connection.driver)
+            check_open(self.connection.driver.info.transaction_status)
             self._release(after=ROLLBACK)
         except (psycopg.Error, TransactionLostError):
             self.connection.close()
@@ -187,9 +187,8 @@ class AppTransaction:
             self.connection.script(remaining)
 
 
-def status_of(driver: psycopg.Connection[Any]) -> TransactionStatus:
+def check_open(status: TransactionStatus) -> None:
     """Raise `TransactionLostError` unless a handler has left its transaction open."""
-    status = driver.info.transaction_status
     if status is TransactionStatus.UNKNOWN:
         raise TransactionLostError(
             "lost its connection, possibly because the server closed it for being idle in a "
@@ -199,11 +198,11 @@ def status_of(driver: psycopg.Connection[Any]) -> TransactionStatus:
         raise TransactionMisusedError(MUST_NOT_END)
     if status is TransactionStatus.ACTIVE:
         raise TransactionMisusedError("left a statement running: read every stream to its end")
-    return status
 
 
-def check_no_error_was_caught(driver: psycopg.Connection[Any]) -> None:
-    if status_of(driver) is TransactionStatus.INERROR:
+def check_no_error_was_caught(status: TransactionStatus) -> None:
+    check_open(status)
+    if status is TransactionStatus.INERROR:
         raise psycopg.ProgrammingError(
             "the handler caught a database error and continued: put the statement that may "
             "fail in `with db.transaction():`"

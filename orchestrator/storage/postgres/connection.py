@@ -117,9 +117,12 @@ def connect(
     role: str, options: Mapping[str, Any]
 ) -> tuple[psycopg.Connection[Any], dict[str, Any]]:
     """Open a connection in autocommit mode, and return it with all the options that it has."""
-    chosen: dict[str, Any] = {"application_name": f"raytx/{role}", **_DEFAULTS, **options}
-    chosen["client_encoding"] = "UTF8"
+    chosen = with_defaults(role, options)
     return psycopg.connect(autocommit=True, **chosen), chosen
+
+
+def with_defaults(role: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    return {"application_name": f"raytx/{role}", **_DEFAULTS, **options, "client_encoding": "UTF8"}
 
 
 class Array(NamedTuple):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -14,21 +14,24 @@ from typing import Any
 from psycopg.conninfo import conninfo_to_dict
 
 from raytx.actors.runtime.batch import Work
-from raytx.actors.runtime.blocked_connections import allow, blocked_in_thread
+from raytx.actors.runtime.blocked_connections import blocked_in_process
 from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.connection import link_to
+from raytx.actors.runtime.databases.connector import engine_of, has_engine, has_url
 from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.actors.runtime.databases.loan import LOAN
 from raytx.actors.runtime.databases.requirements import check_database
-from raytx.actors.runtime.databases.session import ON_COMMIT
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO, Command, Kind, Reply, Status
 from raytx.orchestrator.wire.records import StepAnswer
+from raytx.testing.contract.escaped_writes import redirected, table_digests
 from raytx.testing.contract.harness import Sample
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts
 from raytx.testing.contract.rules import sample_queries
@@ -46,7 +49,6 @@ def database_harnesses(
             script = schema / f"{service.name}.sql" if schema.is_dir() else schema
             name = stack.enter_context(filled_database(server, script))
             options = conninfo_to_dict(server.conninfo) | server.secrets() | {"dbname": name}
-            check_database(service.name, options, service.connections_max)
             found[service.name] = stack.enter_context(closing(DatabaseHarness(service, options)))
         yield found
 
@@ -56,13 +58,27 @@ class DatabaseHarness:
 
     def __init__(self, service: Any, options: Mapping[str, Any]) -> None:
         self._service, self._verdicts = service, Verdicts(0)
-        settings = copy(service)
-        settings.connection_options = lambda: options
+        self._options, settings = options, _with_scratch_database(service, options)
         operations = {
-            name: replace(one, run=partial(_confined, one.run))
+            name: replace(one, run=partial(self._confined, one.run))
             for name, one in service.bound.items()
         }
-        shared = Shared(settings, options["dbname"], operations)
+        shared = self._shared = Shared(settings, options["dbname"], operations)
+        with redirected(options):
+            check_database(settings)
+            with closing(shared.connector.open()) as link:
+                if link.rows("SELECT current_database()") != [[options["dbname"]]]:
+                    problem = (
+                        "its `engine` cannot be led to a scratch database: test with a plain one"
+                    )
+                    raise config_error(f"service {service.name!r}: {problem}", "engine")
+        # The tables before the current flow, and the operations that the flow has called.
+        self._digests: dict[str, str] | None = None
+        self._called: dict[str, None] = {}
+        # The current flow's step that has lost its row locks, and all that had a fallback.
+        self._undone = self._isolation = ""
+        self._fallbacks: dict[str, None] = {}
+        self._is_invalid, self._observer = False, link_to(options)
         self._lanes: dict[int, PostgresLane] = defaultdict(partial(PostgresLane, shared))
         self._core = DatabaseCore(service.name, 1, 1, 0)
         self._samples: dict[Sample, None] = {}
@@ -79,6 +95,11 @@ class DatabaseHarness:
             if not sent:
                 return StepAnswer(step.name, NO_FIELDS)
             request = encode_plain(sent)
+            self._undone = sent[0]
+        elif self._undone and step.operation != SEAL:
+            self._fallbacks[self._undone] = None
+        if not self._called:
+            self._digests = table_digests(self._observer)
         identity = transaction, step.name, Kind.PREPARE, CONSTRAINT_ATTEMPTS, 1, step.operation
         position = len(entry.answers) if entry else 0
         reply = self._send(
@@ -92,13 +113,24 @@ class DatabaseHarness:
         code = "" if reply.status is Status.YES else reply.code or ErrorCode.TIMEOUT
         return StepAnswer(step.name, reply.result, code, reply.message)
 
+    def note_refusal(self, step: FlowStep) -> None:
+        """Note that a step was refused, by its handler or by the test."""
+        self._undone = step.name
+
     def finish(self, transaction: str, *, commits: bool) -> None:
+        if commits:
+            self._check_nothing_committed()
         if transaction in self._core.entries:
             kind = Kind.COMMIT if commits else Kind.ROLLBACK
             self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
+        if not commits:
+            self._check_nothing_committed()
+        self._called, self._undone = {}, ""
 
     def read(self, timeouts: Any, query: Any, request: Any) -> Any:
-        return self._lanes[jobs.FINISH_LANE].read(timeouts, partial(_confined, query), request)
+        with redirected(self._options):
+            lane = self._lanes[jobs.FINISH_LANE]
+            return lane.read(timeouts, partial(self._confined, query), request)
 
     def report(self) -> ContractReport:
         for name, query in queries_of(self._service, self).items():
@@ -111,20 +143,56 @@ class DatabaseHarness:
             for name in self._service.bound
             if name not in self._accepted
         )
+        notes += tuple(
+            f"a flow goes on after step {name!r} was refused or undone, which releases that step's "
+            "row locks: if the fallback relies on those rows, set "
+            'transaction_isolation = "SERIALIZABLE"'
+            for name in self._fallbacks
+            if self._isolation != "serializable"
+        )
+        notes += tuple(self._shared.warnings)
         return self._verdicts.report(self._service.name, 0, answers={}, notes=notes)
 
     def close(self) -> None:
+        self._observer.close()
         for lane in self._lanes.values():
             lane.close()
+
+    def _confined(self, handler: Any, db: Any, request: Any) -> Any:
+        """Call a handler without the network. Its `on_commit` callbacks would use real systems."""
+        loan = LOAN.get()
+        assert loan is not None
+        loan.callbacks, self._isolation = [], self._isolation or loan.isolation
+        with blocked_in_process():
+            return handler(db, request)
+
+    def _check_nothing_committed(self) -> None:
+        before = self._digests
+        if not self._called or before is None or (now := table_digests(self._observer)) is None:
+            return
+        changed = sorted({table for table, _ in before.items() ^ now.items()})
+        problem = (
+            f"its changes to {', '.join(changed)} stay if the flow aborts, because they were "
+            "committed on another connection: write through `db` or the service's `engine`, and "
+            "not in a thread of your own"
+        )
+        self._verdicts.expect(Rule.CONFINED, not changed, " or ".join(self._called), problem)
 
     def _note(self, step: FlowStep, reply: Reply) -> None:
         self._samples[Sample(step.operation, prepares=True, request=step.request)] = None
         if reply.status is Status.YES:
             self._accepted.add(step.operation)
+        else:
+            self.note_refusal(step)
+        self._called[step.operation] = None
         problem = f"it failed with {reply.message}: return a result or Refused instead"
         request = decode_plain(step.request)
         self._verdicts.expect(
-            Rule.ANSWERS, reply.has_locks, step.operation, problem, request=request
+            Rule.ANSWERS,
+            reply.has_locks and not self._is_invalid,
+            step.operation,
+            problem,
+            request=request,
         )
 
     def _send(self, command: Command) -> Reply:
@@ -135,17 +203,24 @@ class DatabaseHarness:
         core = self._core
         while core.effects.jobs:
             lane, job, then = core.effects.jobs.pop(0)
-            then(self._lanes[lane].do(job))
+            with redirected(self._options):
+                result = self._lanes[lane].do(job)
+            self._is_invalid = getattr(result, "cause", None) is jobs.FailureCause.INVALID
+            then(result)
         handled, core.reruns = core.take_effects().replies + core.reruns, []
         return [one.reply for one in handled if one.reply]
 
 
-def _confined(handler: Any, db: Any, request: Any) -> Any:
-    """Call a handler without the network. Its `on_commit` callbacks would use real systems."""
-    allow(db)
-    ON_COMMIT.set([])
-    with blocked_in_thread():
-        return handler(db, request)
+def _with_scratch_database(service: Any, options: Mapping[str, Any]) -> Any:
+    settings = copy(service)
+    vars(settings).update(url="scratch", connection_options=lambda: options)
+    with suppress(DefiniteError):
+        if has_engine(service) and has_url(service):
+            own = service.connection_options().get("dbname")
+            if engine_of(service).url.database not in (own, None):
+                # That engine is for another database, so it does not join the steps.
+                vars(settings)["engine"] = None
+    return settings
 
 
 def _problem_of(query: Any, request: bytes) -> str:

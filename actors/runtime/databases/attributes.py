@@ -1,0 +1,72 @@
+"""Reads the optional attributes of a `DatabaseService`.
+
+A subclass may use the same names for purposes of its own, so a value of another form is left alone.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from inspect import isfunction, signature
+from typing import Any, Final
+
+from raytx.actors.runtime.operation import Refused
+
+ISOLATION_LEVELS: Final = ("read uncommitted", "read committed", "repeatable read", "serializable")
+QUERIES_MAX: Final = 4
+
+
+def isolation_of(service: object) -> str:
+    """Return `transaction_isolation` in lower case, or ""."""
+    given = getattr(service, "transaction_isolation", "")
+    level = str(getattr(given, "name", given)).lower().replace("_", " ")
+    return level if level in ISOLATION_LEVELS else ""
+
+
+def queries_max_of(service: object) -> int:
+    given = getattr(service, "queries_max", None)
+    return given if type(given) is int and given > 0 else QUERIES_MAX
+
+
+def refusal_for(service: object, error: BaseException) -> Refused | None:
+    """Return the refusal that `refusals` has for the nearest class of an exception."""
+    codes = _refusals_of(service)
+    code = next((codes[kind] for kind in type(error).__mro__ if kind in codes), None)
+    if _is_code(code):
+        return Refused(str.__str__(code), str(error))
+    if isinstance(error, BaseExceptionGroup):
+        found = [refusal_for(service, member) for member in error.exceptions]
+        return None if any(refusal is None for refusal in found) else found[0]
+    return None
+
+
+def ignored_attributes(service: object) -> Iterator[str]:
+    """Describe the values that look like settings for raytx, but are not valid."""
+    level = getattr(service, "transaction_isolation", None)
+    if level and isinstance(level, str) and not isolation_of(service):
+        levels = ", ".join(ISOLATION_LEVELS[1:]).upper()
+        yield f"`transaction_isolation` is ignored, because {level!r} is not one of {levels}"
+    for kind, code in _refusals_of(service).items():
+        if isinstance(kind, type) and not _is_code(code):
+            yield f"`refusals` ignores {kind.__name__}: give it a code such as 'SOLD_OUT'"
+    if type(count := getattr(service, "queries_max", None)) is int and count < 1:
+        yield "`queries_max` is ignored, because it must be at least 1"
+
+
+def value_of(given: Any) -> Any:
+    """Return an attribute's value or, if that is a function, the function's result."""
+    if not callable(given):
+        return given
+    # A function without parameters becomes a method if it is assigned in the class body.
+    function = getattr(given, "__func__", given)
+    is_plain = isfunction(getattr(function, "__wrapped__", function))
+    return function() if is_plain and not signature(function).parameters else given()
+
+
+def _refusals_of(service: object) -> Mapping[Any, Any]:
+    given = getattr(service, "refusals", None)
+    return given if isinstance(given, Mapping) else {}
+
+
+def _is_code(code: object) -> bool:
+    with suppress(ValueError):
+        return isinstance(code, str) and Refused(code).code == code
+    return False

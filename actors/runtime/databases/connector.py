@@ -1,0 +1,183 @@
+"""Decides how a service connects: through the app's engine if it names one, or else by its URL.
+
+A subclass with a URL may have an attribute `engine` for a purpose of its own, such as a second
+database. Its engine is therefore used only if it reaches the same database as the URL.
+"""
+
+# ruff: noqa: PLC0415 - SQLAlchemy is an extra
+
+import os
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from functools import partial
+from typing import Any, Final
+
+import psycopg
+
+from raytx.actors.runtime.databases.attributes import value_of
+from raytx.actors.runtime.databases.connection import link_to, name_of, options_of_parts
+from raytx.actors.runtime.operation import definition_error
+from raytx.actors.runtime.sql_methods import (
+    check_sqlalchemy,
+    class_of_connection,
+    is_async,
+    methods_with_connection,
+)
+from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.storage.postgres.connection import with_defaults
+from raytx.orchestrator.storage.postgres.link import Link
+
+_DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
+_IDENTITY: Final = "SELECT current_database(), extract(epoch FROM pg_postmaster_start_time())::text"
+
+
+class Connector:
+    """Opens the connections of one service, from any thread.
+
+    Attributes:
+        name: names the database without any secret, once a connection has been attempted.
+        unused: why the attribute `engine` is not used, or "".
+    """
+
+    def __init__(self, service: Any) -> None:
+        self._service, self.name, self.unused = service, "", ""
+        self._open: Callable[[], Link] | None = None
+        self._choosing = threading.Lock()
+
+    def open(self) -> Link:
+        """Raises `psycopg.Error`, or `DefiniteError` if the service's settings are wrong."""
+        with self._choosing:
+            self._open = self._open or self._choose()
+        return self._open()
+
+    def _choose(self) -> Callable[[], Link]:
+        service = self._service
+        if (engine := self._engine()) is not None:
+            return _opener(engine, is_named=True)
+        if not any(is_async(type(service), name) for name, _ in _handlers(service)):
+            return lambda: link_to(self._options())
+        from sqlalchemy.ext.asyncio import create_async_engine
+
+        async def connect() -> psycopg.AsyncConnection[Any]:
+            return await psycopg.AsyncConnection.connect(
+                **with_defaults("service", self._options()), context=adapters
+            )
+
+        own = create_async_engine("postgresql+psycopg://", async_creator=connect)
+        adapters = own.dialect.create_connect_args(own.url)[1].get("context")
+        return _opener(own.sync_engine, is_named=False)
+
+    def _engine(self) -> Any:
+        service = self._service
+        if not has_engine(service):
+            return None
+        try:
+            engine = engine_of(service)
+            _check_handlers(service, engine)
+        except DefiniteError as error:
+            if not has_url(service):
+                raise
+            self.unused = error.message
+            return None
+        self.name = name_of(options := options_of_parts(engine.url))
+        if has_url(service) and not self._is_same_database(engine, options):
+            self.unused = f"its `engine` uses {name_of(options)}, but its URL names {self.name}"
+            return None
+        _check_driver(service, engine)
+        for name, _ in _handlers(service):
+            if is_async(type(service), name) and not engine.dialect.is_async:
+                problem = "is `async def`, so `engine` must be an AsyncEngine"
+                raise definition_error(type(service), name, problem)
+        return engine
+
+    def _is_same_database(self, engine: Any, options: Mapping[str, Any]) -> bool:
+        own = self._options()
+        if options.get("dbname") and name_of(options) == name_of(own):
+            return True
+        with closing(link_to(own)) as link:
+            identity = link.rows(_IDENTITY)
+        try:
+            _check_driver(self._service, engine)
+            with closing(_opener(engine, is_named=True)()) as link:
+                return link.rows(_IDENTITY) == identity
+        except (psycopg.Error, DefiniteError):
+            if options.get("dbname") in (None, own.get("dbname"), identity[0][0]):
+                raise
+            return False
+
+    def _options(self) -> Mapping[str, Any]:
+        options: Mapping[str, Any] = self._service.connection_options()
+        self.name = name_of(options)
+        return options
+
+
+def url_variable(service: Any) -> str:
+    return f"RAYTX_{service.name.upper()}_URL"
+
+
+def has_url(service: Any) -> bool:
+    return service.url is not None or bool(os.environ.get(url_variable(service)))
+
+
+def has_engine(service: Any) -> bool:
+    """Whether a service has the attribute. This does not evaluate a property."""
+    given = vars(service).get("engine", getattr(type(service), "engine", None))
+    return given is not None and not service.uses_django
+
+
+def engine_of(service: Any) -> Any:
+    """Return the synchronous form of a service's `engine`, or raise E_CONFIG."""
+    given = None
+    try:
+        engine = value_of(given := service.engine)
+    except Exception as error:  # noqa: BLE001 - its text may contain the password
+        problem = f"function raised {type(error).__name__}{location_of(given)}"
+    else:
+        engine, module = getattr(engine, "sync_engine", engine), sys.modules.get("sqlalchemy")
+        if module is None or not isinstance(engine, module.engine.Engine):
+            problem = f"must be a SQLAlchemy Engine or AsyncEngine, not a {type(engine).__name__}"
+        elif engine.dialect.name != "postgresql":
+            problem = f"is for {engine.dialect.name}, but only PostgreSQL can take part"
+        else:
+            return engine
+    raise config_error(f"service {service.name!r}: its `engine` {problem}", "engine")
+
+
+def _check_driver(service: Any, engine: Any) -> None:
+    check_sqlalchemy(service, "engine")
+    if (driver := engine.dialect.driver) not in _DRIVERS:
+        problem = f"uses the driver {driver}: choose one of {', '.join(_DRIVERS)}"
+        raise definition_error(type(service), "engine", problem)
+    if driver == "asyncpg" and not hasattr(sys.modules[driver].Connection, "query_logger"):
+        raise definition_error(type(service), "engine", "needs asyncpg 0.29 or later")
+
+
+def _check_handlers(service: Any, engine: Any) -> None:
+    for name, kind in _handlers(service):
+        if issubclass(kind, psycopg.Connection) and engine.dialect.driver != "psycopg":
+            problem = (
+                f"takes a psycopg connection, but `engine` uses {engine.dialect.driver}: annotate "
+                "`db` as SQLAlchemy's Session or Connection"
+            )
+            raise definition_error(type(service), name, problem)
+
+
+def _handlers(service: Any) -> Iterator[tuple[str, type]]:
+    """Yield each method with the class of its `db`, but no helper that is named like a query."""
+    for name, method in methods_with_connection(service):
+        kind = class_of_connection(method)
+        modules = " ".join(base.__module__ for base in kind.__mro__)
+        if name.startswith("transact_") or re.search("psycopg|sqlalchemy", modules):
+            yield name, kind
+
+
+def _opener(engine: Any, *, is_named: bool) -> Callable[[], Link]:
+    from raytx.actors.runtime.databases.engine_links import open_engine_link
+    from raytx.actors.runtime.sqlalchemy_adapter import install_hooks
+
+    install_hooks()
+    return partial(open_engine_link, engine, is_named=is_named)

@@ -1,0 +1,98 @@
+"""Recognizes PostgreSQL's errors, whichever driver has raised them and whoever has wrapped them."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import psycopg
+
+from raytx.orchestrator.storage.postgres import app_transaction as app
+from raytx.orchestrator.storage.postgres.connection import may_pass
+
+# After these errors, only a new transaction can succeed.
+RERUN_STATES: Final = ("40001", "40P01")
+_OTHER_DRIVERS: Final = {"psycopg2", "asyncpg"}
+_ORMS: Final = {"sqlalchemy", "django"}
+# An earlier error has failed the transaction, or a migration may be about to create the object.
+_CURABLE: Final = ("25", "26", "3F000", "42P01", "42703", "42704", "42883", "XX")
+
+
+def chain_of(raised: BaseException) -> list[BaseException]:
+    """Return an error and all that led to it, the nearest first."""
+    errors = [raised]
+    for error in errors:
+        members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+        for linked in (error.__cause__, error.__context__, *members):
+            if linked is not None and not any(linked is known for known in errors):
+                errors.append(linked)
+    return errors
+
+
+def database_error(raised: BaseException) -> psycopg.Error | None:
+    """Return the driver's error behind an exception, as psycopg would have raised it."""
+    for error in chain_of(raised):
+        if isinstance(error, psycopg.Error):
+            return error
+        if _package_of(error) in _OTHER_DRIVERS:
+            return _translated(error)
+    return None
+
+
+def unwrapped(error: BaseException) -> BaseException:
+    """Replace an ORM's copy of a database error with the original, which is shorter."""
+    is_copy = _package_of(error) in _ORMS and error.__cause__ is not None
+    if is_copy and (original := database_error(error)):
+        original.__suppress_context__ = True
+        return original.with_traceback(error.__traceback__)
+    return error
+
+
+def is_permanent(error: psycopg.Error) -> bool:
+    """Whether the same statement would fail again, however long it is retried."""
+    if error.sqlstate is None:
+        return isinstance(error, psycopg.DataError)
+    return not (may_pass(error) or error.sqlstate.startswith(_CURABLE))
+
+
+@contextmanager
+def without_values() -> Iterator[None]:
+    """Like `app_transaction.without_values`, but also for the errors of the app's own engine."""
+    try:
+        with app.without_values():
+            yield
+    except BaseException as raised:
+        for error in chain_of(raised):
+            if _package_of(error) in (*_OTHER_DRIVERS, "sqlalchemy"):
+                _strip(error)
+        raise
+
+
+def _strip(error: Any) -> None:
+    if hasattr(error, "hide_parameters"):
+        error.hide_parameters = True
+    if _package_of(error) == "asyncpg":
+        error.detail = error.hint = None
+    is_copy = _package_of(error) in _OTHER_DRIVERS or error.__cause__ is not None
+    if is_copy and (original := database_error(error)):
+        error.args = (app.text_of(original),)
+    elif error.args and " Original exception was: " in str(error.args[0]):
+        own, _, copied = error.args[0].partition(" Original exception was: ")
+        # The first line of a constraint's error quotes no values.
+        line = copied.partition("\n")[0]
+        error.args = (f"{own} {line if ' violates ' in line else line.partition(' ')[0]}",)
+
+
+def _translated(error: BaseException) -> psycopg.Error:
+    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    try:
+        kind = psycopg.errors.lookup(state) if state else psycopg.OperationalError
+    except KeyError:
+        kind = psycopg.DatabaseError
+    found = kind(str(error).strip().partition("\n")[0])
+    found.sqlstate = state
+    found.args = (app.text_of(found),)
+    return found
+
+
+def _package_of(error: BaseException) -> str:
+    return type(error).__module__.partition(".")[0]

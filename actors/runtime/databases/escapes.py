@@ -1,0 +1,90 @@
+"""Notices a write that a handler commits through a SQLAlchemy engine outside its step."""
+
+import re
+import sys
+import traceback
+from contextlib import closing, suppress
+from functools import cache
+from typing import Any, Final
+from weakref import WeakSet
+
+from raytx.actors.runtime.databases.loan import LOAN, Loan
+from raytx.orchestrator.app_code.user_code import app_line
+
+# Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
+_WRITE: Final = re.compile(
+    r"(?:^|[;()]|\*/)\s*(?:insert|update|delete|merge|replace|truncate|create|alter|drop|call)\s",
+    re.IGNORECASE | re.MULTILINE,
+)
+_WRITERS: Final[WeakSet[Any]] = WeakSet()
+
+
+class EscapedWriteError(Exception):
+    """A handler was about to commit a write that an abort of its flow would not undo."""
+
+
+def watch_engines() -> None:
+    """Listen to all engines, if the app has imported SQLAlchemy."""
+    if "sqlalchemy" in sys.modules:
+        _listen()
+
+
+@cache
+def _listen() -> None:
+    from sqlalchemy import engine, event  # noqa: PLC0415 - an extra
+
+    event.listen(engine.Engine, "before_cursor_execute", _before_statement)
+    event.listen(engine.Engine, "commit", _before_commit)
+    event.listen(engine.Engine, "rollback", lambda connection: _WRITERS.discard(connection))  # noqa: PLW0108 - must be a function
+
+
+def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
+    if (loan := _bypassed_loan(connection)) and _WRITE.search(statement):
+        if getattr(connection.connection, "autocommit", False) is True:
+            _report(loan, connection)
+        _WRITERS.add(connection)
+
+
+def _before_commit(connection: Any) -> None:
+    if (loan := _bypassed_loan(connection)) and _has_written(connection):
+        _WRITERS.discard(connection)
+        _report(loan, connection)
+
+
+def _bypassed_loan(connection: Any) -> Loan | None:
+    loan = LOAN.get()
+    if loan is None or loan.warn is None or connection.invalidated:
+        return None
+    return None if hasattr(connection.connection, "borrower") else loan
+
+
+def _has_written(connection: Any) -> bool:
+    if connection.dialect.name != "postgresql":
+        return connection in _WRITERS
+    # A transaction that has failed commits nothing.
+    with suppress(connection.dialect.dbapi.Error), closing(connection.connection.cursor()) as own:
+        own.execute("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL")
+        return own.fetchone() is not None
+    return False
+
+
+def _report(loan: Loan, connection: Any) -> None:
+    what = "a handler commits a write outside its step, which an abort would not undo"
+    what += app_line(_stack())
+    if getattr(loan.link, "is_named", False):
+        # SQLAlchemy does not roll back after a commit has failed.
+        connection.connection.rollback()
+        loan.failure = EscapedWriteError(
+            f"{what}: use the service's `engine`, or give the other database a service of its own"
+        )
+        raise loan.failure
+    assert loan.warn is not None
+    loan.warn(f"{what}: name the engine in the attribute `engine` of a DatabaseService")
+
+
+def _stack() -> traceback.StackSummary:
+    """Return the stack, including the coroutines that wait for SQLAlchemy's greenlet."""
+    frames = traceback.extract_stack()
+    if (greenlet := sys.modules.get("greenlet")) and (parent := greenlet.getcurrent().parent):
+        frames[:0] = traceback.extract_stack(parent.gr_frame)
+    return frames

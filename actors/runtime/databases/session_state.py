@@ -1,0 +1,85 @@
+"""Keeps track of the settings and the advisory locks that the app's code leaves in a session.
+
+Asking the server after every step would be slow, and PostgreSQL does not list custom settings such
+as `app.tenant` at all. The words in the app's statements and stored functions therefore decide what
+to ask for. The answers always come from the server.
+"""
+
+import re
+from collections.abc import Mapping
+from typing import Final
+
+from raytx.actors.runtime.databases.connection import literal
+from raytx.orchestrator.storage.postgres.link import Link
+
+Settings = Mapping[str, str]
+
+_CUSTOM_NAME: Final = re.compile(
+    r"""(?:\bset\s+(?:local\s+|session\s+)?"?|')([a-z_]\w*(?:\.[a-z_]\w*)+)"""
+)
+_SET_CONSTRAINTS: Final = re.compile(r"set\s+constraints")
+_SETTING: Final = re.compile(r"set_config|current_setting|set\s+(local\s|session\s|\"?\w+\.)")
+_FUNCTIONS: Final = """SELECT DISTINCT prosrc FROM pg_proc
+WHERE oid >= 16384 AND prosrc ~* 'set_config|current_setting|advisory|constraints'"""
+# The role comes last, because it may lack the right to change the other settings.
+_SETTINGS: Final = """
+SELECT name, current_setting(name) FROM pg_settings
+WHERE source = 'session' AND name !~ 'transaction_(isolation|read_only|deferrable)'
+UNION ALL SELECT name, current_setting(name, true) FROM unnest(ARRAY[{names}]::text[]) name
+WHERE current_setting(name, true) <> ''
+UNION ALL SELECT 'role', current_setting('role') WHERE current_setting('role') <> 'none'"""
+_OWN_SETTINGS: Final = frozenset(
+    {"application_name", "lock_timeout", "statement_timeout", "idle_in_transaction_session_timeout"}
+)
+_LOCK_AGAIN: Final = """
+SELECT CASE WHEN objsubid = 1 AND mode = 'ShareLock' THEN {lock}_shared(key)
+    WHEN objsubid = 1 THEN {lock}(key)
+    WHEN mode = 'ShareLock' THEN {lock}_shared(classid::int, objid::int)
+    ELSE {lock}(classid::int, objid::int) END
+FROM pg_locks, LATERAL (SELECT classid::bigint << 32 | objid::bigint) whole(key)
+WHERE locktype = 'advisory' AND pid = pg_backend_pid()"""
+# A prepared transaction takes only transaction-level locks with it.
+LOCKS_INTO_TRANSACTION: Final = _LOCK_AGAIN.format(lock="pg_try_advisory_xact_lock")
+# The first copy of a lock outlasts the app's unlock, and the second outlasts its rollback.
+KEEP_LOCKS: Final = f"{LOCKS_INTO_TRANSACTION}; {_LOCK_AGAIN.format(lock='pg_try_advisory_lock')}"
+
+
+class Mentions:
+    """What some SQL may have done to its session. `names` are those of custom settings."""
+
+    def __init__(self) -> None:
+        self.names: frozenset[str] = frozenset()
+        self.has_locks = self.sets_constraints = False
+
+    def note(self, statement: object, parameters: object = None) -> bool:
+        """Look at a statement, and return whether it may take an advisory lock."""
+        text = (statement if isinstance(statement, str) else repr(statement)).lower()
+        if "set" in text:
+            self.sets_constraints |= bool(_SET_CONSTRAINTS.search(text))
+            if _SETTING.search(text) or not isinstance(statement, str):
+                self.names |= set(_CUSTOM_NAME.findall(f"{text} {parameters!r}".lower()))
+        locks = "_advisory_" in text
+        self.has_locks |= locks
+        return locks
+
+    def note_functions(self, link: Link) -> None:
+        for (source,) in link.rows(_FUNCTIONS):
+            self.note(source)
+
+    def settings_of(self, link: Link) -> Settings:
+        """Return the settings that have been changed since the session began."""
+        rows = link.rows(_SETTINGS.format(names=", ".join(map(literal, sorted(self.names)))))
+        return {row[0]: row[1] for row in rows}
+
+
+def without_own(settings: Settings) -> Settings:
+    """Leave out the settings that raytx makes for every step."""
+    return {name: value for name, value in settings.items() if name not in _OWN_SETTINGS}
+
+
+def statement_for(settings: Settings, *, is_local: bool) -> str:
+    calls = (
+        f"pg_catalog.set_config({literal(name)}, {literal(value)}, {is_local})"
+        for name, value in settings.items()
+    )
+    return f"SELECT {', '.join(calls)}" if settings else ""

@@ -1,0 +1,102 @@
+"""A connection on which raytx sends statements of its own between those of the app."""
+
+import re
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from threading import RLock
+from typing import Any, Final, TypeVar
+
+import psycopg
+from psycopg.errors import error_from_result
+from psycopg.pq import ExecStatus, TransactionStatus
+
+T = TypeVar("T")
+# A function that is told the text and the parameters of a statement.
+Note = Callable[[object, object], object]
+
+_STATEMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|[^;])+""")
+
+
+class Link(ABC):
+    """A connection in autocommit mode. Whatever its driver is, it raises psycopg's errors.
+
+    Attributes:
+        driver: the psycopg connection, unless the link uses another driver.
+        pid: the process id that the server, or a pooler, has announced.
+    """
+
+    driver: psycopg.Connection[Any] | None = None
+    pid: int
+
+    def __init__(self) -> None:
+        self._lock = RLock()
+
+    @abstractmethod
+    def rows(self, statements: str) -> list[list[str]]:
+        """Run statements, and return the last one's rows as text."""
+
+    @abstractmethod
+    def status(self) -> TransactionStatus:
+        """Return the state of the transaction, which is UNKNOWN if the connection is closed."""
+
+    @abstractmethod
+    def close(self) -> None: ...
+
+    def is_waiting(self) -> bool:
+        """Whether a statement is running. Any thread may ask."""
+        return self.status() is TransactionStatus.ACTIVE
+
+    def set_up(self, _note: Note, /) -> str:
+        """Run the app's code for new connections; return the isolation level that it chooses."""
+        return ""
+
+    def call(self, function: Callable[[], T]) -> T:
+        """Call a function in the thread in which the connection may be used."""
+        return function()
+
+    @contextmanager
+    def turn(self) -> Iterator[None]:
+        """Keep a handler's other threads and tasks from sending statements."""
+        with self._lock:
+            yield
+
+
+class PsycopgLink(Link):
+    driver: psycopg.Connection[Any]
+
+    def __init__(self, driver: psycopg.Connection[Any]) -> None:
+        super().__init__()
+        self.driver, self.pid = driver, driver.pgconn.backend_pid
+
+    def rows(self, statements: str) -> list[list[str]]:
+        if self.driver.pgconn.pipeline_status:
+            # A handler's pipeline takes only single statements, and an inner block waits for them.
+            cursor = psycopg.Cursor(self.driver)
+            for statement in split_statements(statements):
+                with self.driver.pipeline():
+                    cursor.execute(statement.encode())
+            result = cursor.pgresult
+            assert result is not None
+        else:
+            # libpq's blocking call takes the interpreter lock once, whereas a cursor polls.
+            result = self.driver.pgconn.exec_(statements.encode())
+        if result.status == ExecStatus.FATAL_ERROR:
+            error = error_from_result(result)
+            raise error if error.sqlstate else psycopg.OperationalError(str(error))
+        columns = range(result.nfields)
+        return [
+            [(result.get_value(row, at) or b"").decode(errors="replace") for at in columns]
+            for row in range(result.ntuples)
+        ]
+
+    def status(self) -> TransactionStatus:
+        return TransactionStatus(self.driver.pgconn.transaction_status)
+
+    def close(self) -> None:
+        self.driver.close()
+
+
+def split_statements(script: str) -> list[str]:
+    """Split one of raytx's own scripts, which have no comments and no dollar quotes."""
+    return list(filter(None, map(str.strip, _STATEMENT.findall(script))))

@@ -1,0 +1,8 @@
+"""Django's models in the handlers of a `SqlService`."""
+
+from raytx.orchestrator.extras import from_extra
+
+with from_extra("django", "raytx.django"):
+    from raytx.actors.runtime.databases.django_adapter import django_on
+
+__all__ = ["django_on"]

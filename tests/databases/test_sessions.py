@@ -1,0 +1,170 @@
+"""Settings, locks and deferred constraints mean in a step what they mean without raytx."""
+
+from fractions import Fraction
+from uuid import uuid4
+
+import psycopg
+import pytest
+from django.db import connections, transaction
+from django.db.backends.postgresql.base import DatabaseWrapper
+from psycopg.conninfo import make_conninfo
+from psycopg.types.numeric import FloatDumper
+from pydantic import PostgresDsn, SecretStr
+from sqlalchemy import make_url
+
+from databases.banks import sql
+from databases.stacks import Plain
+from django_setup import set_up_django
+from polling import until
+from postgres.pgbouncer import pgbouncer
+from raytx import DjangoService
+from raytx.actors.runtime.databases.connection import DatabaseConnection
+from raytx.actors.runtime.databases.constraints import checks_by_name
+from raytx.actors.runtime.databases.jobs import FailureCause
+from raytx.orchestrator.storage.postgres.link import PsycopgLink
+
+LEDGER = """CREATE TABLE ledger (tenant text, amount int);
+CREATE FUNCTION check_sum() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    ASSERT (SELECT coalesce(sum(amount), 0) = 0 FROM ledger
+        WHERE tenant = current_setting('my.' || 'tenant')), 'out of balance';
+    INSERT INTO notes VALUES (current_setting('my.' || 'tenant') || NEW.amount);
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER sums AFTER INSERT ON ledger INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION check_sum()"""
+
+
+def running(*statements):
+    def work(db):
+        cursors = list(map(db.execute, statements))
+        return cursors[-1].fetchone()[0] if cursors[-1].description else None
+
+    return work
+
+
+@pytest.mark.parametrize(
+    ("bookings", "notes"),
+    [
+        ([("a", 0), ("b", 0)], ["a0", "b0"]),
+        ([("a", 1), ("a", -1)], ["a-1", "a1"]),
+        ([("a", 1)], None),
+        ([("a", 1), ("b", 0)], None),
+        ([("a", 0), ("b", 1)], None),
+    ],
+)
+def test_deferred_triggers_see_the_settings_of_their_steps(url, steps_of, bookings, notes):
+    sql(url, LEDGER)
+    steps = steps_of(Plain(url))
+    for booking in bookings:
+        steps.run(
+            running(f"SET LOCAL my.tenant = {booking[0]}", f"INSERT INTO ledger VALUES {booking}")
+        )
+    assert steps.run(running("SHOW my.tenant")) == ""
+    assert steps.commit() == notes if notes else "out of balance" in steps.seal().message
+
+
+@pytest.mark.parametrize("key", ["-5000000000", "-1, 2"])
+@pytest.mark.parametrize("then", ["1", "pg_advisory_unlock({})", "pg_advisory_unlock_all()"])
+def test_an_advisory_lock_lasts_until_the_decision(url, steps_of, key, then):
+    steps, is_free = steps_of(Plain(url)), f"SELECT pg_try_advisory_xact_lock({key})"
+    steps.run(running(f"SELECT pg_advisory_lock({key})", f"SELECT {then.format(key)}"))
+    steps.run(running("SELECT 1"))
+    found = [sql(url, is_free), steps.seal(), sql(url, is_free), steps.abort(), sql(url, is_free)]
+    assert found == [False, None, False, [], True]
+
+
+def test_the_timing_of_constraints_ends_with_its_step(url, steps_of):
+    def duplicate(db):
+        with pytest.raises(psycopg.IntegrityError), db.transaction():
+            db.execute(twice)
+
+    sql(url, "CREATE TABLE seats (number int UNIQUE DEFERRABLE)")
+    steps, twice = steps_of(Plain(url)), "INSERT INTO seats VALUES (1), (1)"
+    defer = "SET CONSTRAINTS ALL DEFERRED"
+    assert steps.attempt(running(defer, twice)).cause is FailureCause.CONSTRAINT
+    steps.run(running(defer))
+    steps.run(duplicate)
+    steps.run(running("SET CONSTRAINTS ALL IMMEDIATE"))
+    steps.run(running("INSERT INTO notes VALUES ('a', 'b')", "INSERT INTO notes VALUES ('b')"))
+    assert steps.commit() == ["a", "b"]
+
+
+def test_only_the_constraints_of_written_tables_are_named(url):
+    sql(url, "CREATE TABLE seats (number int UNIQUE INITIALLY DEFERRED)")
+    with psycopg.connect(url) as db:
+        db.execute("INSERT INTO seats VALUES (1)")
+        checks = checks_by_name(PsycopgLink(db), are_triggers=False)
+    assert checks[0] == "SET CONSTRAINTS public.seats_number_key IMMEDIATE"
+
+
+def test_a_reset_keeps_what_a_pooler_has_set(server, url, steps_of, monkeypatch):
+    with pgbouncer(server, url, pool_mode="transaction") as pooled:
+        monkeypatch.setenv("PGTZ", "Pacific/Fiji")
+        steps = steps_of(Plain(pooled))
+        for _ in range(2):
+            steps.run(running("SET TimeZone = 'UTC'"))
+            assert steps.run(running("SHOW TimeZone")) == "Pacific/Fiji"
+            steps.commit()
+
+
+def test_an_open_connection_obeys_a_switch_to_read_only(server, url, steps_of):
+    def mode():
+        steps.abort()
+        return steps.run(running("SHOW transaction_read_only"))
+
+    (steps := steps_of(Plain(url))).run(running("SELECT 1"))
+    steps.other.execute("SET default_transaction_read_only = off")
+    for value in ("on", "off"):
+        steps.other.execute(f"ALTER SYSTEM SET default_transaction_read_only = {value}")
+        steps.other.execute("SELECT pg_reload_conf()")
+        until(lambda: mode() == value)  # noqa: B023 - called at once
+
+
+def test_a_login_that_assumes_a_role_can_end_its_own_sessions(url, steps_of):
+    role = f"role_{uuid4().hex}"
+    sql(url, f"CREATE ROLE {role}; CREATE ROLE {role}_1 LOGIN IN ROLE {role}")
+    sql(url, f"ALTER ROLE {role}_1 SET role = {role}; GRANT ALL ON SCHEMA public TO {role}")
+    (steps := steps_of(Plain(make_conninfo(url, user=f"{role}_1")))).run(running("SELECT 1"))
+    watcher = DatabaseConnection(steps.service.connection_options(), steps.shared.store)
+    steps.callback(watcher.close)
+    assert watcher.tickets() == [1]
+    watcher.interrupt([1], ends=True)
+    until(lambda: not watcher.tickets())
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        SecretStr("postgresql://a:1,b:2/shop"),
+        PostgresDsn("postgresql+asyncpg://a:1,b:2/shop"),
+        make_url("postgresql+psycopg:///shop?host=a:1&host=b:2"),
+        "dbname=postgresql://a:1,b:2/shop",
+    ],
+)
+def test_the_forms_of_a_url(given):
+    assert Plain(given).connection_options() == {"host": "a,b", "port": "1,2", "dbname": "shop"}
+
+
+def test_django_sets_its_connection_up_and_calls_back_with_the_tenant(url, steps_of, monkeypatch):
+    def with_adapter(wrapper, parameters):
+        (opened := own(wrapper, parameters)).adapters.register_dumper(Fraction, FloatDumper)
+        return opened
+
+    def note(number):
+        insert = "INSERT INTO notes VALUES (concat(%s, current_setting('my.shop'), %s))"
+        connections["east"].cursor().execute(insert, [connections["east"].tenant, Fraction(number)])
+
+    def work(db):
+        connections["east"].tenant = "a"
+        db.execute("SELECT set_config(%s, 'b', false)", ["my.shop"])
+        note(1)
+        transaction.on_commit(lambda: note(2), "east")
+
+    set_up_django()
+    own = DatabaseWrapper.get_new_connection
+    monkeypatch.setattr(DatabaseWrapper, "get_new_connection", with_adapter)
+    monkeypatch.setitem(connections.settings["east"], "OPTIONS", {"host": "/missing"})
+    monkeypatch.setenv("RAYTX_EAST_URL", url)
+    (steps := steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})())).run(work)
+    assert not steps.run(lambda _: hasattr(connections["east"], "tenant"))
+    assert steps.commit() == ["ab1.0", "ab2.0"]

@@ -1,0 +1,81 @@
+"""One locked row, bad value, slow query or slow callback does not hurt the rest."""
+
+import threading
+
+import psycopg
+
+from databases.banks import PATIENCE_S, Bank, transfer
+from polling import until
+from raytx import StepError
+from raytx.actors.runtime.databases.loan import LOAN
+from raytx.orchestrator.deploy.open_votes import await_callbacks, live_reports
+from raytx.orchestrator.storage.engines import place_at
+
+
+async def deposit(tx, account):
+    return await tx.step("east.add", (account, 1))
+
+
+def test_the_orders_for_a_locked_row_leave_connections_to_the_others(rig):
+    rig.east.connections_max, rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 3, 0, 0
+    with psycopg.connect(rig.urls[0]) as other:
+        other.execute("SELECT FROM accounts WHERE id = 0 FOR UPDATE")
+        blocked = [rig.submit(deposit, 0) for _ in range(6)]
+        until(lambda: rig.east.calls >= 3)
+        assert rig.run(deposit, 1).value == 101
+    assert sorted(handle.outcome(PATIENCE_S).value for handle in blocked) == list(range(101, 107))
+
+
+def test_a_flow_can_catch_an_error_that_cannot_pass(rig):
+    async def order(tx):
+        try:
+            await tx.step("east.run", ["SELECT 1 / 0"])
+        except StepError as error:
+            return [error.code, *await transfer(tx, 1)]
+
+    assert rig.run(order).value == ["E_SERVICE_ERROR", 101, 99]
+
+
+def test_a_timeout_says_why_the_flow_kept_running_again(rig):
+    async def order(tx):
+        await deposit(tx, 0)
+        await tx.step("east.run", ["DO $$ BEGIN RAISE 'crowded' USING ERRCODE = '40001'; END $$"])
+
+    def after_a_rerun():
+        rig.east.calls = 0
+        outcome = rig.run(order, deadline_ms=next(deadlines))
+        return rig.east.calls > 1 and outcome.message
+
+    deadlines = (500 << power for power in range(8))
+    assert "crowded" in until(after_a_rerun)
+
+
+def test_queries_run_side_by_side_up_to_their_limit(rig):
+    class Reports(Bank):
+        queries_max = 2
+
+        def query_meet(self, db: psycopg.Connection, request: int) -> int:
+            pair.wait(PATIENCE_S)
+            return db.info.backend_pid
+
+    rig.east, pair = Reports("east", rig.urls[0]), threading.Barrier(2)
+    handles = [rig.client.query(rig.east.query_meet, number) for number in range(2)]
+    assert len({handle.answer() for handle in handles}) == 2
+    handles = [rig.client.query(rig.east.query_run, "SELECT pg_backend_pid()") for _ in range(20)]
+    assert len({handle.answer() for handle in handles}) <= 2
+    assert rig.client.query(rig.east.query_run, "SHOW statement_timeout").answer() == "1min"
+
+
+def test_a_running_callback_locks_nothing_and_is_waited_for(rig):
+    class Mailer(Bank):
+        def transact_add(self, db, request: tuple[int, int]) -> None:
+            LOAN.get().callbacks.extend([begun.set, lambda: may_end.wait(PATIENCE_S), ended.set])
+
+    begun, may_end, ended = (threading.Event() for _ in range(3))
+    rig.east = Mailer("east", rig.urls[0])
+    rig.submit(deposit, 0)
+    assert begun.wait(PATIENCE_S)
+    report = live_reports(record := place_at(rig.data).record())["east"]
+    assert (report["prepared"], report["votes"], report["callbacks"]) == (0, [], 1)
+    await_callbacks(record, may_end.set)
+    assert ended.is_set()
