@@ -95,6 +95,7 @@ EVENTS: Final = {
         "resumed": "an operator has ended a pause",
         "pinned": "an operator has sent a saga's new transactions to one version",
         "unpinned": "an operator has ended a pin",
+        "loss_closed": "an operator has ended the doubt after a restore or failover",
         "breaker_opened": "a service is unresponsive, so transactions that need it are rejected",
         "provider_breaker_opened": "a service's provider is unresponsive, so transactions that "
         "need it abort",

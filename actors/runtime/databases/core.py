@@ -73,7 +73,7 @@ class DatabaseCore:
         # The entry on each lane that is in use. It may have been dropped.
         self.by_lane: dict[int, SqlEntry] = {}
         self.next_ticket = self._number = first_ticket
-        self._lanes_max, self._crowds = lanes, Crowds(lanes)
+        self._lanes_max, self.crowds = lanes, Crowds(lanes)
         self._free = list(reversed(range(lanes)))
         self._queue: list[tuple[tuple[int, str, str], int, SqlEntry]] = []
         # The commits and rollbacks that wait for a running `Finish` of their transaction.
@@ -106,7 +106,7 @@ class DatabaseCore:
 
     def free_lanes(self) -> None:
         """Make room for queued flows, if too many others are waiting for the same holder."""
-        for entry in self._crowds.surplus(self.entries.values(), self.now_ms):
+        for entry in self.crowds.surplus(self.entries.values(), self.now_ms):
             assert entry.lock is not None
             message = f"a row that is locked by {entry.lock.holder}"
             self._fail(entry, Failure(FailureCause.CONFLICT, "", message))
@@ -128,6 +128,7 @@ class DatabaseCore:
     def report(self, entry: SqlEntry) -> None:
         """Tell the shard what the unanswered steps are waiting for."""
         entry.is_reported = True
+        self.crowds.note(entry, self.now_ms)
         for position, work in entry.works.items():
             if position >= len(entry.answers):
                 self._tell(entry, work)
@@ -229,7 +230,7 @@ class DatabaseCore:
         passed_over = []
         while self._queue and self._free and len(self.by_lane) < self._lanes_max:
             entry = (queued := heappop(self._queue))[2]
-            if self.is_live(entry) and self._crowds.must_wait(entry, self.by_lane.values()):
+            if self.is_live(entry) and self.crowds.ahead_of(entry, self.by_lane.values()):
                 passed_over.append(queued)
             elif self.is_live(entry):
                 self.end_wait(entry)

@@ -18,7 +18,7 @@ SHARE: Final = 4
 
 @dataclass(slots=True)
 class _Crowd:
-    """When flows were first and last seen waiting for a holder, and which ones are limited."""
+    """The flows that have waited for one holder, and when the first and the last was seen."""
 
     first_ms: int
     last_ms: int = 0
@@ -29,30 +29,60 @@ class Crowds:
     def __init__(self, lanes: int) -> None:
         self._lanes_max = max(lanes // SHARE, 1)
         self._by_holder: dict[str, _Crowd] = {}
+        # The transactions of each crowd that is limited to its share of the lanes.
+        self._limited: dict[str, set[str]] = {}
+
+    def note(self, entry: SqlEntry, now_ms: int) -> None:
+        if holder := _holder_of(entry):
+            crowd = self._by_holder.setdefault(holder, _Crowd(now_ms))
+            crowd.last_ms = now_ms
+            crowd.transactions.add(entry.transaction)
 
     def surplus(self, entries: Collection[SqlEntry], now_ms: int) -> list[SqlEntry]:
-        """Note who is waiting, and return the entries that must give their lanes to others."""
-        waiters: dict[str, list[SqlEntry]] = {}
-        for entry in entries:
-            work = entry.next_work
-            if entry.lock and entry.lock.key == A_ROW and work and work.command.operation != SEAL:
-                waiters.setdefault(entry.lock.holder, []).append(entry)
-        for holder in waiters:
-            self._by_holder.setdefault(holder, _Crowd(now_ms)).last_ms = now_ms
-        is_needed, surplus = any(entry.lane is None for entry in entries), []
+        """Return the entries that must give their lanes to others."""
         for holder, crowd in list(self._by_holder.items()):
             if now_ms - crowd.last_ms >= FORGET_MS:
                 del self._by_holder[holder]
-            elif is_needed and now_ms - crowd.first_ms >= STUCK_MS:
-                waiting = sorted(waiters.get(holder, ()), key=attrgetter("age"))
-                crowd.transactions.update(entry.transaction for entry in waiting)
-                surplus += waiting[self._lanes_max :]
-        return surplus
+        waiters = sorted(filter(_holder_of, entries), key=attrgetter("age"))
+        for entry in waiters:
+            self.note(entry, now_ms)
+        self._limited = {
+            holder: crowd.transactions
+            for holder, crowd in self._by_holder.items()
+            if crowd.last_ms - crowd.first_ms >= STUCK_MS
+        }
+        if all(entry.lane is not None for entry in entries):
+            return []
+        groups = ([e for e in waiters if _holder_of(e) == holder] for holder in self._limited)
+        return [entry for group in groups for entry in group[self._lanes_max :]]
 
-    def must_wait(self, entry: SqlEntry, running: Collection[SqlEntry]) -> bool:
-        """Whether an entry belongs to a crowd that already has its share of the lanes."""
-        return any(
-            sum(other.transaction in crowd.transactions for other in running) >= self._lanes_max
-            for crowd in self._by_holder.values()
-            if entry.transaction in crowd.transactions
-        )
+    def ahead_of(self, entry: SqlEntry, running: Collection[SqlEntry]) -> list[SqlEntry]:
+        """Return the running entries of an entry's crowd, if they have used up its share."""
+        for transactions in self._limited.values():
+            if entry.transaction in transactions:
+                ahead = [other for other in running if other.transaction in transactions]
+                if len(ahead) >= self._lanes_max:
+                    return ahead
+        return []
+
+    def to_wound(
+        self, queued: Collection[SqlEntry], running: Collection[SqlEntry]
+    ) -> set[SqlEntry]:
+        """Return the running entries whose lanes an older, queued entry could use."""
+        found: set[SqlEntry] = set()
+        for entry in sorted(queued, key=attrgetter("age")):
+            ahead = self.ahead_of(entry, running)
+            found.update(other for other in ahead or running if entry.age < other.age)
+            if not ahead:
+                break
+        return found
+
+
+def _holder_of(entry: SqlEntry) -> str:
+    """Name the holder of the row for which a step is waiting. A seal is never interrupted."""
+    lock, work = entry.lock, entry.next_work
+    return (
+        lock.holder
+        if lock and lock.key == A_ROW and work and work.command.operation != SEAL
+        else ""
+    )
