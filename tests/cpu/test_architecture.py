@@ -104,6 +104,7 @@ LAYERS = (
     "actors.http_service",
     "actors.sql_service",
     "actors.database_service",
+    "django_orm",
     "orchestrator.deploy",
     "doctor",
     "orchestrator.client",

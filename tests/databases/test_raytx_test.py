@@ -31,8 +31,8 @@ def check(server, tmp_path, monkeypatch):
     def run(statement, **options):
         async def order(tx, _):
             await transfer(tx, 1)
-            await tx.step("east.run", [statement])
-            await tx.step("cards.charge", tx.transaction)
+            result = await tx.step("east.run", [statement])
+            await tx.step("cards.charge", result)
 
         async def earn(tx, script):
             await tx.step("points.earn", 1)

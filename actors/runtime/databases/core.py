@@ -398,8 +398,9 @@ class DatabaseCore:
             return
         message = (
             f"the database of {self.service!r} has neither the prepared transaction nor its "
-            "receipt: it was restored or replaced, or somebody ran ROLLBACK PREPARED. Enter the "
-            "changes by hand, and then resolve this step"
+            "receipt: it was restored or replaced, somebody ran ROLLBACK PREPARED, or the receipt "
+            "expired before raytx's data was restored. Enter the changes by hand unless the tables "
+            "have them, and then resolve this step"
         )
         self._reply(work, Status.VIOLATION, ErrorCode.VIOLATION, message)
 
