@@ -414,8 +414,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy=_REFUSED_SEND,
     ),
     ErrorCode.STILL_OPEN: CatalogueEntry(
-        "a transaction cannot be erased, because its services still need its content",
-        "wait until it ends or cancel it, and run `raytx forget` again",
+        "a transaction cannot be erased, because its services still need its content; or a loss "
+        "cannot be closed, because work is still in doubt",
+        "let that work end or cancel it, and run the command again",
     ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(
         "an HTTP request has no valid token, or comes from another website",

@@ -404,6 +404,10 @@ class _CleanRun:
         code = reply.code if reply.status is Status.NO else ErrorCode.TIMEOUT
         return StepAnswer(step.name, b"", code, reply.message)
 
+    def note_refusal(self, step: FlowStep) -> None:
+        if database := self._databases.get(step.service):
+            database.note_refusal(step)
+
     def run_built_in(self, step: FlowStep) -> StepAnswer:
         """No other transaction is open, so an entry can keep its locks instead of being held."""
         if step.service in self._databases:

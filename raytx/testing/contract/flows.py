@@ -71,6 +71,9 @@ class Services(Protocol):
     def prepare(self, step: FlowStep, *, unconditional: bool) -> StepAnswer:
         """Send a step. `unconditional` means that no refusal or wait preceded the step."""
 
+    def note_refusal(self, step: FlowStep) -> None:
+        """Note that the test has refused a step without sending it."""
+
     def run_built_in(self, step: FlowStep) -> StepAnswer:
         """Resume a hold, or undo locking steps."""
 
@@ -240,6 +243,8 @@ class FlowCheck:
         is_plain = not any(one.code for one in path.answers.values()) and not any(
             isinstance(record, Woken) for record in path.records
         )
+        if code:
+            self._services.note_refusal(step)
         answer = refusal if code else self._services.prepare(step, unconditional=is_plain)
         path.asked[step.name], path.answers[step.name] = _request_of(step), answer
         path.story.append(f"{_described(*_request_of(step))}: {answer.code or 'accepted'}")
