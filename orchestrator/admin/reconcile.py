@@ -1,7 +1,8 @@
 """Lists what an operator must compare with each provider after a failover or restore."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from contextlib import closing
+from functools import cached_property
 
 import msgspec
 
@@ -62,7 +63,7 @@ class Reconciliation(msgspec.Struct, frozen=True):
     sleeping: list[DoubtfulWork]
     # Why the receipts of a service's own database could not be read.
     problems: list[str] = []
-    # The keys of the sleepers that were retried as served, or without a finding.
+    # The keys of the other undecided work that may have been served, and is under way.
     retried: list[str] = []
 
 
@@ -79,7 +80,8 @@ def reconciliation(
         parked, sleeping = (
             sorted(found, key=_order) for found in (finder.parked(), finder.sleeping())
         )
-        problems = []
+        listed = {work.transaction for work in (*parked, *sleeping)}
+        problems, retried = [], finder.under_way(listed)
         if app is not None and (parked or sleeping):
             with ServiceDatabases(place, app) as databases:
                 parked = [_with_receipts(one, log, databases) for one in parked]
@@ -87,7 +89,7 @@ def reconciliation(
             problems = list(databases.problems.values())
     services = {name for names in providers.by_saga.values() for name in names}
     services.update(name for work in parked for name in work.services)
-    return Reconciliation(losses, sorted(services), parked, sleeping, problems, finder.retried)
+    return Reconciliation(losses, sorted(services), parked, sleeping, problems, retried)
 
 
 def unfinished_work(place: Place, now_ms: int) -> str:
@@ -96,7 +98,7 @@ def unfinished_work(place: Place, now_ms: int) -> str:
     kinds = {
         "parked item": found.parked,
         "unchecked sleeping transaction": found.sleeping,
-        "unfinished served transaction": found.retried,
+        "unfinished retried transaction": found.retried,
     }
     return ", ".join(plural(len(items), kind) for kind, items in kinds.items() if items)
 
@@ -163,7 +165,6 @@ class _Finder:
         self._loss = LastLoss(at_ms=losses[-1].at_ms if losses else 0, losses=tuple(losses))
         self._now_ms = now_ms
         self._may_lack_receipts = any(loss.at_ms - loss.kept_ms > retention_ms for loss in losses)
-        self.retried: list[str] = []
 
     def parked(self) -> Iterator[DoubtfulWork]:
         query = TransactionQuery(parked=True, code=ErrorCode.FAILOVER.value)
@@ -174,12 +175,27 @@ class _Finder:
 
     def sleeping(self) -> Iterator[DoubtfulWork]:
         at_ms = self._loss.at_ms
-        for summary, stored in self._matches(TransactionQuery(sleeping=True)) if at_ms else ():
-            is_in_doubt = stored.begun.due_ms or stored.begun.began_ms < at_ms
-            if is_in_doubt and stored.decided is None and stored.checked_loss_ms < at_ms:
+        for summary, stored in self._undecided:
+            if stored.sleeper and stored.checked_loss_ms < at_ms:
                 yield self._work(summary, stored, WHOLE_TRANSACTION, "")
-            elif is_in_doubt and stored.decided is None and stored.served != ():
-                self.retried.append(stored.begun.key)
+
+    def under_way(self, listed: Container[str]) -> list[str]:
+        return [
+            summary.key
+            for summary, stored in self._undecided
+            if stored.served != () and summary.transaction not in listed
+        ]
+
+    @cached_property
+    def _undecided(self) -> list[tuple[TransactionSummary, StoredTransaction]]:
+        """The undecided transactions that are in doubt."""
+        at_ms = self._loss.at_ms
+        found = self._matches(TransactionQuery(state="preparing")) if at_ms else ()
+        return [
+            (summary, stored)
+            for summary, stored in found
+            if stored.begun.due_ms or stored.begun.began_ms < at_ms
+        ]
 
     def _matches(
         self, query: TransactionQuery

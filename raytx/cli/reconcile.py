@@ -119,7 +119,7 @@ def _text(found: Reconciliation) -> Iterator[RenderableType]:
             yield Text(f"\n  and {len(sleeping) - _SLEEPERS_SHOWN:,} more, which --json lists")
     if retried := found.retried:
         shown = ", ".join(redact(retried[:_SLEEPERS_SHOWN]))
-        yield Text(f"\n{plural(len(retried), 'served transaction')} still sleeping: {shown}")
+        yield Text(f"\n{plural(len(retried), 'retried transaction')} still undecided: {shown}")
     yield Text(f"\n{complete_commands(_ADVICE)}")
 
 

@@ -1,16 +1,19 @@
 """Receipts are found by key and kept during a loss, and only the right process settles votes."""
 
 import time
+from contextlib import contextmanager, nullcontext
 
 import pytest
 
-from databases.banks import PATIENCE_S, sql, transfer
+from databases.banks import PATIENCE_S, Script, sql, transfer
 from databases.incidents import purchase
 from polling import until
 from raytx import DefiniteError, Settings, connect
-from raytx.actors.runtime.databases import actor
+from raytx.actors.runtime.databases import actor, entries
 from raytx.orchestrator.admin.deployed import open_log
+from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.wire.receipt_names import OrderName
 
 
 async def noted_transfer(tx, cents, _note):
@@ -36,6 +39,53 @@ def test_a_lost_key_with_another_input_is_parked(rig, ops, cents):
         until(lambda: "different request" in ops.await_parking().message)
         ops.operator.resolve("order", who="me", reason="served")
     assert handle.applied().answer(PATIENCE_S).committed
+    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+
+
+@contextmanager
+def release_0_3(monkeypatch):
+    """Write receipts with the input in their identity, and not among their steps."""
+    with monkeypatch.context() as patch:
+        patch.setattr(OrderName, "of", lambda begun: OrderName(begun.receipt_identity))
+        patch.setattr(entries, "_INPUT", "(unknown)")
+        yield
+
+
+@pytest.mark.parametrize("note", [1, 2])
+def test_a_receipt_of_release_0_3_is_found_by_key(rig, ops, monkeypatch, note):
+    with release_0_3(monkeypatch):
+        lose_order(rig, ops)
+    handle = rig.submit(noted_transfer, 10, note, key="order")
+    if note == 2:
+        assert "a different input" in ops.await_parking().message
+        ops.operator.retry(["order"], who="me")
+    assert handle.applied().answer(PATIENCE_S).committed
+    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+@pytest.mark.parametrize("has_id", [False, True])
+def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_old, has_id):
+    async def parent(tx):
+        child = Script(name="transfer", arguments=[10])
+        tx.start("run", child, key=f"child/{tx.transaction * has_id}")
+
+    def back_up_and_commit(*given):
+        patch.undo()
+        ops.back_up()
+        FlowDriver._commit(*given)
+
+    rig.functions["transfer"] = transfer
+    with release_0_3(monkeypatch) if is_old else nullcontext(), monkeypatch.context() as patch:
+        patch.setattr(FlowDriver, "_commit", back_up_and_commit)
+        key = f"child/{rig.run(parent, key='order').transaction * has_id}"
+        until(rig.balances, [90, 110])
+        ops.restore()
+    ops.await_parking()
+    ops.operator.retry(["order"], who="me", served=[])
+    until(lambda: (child := ops.stored(key)) and child.parked)
+    ops.operator.retry([key], who="me", served=[])
+    assert rig.client.lookup(key=key).applied().answer(PATIENCE_S).committed
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
 
 

@@ -67,7 +67,9 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         assert len(charges()) == 2
 
         billing.ask("resolve", ticks[0], "--reason", "served")
-        billing.ask("retry", ticks[1])
+        assert "only charge" in billing.run("retry", ticks[1], "--served", "pay", "--json").stdout
+        billing.ask(*found["parked"][1]["if_served"]["command"].split()[1:])
+        assert billing.ask("acts")["acts"][0]["served"] == ["charge"]
         assert client.lookup(key=ticks[1]).outcome(60).committed
         until(lambda: billing.ask("status")["healthy"], True)
         billing.days_ahead = 3

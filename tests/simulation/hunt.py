@@ -16,18 +16,20 @@ from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import Simulator, tell
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
-from simulation import generated, generated_sql
+from simulation import generated, generated_sql, purchases
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
 ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 16
 # These schedules also have services with databases of their own.
 SQL_EVERY = 4
+# These schedules restore a backup in the middle of payments.
+PURCHASES_EVERY = 16
 
 
-def report(run: Run, *, on_disk: bool = False, has_sql: bool = False) -> str:
+def report(run: Run, *, on_disk: bool = False, has_sql: bool = False, buys: bool = False) -> str:
     command = replay_command(run)
-    run = _simulator(on_disk=on_disk, has_sql=has_sql).shrink(run)
-    plan_of = (generated_sql if has_sql else generated).plan_of
+    run = _simulator(on_disk=on_disk, has_sql=has_sql, buys=buys).shrink(run)
+    plan_of = (purchases if buys else generated_sql if has_sql else generated).plan_of
     inputs = {(one.key, one.saga, decode_plain(one.input)["number"]) for one in run.submits}
     plans = [f"{key}, {saga}: {plan_of(saga, number)}" for key, saga, number in sorted(inputs)]
     faults = f"seed {run.seed}: {run.options}\nwith the faults {run.fired}"
@@ -46,10 +48,16 @@ def _is_on_disk(seed: int) -> bool:
 
 
 def _kind_of(seed: int) -> dict[str, bool]:
-    return {"on_disk": _is_on_disk(seed), "has_sql": seed % SQL_EVERY == 2}
+    return {
+        "on_disk": _is_on_disk(seed),
+        "has_sql": seed % SQL_EVERY == 2,
+        "buys": seed % PURCHASES_EVERY == 11,
+    }
 
 
-def _simulator(*, on_disk: bool, has_sql: bool) -> Simulator:
+def _simulator(*, on_disk: bool, has_sql: bool, buys: bool) -> Simulator:
+    if buys:
+        return purchases.simulator()
     return generated_sql.simulator() if has_sql else generated.simulator(on_disk=on_disk)
 
 

@@ -57,7 +57,7 @@ class DatabaseChecks:
             return False
         if earlier.vote not in contents.unlogged:
             return began_ms_of(first) < cluster.stores.read_log().watermark_ms
-        if not (contents.unlogged[earlier.vote] or begun_of(cluster, transaction).due_ms):
+        if earlier.vote in contents.expired and not begun_of(cluster, transaction).due_ms:
             return True
         between = (txn for txn in cluster.ended if first <= txn < transaction)
         return any(key_of(cluster, txn) == contents.keys[first] for txn in between)
@@ -173,4 +173,4 @@ def _same_order(server: Server, commit: Prepared) -> list[Prepared]:
 
 def _is_entered_by_hand(server: Server, commit: Prepared, decided: Decided) -> bool:
     """Whether an operator has resolved an order whose receipt had expired before the restore."""
-    return decided.is_resolved and server.contents.unlogged.get(commit.vote) is False
+    return decided.is_resolved and commit.vote in server.contents.expired

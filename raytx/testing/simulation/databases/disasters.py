@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sized
 from typing import NamedTuple
 
+from raytx.actors.runtime.databases.jobs import Vote
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.databases.server import Contents
 
@@ -22,12 +23,15 @@ class Moment(NamedTuple):
             server.ever_committed = {
                 one.vote: one.receipt.number for one in server.contents.commits
             }
-            receipts = server.contents.receipts.values()
-            server.contents.unlogged = {
-                commit.vote: commit.receipt in receipts
-                for commit in server.contents.commits
-                if commit.vote.transaction not in restored.decisions
+            contents, votes = server.contents, frozenset(server.ever_committed)
+            kept = {
+                Vote(receipt.transaction, receipt.execution)
+                for receipt in contents.receipts.values()
             }
+            contents.expired = votes - kept
+            contents.unlogged = frozenset(
+                vote for vote in votes if vote.transaction not in restored.decisions
+            )
 
 
 def moments_from_now(cluster: SimulatedCluster, requests: Sized) -> list[Moment]:

@@ -30,7 +30,11 @@ def _look(cluster: SimulatedCluster) -> None:
     for server in cluster.databases.values():
         _accept_loss(cluster, server)
         _settle_in_doubt(cluster, server, log)
-    lost = {vote.transaction for server in cluster.databases.values() for vote in server.lost}
+    lost = {
+        vote.transaction
+        for server in cluster.databases.values()
+        for vote in server.lost | server.contents.expired
+    }
     for txn, stored in log.held().items():
         for one in stored.parked:
             # A flow that has waited is parked if it violates a constraint.

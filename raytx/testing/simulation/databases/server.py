@@ -56,8 +56,9 @@ class Contents:
     sequence: int = 0
     # The key of each transaction that has voted; all copies share this.
     keys: dict[str, str] = field(default_factory=dict)
-    # The commits that a restore of the log has lost, and whether each one still had its receipt.
-    unlogged: dict[Vote, bool] = field(default_factory=dict)
+    # The commits that a restore of the log has lost, and those whose receipts had expired by then.
+    unlogged: frozenset[Vote] = frozenset()
+    expired: frozenset[Vote] = frozenset()
 
     def copy(self) -> Contents:
         names = ("rows", "receipts", "votes", "commits")

@@ -85,7 +85,8 @@ class SimulatedDatabaseService(SimulatedService):
         """Every message names its execution, so this service may answer a replaced shard."""
 
     def _check_violation(self, reply: Reply) -> None:
-        if self._decided_vote(reply) in self.cluster.databases[self.role].lost:
+        server = self.cluster.databases[self.role]
+        if self._decided_vote(reply) in server.lost | server.contents.expired:
             self.cluster.reach(Situation.VOTE_LOST)
         elif reply.transaction not in self.cluster.ended:
             super()._check_violation(reply)

@@ -98,6 +98,7 @@ class BackupAndRestore:
             _Reconciler(cluster, payments)
             _resend_events(lost, cluster)
             _resubmit_committed(lost, cluster, payments)
+            _cancel_some(cluster)
             run(cluster)
 
     def _stored(self, _records: Iterable[tuple[Record, AppendResult]]) -> None:
@@ -290,9 +291,12 @@ def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
         if isinstance(event := one.record, Signalled) and event.origin is None:
             events.setdefault(lineage_of(lost, event.transaction), []).append(event)
 
+    delay_ms = cluster.rng.pick("resent after", (0, 1_500))
+
     def resend(txn: str) -> None:
         for one in events.pop(lineage_of(cluster, txn), ()):
-            cluster.plan(0, partial(cluster.send_event, Signal(txn, one.event, one.item, one.body)))
+            signal = Signal(txn, one.event, one.item, one.body)
+            cluster.plan(delay_ms, partial(cluster.send_event, signal))
 
     def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
         for record, result in records:
@@ -309,10 +313,10 @@ def _resubmit_committed(
 ) -> None:
     """Let callers repeat the lost orders that have all their receipts, and no provider's call."""
     servers = cluster.databases.values()
-    commits = [pair for server in servers for pair in server.contents.unlogged.items()]
-    unsafe = {vote.transaction for vote, has_receipt in commits if not has_receipt}
+    committed = {vote.transaction for server in servers for vote in server.contents.unlogged}
+    unsafe = {vote.transaction for server in servers for vote in server.contents.expired}
     unsafe.update(request.order.partition("/")[0] for request in payments.served_before)
-    for txn in sorted({vote.transaction for vote, _ in commits} - unsafe):
+    for txn in sorted(committed - unsafe):
         stored = lost.ended[txn]
         # A child's key may contain the order's id, and would then name a new order.
         is_safe = stored.begun.origin is None and not stored.sent_steps
@@ -323,8 +327,8 @@ def _resubmit_committed(
 def _cancel_some(cluster: _RestoredCluster) -> None:
     """Let callers cancel work that is undecided in the backup, whatever the lost run did."""
     for stored in cluster.stores.read_log().transactions.values():
-        if stored.decided is None and cluster.rng.between("cancels", 0, 3) == 0:
-            delay_ms = cluster.rng.pick("cancels after", (0, 500, 2_000))
+        if stored.decided is None and cluster.rng.between("cancels", 0, 1) == 0:
+            delay_ms = cluster.rng.pick("cancels after", (0, 0, 500, 2_000))
             cluster.plan(delay_ms, partial(cluster.cancel, stored.begun.key))
 
 

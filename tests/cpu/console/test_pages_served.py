@@ -1,0 +1,30 @@
+"""The retry of work that a restore has parked asks what the providers have served."""
+
+import pytest
+
+from raytx.console.security import Access
+from raytx.orchestrator.storage.data_directory import DataDirectory
+from raytx.orchestrator.wire.records import Parked
+from unit.console.site import BEGAN_MS, ConsoleSite, begun, form_token, transaction_id, write_log
+
+
+@pytest.mark.parametrize(
+    ("fields", "sent"),
+    [
+        ({"served": ""}, [None]),
+        ({"served": "charge.2, mail"}, [("charge.2", "mail")]),
+        ({"not_served": "yes"}, [()]),
+        ({"served": "charge", "not_served": "yes"}, []),
+    ],
+)
+def test_the_form_passes_on_the_operators_finding(tmp_path, fields, sent) -> None:
+    directory, txn = DataDirectory(tmp_path / "data"), transaction_id(0)
+    write_log(directory, [begun(0), Parked(txn, "", "E_FAILOVER", "why", BEGAN_MS)])
+    site = ConsoleSite(directory, Access())
+    site.link.attach()
+    browser = site.browser()
+    page = browser.get(f"/acts/new?act=retry&id={txn}").text
+    assert all(f'name="{name}"' in page for name in fields)
+    form = {"form_token": form_token(page), "act": "retry", "id": txn, "reason": "compared"}
+    browser.post("/acts", data=form | fields)
+    assert [arguments.get("served") for _, arguments in site.link.requested] == sent

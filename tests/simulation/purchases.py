@@ -1,0 +1,94 @@
+"""Orders that are always restored from a backup, and then often take another path than before.
+
+Each order pays once, with the first card that is accepted, and may start a payout. Few generated
+flows are both paid in the lost period and sensitive to the time at which they run again.
+"""
+
+from contextlib import suppress
+from datetime import timedelta
+from functools import cache
+
+from raytx import Abort, App, Flow, StepError, Tx, WaitTimeout
+from raytx.testing import Options, Simulator, Workload
+from raytx.testing.simulation.databases.faults import ROWS
+from raytx.testing.simulation.fault_options import OVERTIME_MS
+from raytx.testing.simulation.seeded_random import SeededRandom
+from raytx.testing.simulation.storage import empty_journals
+from simulation.generated import DAY_MS, VERDICT, Input
+from simulation.generated_sql import Tables
+from simulation.programs import Carrier, Op, Program
+
+FEATURES = ("waits", "books", "pays out", "delays", "gives up", "is free", "voids")
+TROUBLES = (
+    *({}, {}, {"decline": 0.3}, {"decline": 0.3}, {"transient": 0.2}),
+    *({"crash": 0.01}, {"lose": 0.1, "double": 0.1}, {"retention_ms": 1_000}),
+)
+
+
+def plan_of(_saga: str, number: int) -> list[str]:
+    return [feature for bit, feature in enumerate(FEATURES) if number >> bit & 1]
+
+
+async def order(tx: Tx, data: Input) -> None:
+    plan = plan_of("order", data.number)
+    if "waits" in plan:
+        with suppress(WaitTimeout):
+            await tx.wait(VERDICT, timeout=timedelta(days=9))
+    await tx.sleep(timedelta(milliseconds=200))
+    await payout(tx, data)
+    if "pays out" in plan:
+        delay = timedelta(days=9 * _luck(tx) * ("delays" in plan))
+        tx.start("payout", data, key=f"payout/{tx.transaction}", at=tx.now + delay)
+
+
+async def payout(tx: Tx, data: Input) -> None:
+    plan = plan_of("payout", data.number)
+    if "books" in plan:
+        await tx.step("north.run", Program(ops=[Op("update", ROWS[data.number % len(ROWS)])]))
+        if "is free" in plan:
+            return
+    for card in range(2):
+        with suppress(Abort, StepError):
+            async with tx.attempt():
+                is_unlucky = card < _luck(tx)
+                mood = "no" if is_unlucky and "voids" not in plan else "yes"
+                await tx.step("carrier.run", Program(mood=mood), name="charge")
+                if is_unlucky:
+                    raise Abort("TOO_RISKY")
+            return
+    if "gives up" in plan:
+        raise Abort("SOLD_OUT")
+
+
+def _luck(tx: Tx) -> int:
+    return tx.now.microsecond // 1_000 % 2
+
+
+_SERVICES = [Carrier(), Tables("north")]
+_COMMON = {"input": Input, "services": _SERVICES, "example": lambda number: {"number": number}}
+app = App(
+    _SERVICES,
+    [Flow(name=run.__name__, run=run, events=[VERDICT], **_COMMON) for run in (order, payout)],
+)
+
+
+class Purchases(Workload):
+    def draw(self, rng: SeededRandom) -> Options:
+        return Options(
+            transactions=3,
+            first_example=rng.between("features", 0, (1 << len(FEATURES)) - 1),
+            mix=rng.pick("share of payouts", (0.0, 0.5)),
+            shards=1,
+            delay_ms=10,
+            spread_ms=rng.pick("spread", (0, 400)),
+            phase_ms=500,
+            overtime_ms=OVERTIME_MS,
+            signal=rng.pick("signals", (0.6, 1.0)),
+            restore_after_ms=rng.pick("downtime", (60_000, 60_000, 60_000, 2 * DAY_MS)),
+            **rng.pick("trouble", TROUBLES),
+        )
+
+
+@cache
+def simulator() -> Simulator:
+    return Simulator(Purchases(app, "order"), empty=empty_journals(app))
