@@ -15,6 +15,7 @@ from raytx.testing.simulation.situations import Situation
 
 # The services get time to act first, so that their mistakes show.
 LOOK_EVERY_MS = 3_500
+_PLANNED_MISTAKES = ("cannot wait after", "block cannot be undone")
 
 
 def attend_databases(cluster: SimulatedCluster) -> None:
@@ -42,7 +43,7 @@ def _look(cluster: SimulatedCluster) -> None:
             has_failed = one.code == ErrorCode.SERVICE_ERROR and not one.step and is_planned
             if one.code == ErrorCode.VIOLATION and txn in lost:
                 _act(cluster, ActKind.RESOLVE, txn, one.step)
-            elif has_failed or "cannot wait after" in one.message:
+            elif has_failed or any(text in one.message for text in _PLANNED_MISTAKES):
                 _act(cluster, ActKind.CANCEL, txn, "")
 
 
