@@ -142,14 +142,3 @@ def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order
             if any(acts):
                 return
     pytest.fail("the operator never acted beside such a caller")
-
-
-def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_flows() -> None:
-    """The flow's lost run may have committed, so the services keep the vote while it sleeps."""
-    options = {"signal": 0.6, "spread_ms": 100, "delay_ms": 100} | LOG_RESTORED
-    # The first seed only shortens the search.
-    for run in runs(range(471, 3_000), **options):
-        assert run.violation is None, run.seed
-        if any(what == "operator" and "sleeper" in text for _, what, text in run.trace):
-            return
-    pytest.fail("no such vote has blocked a flow")

@@ -6,7 +6,10 @@ import pytest
 
 from raytx.orchestrator.core import decisions
 from raytx.orchestrator.core.loss_rules import PERMITTED, Evidence
+from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.testing import Options
+from raytx.testing.simulation.operations import restore
 from raytx.testing.simulation.operations.payments import Payments
 from simulation.purchases import simulator
 
@@ -31,3 +34,23 @@ def test_a_wrong_assumption_about_the_lost_run_is_found(sign) -> None:
         runs = (simulator().vary(seed, "") for seed in range(first_seed, SEEDS_MAX))
         run = next(run for run in runs if run.violation and sign in run.violation[1])
     assert simulator().vary(run.seed, "").violation is None
+
+
+def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_flows() -> None:
+    """The flow's lost run may have committed, so the services keep the vote while it sleeps."""
+    waits_and_books = 3
+    payload = encode_plain({"number": waits_and_books})
+
+    def submit_rival(_lost, cluster) -> None:
+        cluster.plan(0, lambda: cluster.client.submit("payout", "rival", payload, 0))
+
+    options = Options(
+        transactions=1, first_example=waits_and_books, phase_ms=500, restore_after_ms=60_000
+    )
+    with patch.object(restore, "_resend_events", submit_rival):
+        for seed in range(100):
+            run = simulator().run(seed, options)
+            assert run.violation is None, seed
+            if any(what == "operator" and "sleeper" in text for _, what, text in run.trace):
+                return
+    pytest.fail("no such vote has blocked a flow")

@@ -7,7 +7,6 @@ prepared transactions, and ends the sessions that nobody owns any more.
 
 from collections.abc import Iterator
 from functools import partial
-from operator import attrgetter
 from typing import Any, Final
 
 from raytx.actors.runtime import ledger
@@ -114,10 +113,10 @@ class Sweeper:
 
     def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
         holders = list(self._core.by_lane.values())
-        oldest = min(queued, key=attrgetter("age"))
+        wounded = self._core.crowds.to_wound(queued, holders)
         for holder in holders:
             if self._core.now_ms - holder.began_ms >= TICK_MS:
-                self._contest(holder, wound=oldest.age < holder.age)
+                self._contest(holder, wound=holder in wounded)
         lock = LockWait(A_CONNECTION, holders[0].transaction)
         for entry in queued:
             # The holders change often, and the shard hears of that only when it asks again.
