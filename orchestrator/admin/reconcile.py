@@ -1,6 +1,6 @@
 """Lists what an operator must compare with each provider after a failover or restore."""
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping, Sized
 from contextlib import closing
 from functools import cached_property
 
@@ -95,7 +95,7 @@ def reconciliation(
 def unfinished_work(place: Place, now_ms: int) -> str:
     """Say what still depends on the open losses, or return "" if they can be closed."""
     found = reconciliation(place, None, now_ms)
-    kinds = {
+    kinds: dict[str, Sized] = {
         "parked item": found.parked,
         "unchecked sleeping transaction": found.sleeping,
         "unfinished retried transaction": found.retried,
