@@ -339,7 +339,8 @@ class _Replay:
             attempt = _Attempt(self._app, self._states, self._holds, logged, choices)
             attempt.run(saga)
             yield attempt
-            if attempt.matches and not attempt.has_conflict:
+            is_logged_order = isinstance(saga, Flow) and not choices
+            if attempt.matches and (is_logged_order or not attempt.has_conflict):
                 return
             # Search depth-first: advance the last choice that still has an untried option.
             made = attempt.choices
@@ -410,6 +411,7 @@ class _Attempt:
         self._flow_records = FlowRecords().extended(logged.flow_records)
         answers = [*logged_answers(self._flow_records), *(self._decided.flow or FlowEnd()).answers]
         self._recorded = {answer.step: answer for answer in answers}
+        self._places = {name: place for place, name in enumerate(self._recorded)}
         self.matches = self.lacks_rows = self.has_conflict = self.is_inexact = False
         self.problem = ""
         self.choices: list[tuple[int, int]] = []
@@ -563,6 +565,8 @@ class _Attempt:
                 unanswered = StepAnswer(step.name, code=ErrorCode.TIMEOUT)
                 answers[step.name] = self._recorded.get(step.name, unanswered)
         for waiting in replayed.values():
+            # The log has a flow's locking steps in the order in which their service ran them.
+            waiting.sort(key=lambda step: self._places.get(step.name, 0))
             while waiting:
                 step = waiting.pop(self._choose(len(waiting)))
                 call = _Call(step.name, step.service, step.operation, step.request)

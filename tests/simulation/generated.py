@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, lru_cache, partial
-from itertools import chain, count
+from itertools import chain, count, zip_longest
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
@@ -38,6 +38,7 @@ from raytx.testing.simulation.seeded_random import SeededRandom
 from simulation.programs import (
     AMOUNTS,
     FLOORED,
+    ODD_AMOUNTS,
     PIECES,
     QUANTITIES,
     Carrier,
@@ -55,6 +56,7 @@ from simulation.programs import (
 
 LOCKING, COMPENSATING = ("left", "left", "right"), ("depot", "depot", "depot", "carrier")
 CONFLICTS = ("put", "put", "add", "add", "pop", "need", "need", "need", "refuse")
+GUARDS = ("", "except", "attempt")
 SAGAS = 12
 DAY_MS = 24 * 3_600_000
 # Most schedules have no restore. After the longer downtimes, providers have forgotten their keys.
@@ -70,6 +72,8 @@ EXTREME = range(BLOCK * 1_500_000, REPORTING)
 FOCUSED = range(BLOCK * 1_200_000, EXTREME.start)
 # These flows make calls that rest on their locking steps, and often have to run those steps again.
 RERUNS = ("locks", "reruns")
+# In these flows, the branches of a gather catch their own failures, some with an attempt.
+BRANCHES = ("locks", "holds", "locks")
 SUBJECTS = (
     *[("locks",)] * 5,
     *[("waits", "sends")] * 2,
@@ -77,6 +81,7 @@ SUBJECTS = (
     *[("locks", "holds")] * 2,
     ("holds", "waits"),
     *[RERUNS] * 2,
+    *[BRANCHES] * 2,
 )
 # A deploy takes a second or two, so the load and the faults must last longer than that.
 _LASTING = {"phase_ms": 3_000, "spread_ms": 2_000, "in_doubt_after_ms": 100}
@@ -122,6 +127,8 @@ class Stage(NamedTuple):
     choice: int = 0
     # The stages of an "attempt".
     body: Sequence[Stage] = ()
+    # How each branch of a "gather" handles its failures: "", "except" or "attempt".
+    guards: Sequence[str] = ()
 
 
 class Plan(NamedTuple):
@@ -204,7 +211,9 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
             return Stage(draw.choice(kinds[subject]), (), True, ms, draw.randrange(1_000))
         choices = LOCKING[1:] if subject == "locks" else COMPENSATING
         added = (draw.choices(choices, k=one) for one in draw.choice(shapes))
-        return Stage("gather", [_add_branch(services, one) for one in added], catches=True)
+        branches = [_add_branch(services, one) for one in added]
+        guards = draw.choices(GUARDS, k=len(branches)) if subjects is BRANCHES else ()
+        return Stage("gather", branches, catches=True, guards=guards)
 
     if subjects is RERUNS:
         stages = _rerun_stages(stage, draw, style)
@@ -213,8 +222,10 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
         draw.shuffle(stages)
     stages += [Stage("abort", choice=draw.randrange(3))] * (draw.random() < 0.3)
     role = draw.choice(style.choice((("",), ("",), ("add", "look"))))
-    operations = style.choice((CONFLICTS, CONFLICTS, AMOUNTS))
-    if subjects is RERUNS:
+    operations = style.choice((CONFLICTS, CONFLICTS, CONFLICTS, AMOUNTS, FLOORED, ODD_AMOUNTS))
+    if subjects is BRANCHES:
+        role, operations = "", style.choice((CONFLICTS, AMOUNTS, AMOUNTS, ODD_AMOUNTS))
+    elif subjects is RERUNS:
         # The flows with calls sell out, and the others restock.
         amounts = ("q take",) if {*services} & {*COMPENSATING} else ("q add",)
         role, operations = "", style.choice((CONFLICTS, amounts, amounts))
@@ -226,6 +237,8 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
     plan = Plan(tasks, stages, role)
     hurries = 0.15 if subjects is RERUNS else 0.25 * len(subjects)
     plan = _with_timeouts(plan, draw, style) if style.random() < hurries else plan
+    if not role and style.random() < 0.3:
+        plan = _with_attempts(plan, [Stage("abort", choice=draw.randrange(3))], draw)
     return _keeping_the_counter(plan, has_parts=len(subjects) > 1)
 
 
@@ -235,9 +248,9 @@ def _rerun_stages(
     """An outage parks a flow that has slept, whose locks then go to the flows without calls."""
     if draw.random() < 0.4:
         return [Stage("sleep", ms=2_000), stage("locks")]
-    tried = [*map(stage, style.choice(((), (), ("holds",), ("holds", "waits")))), stage("locks")]
-    if style.random() < 0.5:
-        tried = [Stage("attempt", body=[*tried, Stage("abort", choice=draw.randrange(3))])]
+    tried = [*map(stage, style.choice(((), ("holds",), ("holds", "waits")))), stage("locks")]
+    if style.random() < 0.6:
+        tried = [Stage("attempt", body=[*tried[:-1], tried[-1]._replace(catches=False)])]
     later = style.choice(((), ("locks",), ("waits", "locks"), ("holds",), ("holds", "locks")))
     return [Stage("sleep"), *tried, *map(stage, later), stage("holds")]
 
@@ -362,7 +375,10 @@ class _FlowRun:
 
     async def gather(self, stage: Stage, _index: int) -> None:
         holds: list[str] = []
-        branches = [self._branch(one, holds) for one in stage.branches]
+        branches = [
+            self._guarded(indexes, holds, guard) if guard else self._branch(indexes, holds)
+            for indexes, guard in zip_longest(stage.branches, stage.guards)
+        ]
         if len(branches) == 1:
             # Without a gather, the steps before a failed step stay.
             self.results += await self._alone(branches[0], holds)
@@ -373,6 +389,17 @@ class _FlowRun:
         if not stage.choice and (returned := self._returned[first:]) != sorted(returned):
             raise ImpossibleStateError(f"a gather was not in lockstep: {returned}")
         self.holds += holds
+
+    async def _guarded(self, indexes: Sequence[int], holds: list[str], guard: str) -> list[Result]:
+        own: list[str] = []
+        with suppress(Abort, StepError):
+            async with self.tx.attempt() if guard == "attempt" else nullcontext():
+                results = await self._branch(indexes, own if guard == "attempt" else holds)
+                if (indexes[0] + self.number + sum(result.digest for result in results)) % 2:
+                    raise Abort("CHANGED_MIND")
+            holds += own
+            return results
+        return []
 
     async def _alone(self, branch: Any, holds: list[str]) -> list[Result]:
         try:
@@ -594,6 +621,8 @@ class GeneratedWorkload(Workload):
         )
         # A wrong release is meant to fail its replays.
         own = (text for text in errors if "aborted with CHANGED (" not in text)
+        # The manual says that a flow fails if it undoes a step on which a sibling has built.
+        own = (text for text in own if "run the two one after the other" not in text)
         return (text for text in own if any(sign in text for sign in signs))
 
 

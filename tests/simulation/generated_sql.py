@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import cache, lru_cache
 
-from raytx import App, DatabaseService, Refused, Tx
+from raytx import App, DatabaseService, Refused, RollbackOrder, Tx
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation.databases.faults import ROWS
 from raytx.testing.simulation.databases.lanes import ConstraintError
@@ -78,7 +78,9 @@ def plan_of(saga: str, number: int) -> Plan:
             return Stage("attempt", body=[*body, Stage("abort", choice=draw.randrange(3))])
         lengths = draw.choice(((1,), (1,), (2,), (1, 1), (1, 1), (2, 1)))
         branches = [[task() for _ in range(length)] for length in lengths]
-        return Stage("gather", branches, draw.random() < catches, choice=draw.choice((0, 0, 1)))
+        gather = Stage("gather", branches, draw.random() < catches, choice=draw.choice((0, 0, 1)))
+        is_guarded = draw.random() < attempts / 3
+        return gather._replace(guards=draw.choices(generated.GUARDS, k=len(branches) * is_guarded))
 
     stages = [*plan.stages, *(stage(0) for _ in range(draw.choice((1, 1, 2, 2, 3))))]
     if ending := draw.choice(("",) * 20 + ("abort", "sleep", "start", "after_commit")):
@@ -96,7 +98,12 @@ async def _run(tx: Tx, data: Input) -> list[int]:
 
 
 _TABLES = [Tables(name) for name in SQL]
-flow = replace(generated.flow, run=_run, services=[*generated.flow.services, *_TABLES])
+flow = replace(
+    generated.flow,
+    run=_run,
+    services=[*generated.flow.services, *_TABLES],
+    rollback_order=RollbackOrder.REVERSED,
+)
 app = replace(
     generated.app,
     services=flow.services,

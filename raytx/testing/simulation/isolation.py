@@ -126,6 +126,9 @@ def _rows_of(
     world: World, readers: Mapping[str, LedgerReader], transactions: Sequence[str]
 ) -> Iterator[LedgerRow]:
     for txn in transactions:
+        # A vote stands in for a row that has been purged. A stored row follows it, and so wins.
+        for step, result in world.prepared_results.get(txn, {}).items():
+            yield LedgerRow(txn, step, "", "PREPARED", None, decode_plain(result), "", "", 0, 0, 0)
         stored = chain(*(reader.rows(txn) for reader in readers.values()))
         yield from world.erasures.rows.get(txn, stored)
 

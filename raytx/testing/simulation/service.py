@@ -427,6 +427,14 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             return "answer"
         return "replies" if REPLIES.decode(answer).replies else "nothing"
 
+    def _note_vote(self, reply: Reply) -> None:
+        if self.role in self.cluster.databases:
+            self.cluster.sql_answers.note(reply)
+        elif reply.status is Status.YES and not reply.execution:
+            self.cluster.prepared_results.setdefault(reply.transaction, {})[reply.step] = (
+                reply.result
+            )
+
     def _put(
         self, put: Callable[[str, list[Reply]], None], peer: str, replies: list[Reply]
     ) -> None:
@@ -454,8 +462,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 self._check_violation(reply)
             if reply.status is Status.ERROR:
                 self._note_error(reply)
-            if self.role in cluster.databases:
-                cluster.sql_answers.note(reply)
+            self._note_vote(reply)
             self._check_durability(reply)
         put(peer, replies)
         if cluster.faulty and cluster.rng.hits("loss", cluster.options.losses):

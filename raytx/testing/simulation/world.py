@@ -98,6 +98,8 @@ class World(ABC):
         self.signals: list[tuple[Signal, str]] = []
         self.snapshots: list[TimedSnapshot] = []
         # The number of comparisons by the serial replay, by kind.
+        # The result of each compensating step that has voted yes, by transaction and step.
+        self.prepared_results: dict[str, dict[str, bytes]] = {}
         self.sql_answers = SqlAnswers()
         self.replayed: Counter[str] = Counter()
         # The epoch and shard that got the last reply, by service and partition.
