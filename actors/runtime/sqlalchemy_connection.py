@@ -3,6 +3,8 @@
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import cache, wraps
+from pkgutil import resolve_name
 from typing import Any, Final, Self
 
 import psycopg
@@ -17,12 +19,32 @@ from raytx.orchestrator.storage.postgres.app_transaction import (
 )
 
 _SENDERS: Final = frozenset(
-    {"execute", "executemany", "callproc", "copy_from", "copy_to", "copy_expert"}
+    {"execute", "executemany", "callproc", "copy", "stream", "copy_from", "copy_to", "copy_expert"}
 )
 # The properties of a transaction, which the drivers set by an attribute or by a `set_` method.
 _PROPERTIES: Final = ("autocommit", "isolation_level", "read_only", "readonly", "deferrable")
 _PSYCOPG2_LEVELS: Final = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
 _NESTING: Final = re.compile(r"(RELEASE |ROLLBACK TO |)SAVEPOINT (sa_savepoint_\d+)")
+# These functions hand a connection or a cursor to compiled code, which rejects a proxy.
+_COMPILED: Final = (
+    ("psycopg2.extensions", "quote_ident"),
+    ("psycopg2.extensions", "register_type"),
+    ("psycopg2._json", "register_type"),
+    ("psycopg2._range", "register_type"),
+    ("psycopg2.sql:Literal", "as_string"),
+)
+
+
+@cache
+def let_psycopg2_take_proxies() -> None:
+    def real(value: Any) -> Any:
+        return vars(value)["_real"] if isinstance(value, Proxy) else value
+
+    def unwrapping(function: Callable[..., Any]) -> Callable[..., Any]:
+        return wraps(function)(lambda *values, **options: function(*map(real, values), **options))
+
+    for path, name in _COMPILED:
+        setattr(owner := resolve_name(path), name, unwrapping(getattr(owner, name)))
 
 
 class Proxy:
@@ -72,6 +94,19 @@ class CursorProxy(Proxy):
         self._real.close()
 
 
+class _AsyncDriver(Proxy):
+    """The `driver_connection` of an asynchronous engine, whose statements SQLAlchemy never sees."""
+
+    def __getattr__(self, name: str) -> Any:
+        self.loan.link.may_have_failed = True
+        # SQLAlchemy itself asks for this after every error.
+        if name != "is_closed":
+            savepoints = self.loan.current()
+            can_send = self.loan.link.driver is not None and not self.loan.is_sending
+            (savepoints.use if can_send else savepoints.bypass)(self.borrower)
+        return getattr(self._real, name)
+
+
 class LentConnection(Proxy):
     """The step's connection, with a transaction of its own that consists of savepoints."""
 
@@ -87,6 +122,8 @@ class LentConnection(Proxy):
             return lambda value: setattr(self, name[4:], value)
         if name in ("pipeline", "transaction", "run_async"):
             self._use()
+        if name in ("_connection", "driver_connection"):
+            return _AsyncDriver(getattr(self._real, name), loan=self.loan, borrower=self.borrower)
         if name == "transaction":
             return type(self._real).transaction.__get__(self._real)
         return getattr(self._real, name)
@@ -100,6 +137,12 @@ class LentConnection(Proxy):
             level = getattr(value, "name", None) or _PSYCOPG2_LEVELS.get(value, str(value))
             level = level.lower().replace("_", " ")
             vars(self).update(_level=level, autocommit=level == "autocommit")
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_class: object, *_: object) -> None:
+        (self.rollback if error_class else self.commit)()
 
     def cursor(self, *values: Any, **options: Any) -> CursorProxy:
         self._use()

@@ -75,9 +75,9 @@ class Steps(ExitStack):
         super().__init__()
         self.service, self.shared = service, Shared(service, uuid4().hex, service.bound)
         self._lane, self._numbers, self._position = PostgresLane(self.shared), count(1), 0
-        self.other = self.enter_context(psycopg.connect(url, autocommit=True))
         self.callback(self._lane.close)
         self._do(jobs.Survey())
+        self.other = self.enter_context(psycopg.connect(url, autocommit=True))
 
     def attempt(self, work) -> jobs.Answer | jobs.Failure:
         if not self._position:
@@ -89,7 +89,8 @@ class Steps(ExitStack):
         return self._lane.do(jobs.Run(command))
 
     def run(self, work):
-        assert (answer := self.attempt(work)) == jobs.Answer(answer[0])
+        answer = self.attempt(work)
+        assert answer == jobs.Answer(answer[0]), answer
         return self.service.found
 
     def seal(self) -> jobs.Failure | None:

@@ -25,8 +25,9 @@ class ShopError(Exception): ...
 
 
 def write(engine, name: str = "a") -> None:
-    with engine.begin() as connection:
-        connection.execute(sa.insert(Note).values(name=name))
+    with Session(engine) as session:
+        session.add(Note(name=name))
+        session.commit()
 
 
 @every_driver

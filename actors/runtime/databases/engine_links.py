@@ -20,7 +20,12 @@ from sqlalchemy.util import await_only
 from raytx.actors.runtime.databases.errors import database_error
 from raytx.actors.runtime.databases.handler_loop import call_on_loop, is_on_loop
 from raytx.actors.runtime.databases.loan import LOAN
-from raytx.actors.runtime.sqlalchemy_connection import CursorProxy, LentConnection, Proxy
+from raytx.actors.runtime.sqlalchemy_connection import (
+    CursorProxy,
+    LentConnection,
+    Proxy,
+    let_psycopg2_take_proxies,
+)
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.storage.postgres.link import Link, Note, PsycopgLink, split_statements
 
@@ -38,7 +43,12 @@ def open_engine_link(engine: Engine, *, is_named: bool) -> "EngineLink":
     kinds: dict[str, type[EngineLink]] = {"psycopg2": _Psycopg2Link, "asyncpg": _AsyncpgLink}
     open_link = partial(kinds.get(engine.dialect.driver, _Psycopg3Link), engine, is_named=is_named)
     with _as_psycopg_errors():
-        return call_on_loop(open_link) if engine.dialect.is_async else open_link()
+        link = call_on_loop(open_link) if engine.dialect.is_async else open_link()
+    # After a failover, a connection to a standby would otherwise be kept for good.
+    if link.rows("SHOW transaction_read_only") == [["on"]]:
+        link.close()
+        raise psycopg.OperationalError("the session is read-only")
+    return link
 
 
 class EngineLink(Link):
@@ -165,6 +175,7 @@ class _Psycopg3Link(EngineLink):
 
 class _Psycopg2Link(EngineLink):
     def _adopt(self) -> int:
+        let_psycopg2_take_proxies()
         self.pid = self.real.get_backend_pid()
         return int(self.real.fileno())
 
@@ -193,16 +204,18 @@ class _AsyncpgLink(EngineLink):
         return level
 
     def rows(self, statements: str) -> list[list[str]]:
+        self.may_have_failed = True
         with _as_psycopg_errors():
-            return _as_text(self.call(lambda: await_only(self._fetch(statements))))
+            rows = self.call(lambda: await_only(self._fetch(statements)))
+        self.may_have_failed = False
+        return _as_text(rows)
 
     def status(self) -> TransactionStatus:
         if self._native.is_closed():
             return TransactionStatus.UNKNOWN
-        if self._native.is_in_transaction() and not self._may_have_failed():
-            return TransactionStatus.INTRANS
         try:
-            self.rows("SELECT")
+            if self.may_have_failed:
+                self.rows("SELECT")
         except psycopg.errors.InFailedSqlTransaction:
             return TransactionStatus.INERROR
         except psycopg.Error:
@@ -215,9 +228,6 @@ class _AsyncpgLink(EngineLink):
 
     def close(self) -> None:
         self.call(self._native.terminate)
-
-    def _may_have_failed(self) -> bool:
-        return bool(self._native._protocol._is_cancelling())
 
     async def _fetch(self, statements: str) -> Any:
         # asyncpg returns rows only for a single statement.

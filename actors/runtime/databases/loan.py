@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any, Final, TypeVar
 
 import psycopg
+from psycopg.sql import Identifier
 
 from raytx.actors.runtime.databases.constraints import Deferrables
 from raytx.actors.runtime.databases.errors import RERUN_STATES, database_error
@@ -89,7 +90,8 @@ class Loan:
         self.is_sending = True
         try:
             result = method(*values, **options)
-        except Exception as error:
+        except BaseException as error:
+            self.link.may_have_failed = True
             # The app's own retry would stay in the same transaction, where it cannot succeed.
             if self.mentions and (cause := database_error(error)):
                 self.failure = cause if cause.sqlstate in RERUN_STATES else self.failure
@@ -110,6 +112,7 @@ class Loan:
                 for check in self.deferrables.key_checks(self.link, is_timing_changed=is_changed):
                     execute(check)
             except Exception:
+                self.link.may_have_failed = True
                 savepoints.rollback(borrower)
                 raise
             finally:
@@ -158,7 +161,12 @@ class PlainConnection:
             return loan.send(loan.plain, method, *values, **options)
 
     def commit(self) -> None:
-        self._end(partial(self._loan.commit, execute=self._loan.link.rows))
+        loan = self._loan
+        if loan.plain and loan.current().has_failed(loan.plain):
+            # So does PostgreSQL's COMMIT.
+            self.rollback()
+        else:
+            self._end(partial(loan.commit, execute=loan.link.rows))
 
     def rollback(self) -> None:
         self._end(self._loan.current().rollback)
@@ -170,7 +178,10 @@ class PlainConnection:
         self._blocks += 1
         try:
             with block as opened:
-                yield opened
+                name = Identifier(opened.savepoint_name or "").as_string()
+                savepoints = self._loan.savepoints
+                with savepoints.inside(name) if self._loan.plain else nullcontext():
+                    yield opened
         finally:
             self._blocks -= 1
             self._is_idle = commits

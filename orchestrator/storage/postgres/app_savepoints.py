@@ -7,6 +7,8 @@ writes fails the handler instead.
 """
 
 import itertools
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -34,9 +36,11 @@ class Borrower:
     Attributes:
         nested: the borrower's own savepoints by name, oldest first. Each has a number that is
             higher than the numbers of all real savepoints from before it.
+        has_failed: whether a statement has failed, and was undone so that others can go on.
     """
 
     nested: dict[str, int] = field(default_factory=dict)
+    has_failed: bool = False
 
 
 @dataclass(slots=True)
@@ -46,6 +50,8 @@ class _Savepoint:
     owner: Borrower | None
     # The name of the step's own savepoint, which the first borrower shares. It is never released.
     of_step: str = ""
+    # Whether it may also hold statements of another borrower.
+    is_mixed: bool = False
 
     def __str__(self) -> str:
         return self.of_step or f"raytx_orm_{self.number}"
@@ -74,6 +80,26 @@ class SharedSavepoints:
         """Roll a borrower back before the next statement."""
         self._abandoned.append(borrower)
 
+    def bypass(self, borrower: Borrower) -> None:
+        """Note that a borrower will send a statement before which no savepoint can be set."""
+        self._step = ""
+        if self._stack and self._stack[-1].owner is not borrower:
+            self._stack[-1].is_mixed = True
+
+    @contextmanager
+    def inside(self, savepoint: str) -> Iterator[None]:
+        """Keep all borrowers within a savepoint that the driver has just set, and will end."""
+        before = self._stack, self._levels, self._step
+        self._stack, self._levels, self._step = [], self._depth() + 1, savepoint
+        try:
+            yield
+        finally:
+            self._stack, self._levels, self._step = before
+
+    def has_failed(self, borrower: Borrower) -> bool:
+        self._set_failure_aside(borrower)
+        return borrower.has_failed or self._has_failed()
+
     def is_only_user(self, borrower: Borrower) -> bool:
         """Whether this borrower, and no other one, has an open transaction that can commit."""
         owners = {savepoint.owner for savepoint in self._stack} - {None}
@@ -81,8 +107,8 @@ class SharedSavepoints:
 
     def use(self, borrower: Borrower) -> None:
         """Attribute the statements that follow to a borrower."""
+        self._check_borrower(borrower)
         self.claim_step(borrower)
-        self._check_conflict()
         if self._has_failed():
             return
         self._drop_unwritten(unless_of=borrower)
@@ -94,11 +120,13 @@ class SharedSavepoints:
             self._stack.append(savepoint)
 
     def begin_nested(self, borrower: Borrower, name: str) -> None:
+        self._check_borrower(borrower)
         self._check_usable()
         borrower.nested[name] = next(_numbers)
 
     def commit(self, borrower: Borrower, name: str | None = None) -> None:
         """End a borrower's transaction, or the nested one with this name, and keep its writes."""
+        self._check_borrower(borrower)
         self._check_usable()
         _end_nested(borrower, name)
         if name is None:
@@ -110,20 +138,20 @@ class SharedSavepoints:
 
     def rollback(self, borrower: Borrower, name: str | None = None) -> None:
         """End a borrower's transaction, or the nested one with this name, and undo its writes."""
-        since = _end_nested(borrower, name)
+        since, borrower.has_failed = _end_nested(borrower, name), False
+        self._set_failure_aside(borrower)
+        if any(savepoint.is_mixed for savepoint in self._stack) and not self._has_failed():
+            self._drop_unwritten(unless_of=None)
         own = [one for one in self._stack if one.owner is borrower and one.number > since]
         if not own or self._has_conflict:
             return
         if not self._has_failed():
             self._drop_unwritten(unless_of=borrower)
-        if self._stack[-len(own) :] != own:
+        if self._stack[-len(own) :] != own or any(savepoint.is_mixed for savepoint in own):
             # Report this later, because the handler may be about to fail or refuse anyway.
             self._has_conflict = True
             return
-        release = "" if own[0].of_step else f"RELEASE {own[0]}"
-        self._link.rows(f"ROLLBACK TO {own[0]}; {release}")
-        self._step = own[0].of_step
-        del self._stack[-len(own) :]
+        self._undo(len(own))
 
     def discard_open(self) -> bool:
         """Roll back the borrowers that have not committed; return whether any had written."""
@@ -148,18 +176,45 @@ class SharedSavepoints:
                 f"committed nor closed. {_ONE_TRANSACTION}"
             )
 
+    def _undo(self, count: int) -> None:
+        first = self._stack[-count]
+        self._link.rows(f"ROLLBACK TO {first}; {'' if first.of_step else f'RELEASE {first}'}")
+        self._step = first.of_step
+        del self._stack[-count:]
+
+    def _set_failure_aside(self, borrower: Borrower) -> None:
+        """Undo another borrower's failed savepoint, which would fail everybody's statements."""
+        top = self._stack[-1] if self._stack else None
+        if top and top.owner and top.owner is not borrower and self._has_failed():
+            top.owner.has_failed = True
+            self._has_conflict |= top.is_mixed
+            self._undo(1)
+
+    def _check_borrower(self, borrower: Borrower) -> None:
+        self._set_failure_aside(borrower)
+        self._check_conflict()
+        if borrower.has_failed and not self._has_failed():
+            # Fail the transaction again, so that the app gets the usual error from its own driver.
+            borrower.has_failed = False
+            self.use(borrower)
+            with suppress(psycopg.DataError):
+                self._link.rows("SELECT 1 / 0")
+
+    def _depth(self) -> int:
+        return self._levels + sum(not savepoint.of_step for savepoint in self._stack)
+
     def _is_top_redundant(self) -> bool:
         """Return whether no rollback can go to the newest savepoint."""
         if len(self._stack) <= 1:
             return bool(self._stack) and self._stack[0].owner is None
         below, top = self._stack[-2:]
         nested = top.owner.nested.values() if top.owner else ()
-        return below.owner is top.owner and not any(below.number < at < top.number for at in nested)
+        is_nested = any(below.number < at < top.number for at in nested)
+        return below.owner is top.owner and not (is_nested or (top.owner and top.is_mixed))
 
     def _drop_unwritten(self, unless_of: Borrower | None) -> None:
         while self._stack and (unless_of is None or self._stack[-1].owner is not unless_of):
-            levels = self._levels + len(self._stack) - bool(self._stack[0].of_step)
-            if int(self._link.rows(_LEVELS_WITH_WRITES)[0][0]) >= levels:
+            if int(self._link.rows(_LEVELS_WITH_WRITES)[0][0]) >= self._depth():
                 return
             self._release_top()
 

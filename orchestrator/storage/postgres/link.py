@@ -24,10 +24,12 @@ class Link(ABC):
     Attributes:
         driver: the psycopg connection, unless the link uses another driver.
         pid: the process id that the server, or a pooler, has announced.
+        may_have_failed: set after an error, for a driver that does not show a failed transaction.
     """
 
     driver: psycopg.Connection[Any] | None = None
     pid: int
+    may_have_failed = False
 
     def __init__(self) -> None:
         self._lock = RLock()

@@ -1,0 +1,147 @@
+"""Habits of existing code that break other ways of sharing a transaction work in a step."""
+
+import asyncio
+import io
+from contextlib import closing, suppress
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from psycopg2 import extras
+from psycopg2.sql import SQL, Identifier, Literal
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only
+
+from databases.stacks import DRIVERS, Note, Plain, new_engine, service_on, without_raytx
+
+
+def add(engine, name):
+    with Session(engine) as session, session.begin():
+        session.add(Note(name=name))
+
+
+def record_an_error_before_the_rollback(engine):
+    with Session(engine) as session:
+        session.add(Note(name="lost"))
+        for name in ("error", "still failed"):
+            try:
+                session.execute(sa.select(sa.text("1 / 0" if name == "error" else "1"), Note.name))
+            except sa.exc.DBAPIError:
+                add(engine, name)
+
+
+def write_while_streaming(engine):
+    for name in "abc":
+        add(engine, name)
+    with Session(engine) as reader:
+        for note in reader.scalars(sa.select(Note).execution_options(yield_per=1)):
+            add(engine, note.name * 2)
+
+
+def reflect_and_invalidate(engine):
+    with engine.connect() as connection:
+        notes = sa.Table("notes", sa.MetaData(), autoload_with=engine)
+        connection.execute(notes.insert().values(name="lost"))
+        connection.invalidate()
+    add(engine, "a")
+
+
+def use_the_compiled_functions_of_psycopg2(engine):
+    with closing(engine.raw_connection()) as raw, raw.dbapi_connection as db, db.cursor() as cursor:
+        extras.register_uuid(conn_or_curs=db)
+        extras.register_default_jsonb(db)
+        insert = SQL("INSERT INTO {} VALUES %s, ({})").format(Identifier("notes"), Literal("c"))
+        extras.execute_values(cursor, insert, [["a"]])
+        cursor.copy_expert("COPY notes (name) FROM STDIN", io.StringIO("b\n"))
+
+
+def use_asyncpg_itself(engine):
+    async def copy(db):
+        async with db.transaction():
+            await db.copy_records_to_table("notes", records=[("a", None)])
+
+    with engine.begin() as connection:
+        await_only(copy(connection.connection.driver_connection))
+    with engine.connect() as reader:
+        reader.execute(sa.select(Note))
+
+
+def cancel_a_statement(engine):
+    async def wait():
+        with suppress(TimeoutError):
+            async with AsyncSession(AsyncEngine(engine)) as session:
+                await session.execute(sa.insert(Note).values(name="lost"))
+                await asyncio.wait_for(session.execute(sa.text("SELECT pg_sleep(1)")), 0.1)
+
+    await_only(wait())
+    add(engine, "a")
+
+
+HABITS = {
+    record_an_error_before_the_rollback: DRIVERS,
+    write_while_streaming: DRIVERS,
+    reflect_and_invalidate: DRIVERS,
+    use_the_compiled_functions_of_psycopg2: ["psycopg2"],
+    use_asyncpg_itself: ["asyncpg"],
+    cancel_a_statement: DRIVERS[2:],
+}
+
+
+@pytest.mark.parametrize(
+    ("habit", "driver"), [(habit, driver) for habit in HABITS for driver in HABITS[habit]]
+)
+def test_the_same_rows_remain(url, steps_of, habit, driver):
+    steps = steps_of(service_on(engine := new_engine(url, driver, pool_pre_ping=True)))
+    without_raytx(lambda: habit(engine))
+    rows = steps.take_notes()
+    assert rows
+    for end, expected in ((steps.commit, rows), (steps.abort, [])):
+        steps.run(lambda _: habit(engine))
+        assert end() == expected
+
+
+def test_a_reader_never_takes_a_raw_write_with_it_in_silence(url, steps_of):
+    def work(_):
+        with engine.connect() as reader:
+            reader.execute(sa.select(Note))
+            use_asyncpg_itself(engine)
+
+    steps = steps_of(service_on(engine := new_engine(url, "asyncpg")))
+    assert "would also undo" in steps.attempt(work).message
+
+
+def test_psycopg_rolls_back_at_a_commit_that_cannot_succeed(url, steps_of):
+    def work(db):
+        with db:
+            for row in (("a", None), ("a", None), ("b", "nobody"), ("c", None)):
+                with suppress(psycopg.IntegrityError):
+                    db.execute("INSERT INTO notes VALUES (%s, %s)", row)
+                with suppress(psycopg.IntegrityError):
+                    db.commit()
+
+    steps = steps_of(Plain(url))
+    work(psycopg.connect(url))
+    assert steps.take_notes() == ["a", "c"]
+    steps.run(work)
+    assert steps.commit() == ["a", "c"]
+
+
+def test_a_session_may_run_inside_a_block_of_psycopg(url, steps_of):
+    def work(db):
+        with db.transaction():
+            add(service.engine, "a")
+            db.execute("INSERT INTO notes VALUES ('b')")
+        with db.transaction() as block:
+            db.execute("INSERT INTO notes VALUES ('lost')")
+            raise psycopg.Rollback(block)
+
+    (service := Plain()).engine = new_engine(url, "psycopg")
+    (steps := steps_of(service)).run(work)
+    assert steps.commit() == ["a", "b"]
+
+
+def test_an_engine_that_reaches_a_read_only_server_is_an_outage(url, steps_of):
+    engine = new_engine(f"{url}&options=-cdefault_transaction_read_only%3Don", "psycopg2")
+    with pytest.raises(AssertionError, match=r"UNREACHABLE.*read-only"):
+        steps_of(service_on(engine))
