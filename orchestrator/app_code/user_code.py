@@ -315,7 +315,7 @@ def _is_raytx(file: str) -> bool:
 
 
 def _is_standard(file: str) -> bool:
-    return file.startswith(("<frozen ", "<string>")) or (
+    return file.startswith(("<frozen ", "<string>", "<sqlalchemy generated ")) or (
         file.startswith(_STANDARD) and not _package(file)
     )
 
