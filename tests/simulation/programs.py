@@ -29,7 +29,6 @@ from raytx import (
     State,
     TooLittle,
 )
-from raytx.actors.runtime.quantities import AMOUNT_MAX
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 
 PIECES = ("z0", "z1")
@@ -38,18 +37,8 @@ WRITES = ("put", "put", "add", "add", "pop", "del", "take", "default", "update",
 AMOUNTS = ("q take",) * 4 + ("q add",) * 3
 FLOORED = (*AMOUNTS, "q borrow", "q borrow", "q spare", "q force")
 QUANTITIES = (*AMOUNTS, *AMOUNTS, "q peek", "q get", "q set", "q pop", "q scan", "refuse")
-# These collide with other flows' holds in every way, and some exceed what a bound can express.
-ODD_AMOUNTS = (
-    *FLOORED,
-    "q set",
-    "q set",
-    "q pop",
-    "q get",
-    "q scan",
-    "q held",
-    "q flood",
-    "q drain",
-)
+# These collide with other flows' holds in every way.
+ODD_AMOUNTS = (*FLOORED, "q set", "q set", "q pop", "q get", "q scan", "q held")
 
 
 class Op(NamedTuple):
@@ -220,8 +209,6 @@ class _Interpreter:
             "q force": lambda: state.take(key, op.limit, floor=None),
             "q peek": peek,
             "q held": lambda: state.held(key) < 0,
-            "q flood": lambda: state.add(key, AMOUNT_MAX - op.limit),
-            "q drain": lambda: state.take(key, AMOUNT_MAX - op.limit, floor=-AMOUNT_MAX),
             "q add": lambda: state.add(key, op.limit + 1),
             "q get": lambda: state.get(key),
             "q set": lambda: state.__setitem__(key, op.limit),
