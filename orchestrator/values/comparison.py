@@ -8,7 +8,7 @@ from datetime import datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache
-from inspect import signature
+from inspect import getattr_static, isdatadescriptor, signature
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
@@ -124,12 +124,10 @@ class Comparison:
 
     def _attributes(self, sent: Any, read: Any) -> None:
         """Compare the data that a dataclass keeps beside its fields."""
-        names = field_names(type(sent)) or ()  # type: ignore[arg-type]
-        for name, part in getattr(sent, "__dict__", {}).items():
-            # A private attribute may be a cache, unless it can come from an InitVar.
-            is_skipped = name in names or (name.startswith("_") and not _has_init_var(type(sent)))  # type: ignore[arg-type]
+        for name, part in [*getattr(sent, "__dict__", {}).items()]:
+            is_data = _is_own_attribute(type(sent), name) and (is_kept(part) or is_record(part))
             # A missing attribute raises an error when it is used, so it cannot be mistaken.
-            if not is_skipped and (is_kept(part) or is_record(part)) and hasattr(read, name):
+            if is_data and hasattr(read, name):
                 contents = _content(part), _content(getattr(read, name))
                 if contents[0] != contents[1]:
                     self.differences.append(Difference((*self._path, name), *contents, True))
@@ -223,6 +221,14 @@ def field_names(kind: type) -> tuple[str, ...] | None:
     if issubclass(kind, BaseModel):
         return tuple(name for name, field in kind.model_fields.items() if not field.exclude)
     return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else None
+
+
+def _is_own_attribute(kind: type, name: str) -> bool:
+    # An ORM adds a descriptor for each column that the class has chosen not to declare.
+    if name in (field_names(kind) or ()) or isdatadescriptor(getattr_static(kind, name, None)):
+        return False
+    # A private attribute may be a cache, unless it can come from an InitVar.
+    return not name.startswith("_") or _has_init_var(kind)
 
 
 @cache
