@@ -98,14 +98,9 @@ class DatabaseAccess:
                 time.sleep(_END_POLL_S)
             return self._connection.finish(vote, commits=commits)
 
-    def other_sessions(self) -> set[int]:
-        """Return the server's processes whose latest statement came from this service."""
+    def other_sessions(self, silent_s_max: int = 60) -> set[int]:
         with self._errors():
-            rows = self._connection.rows(
-                "SELECT pid, query FROM pg_stat_activity WHERE datname = current_database() "
-                "AND state = 'idle' AND query LIKE '%raytx%'"
-            )
-        return {int(pid) for pid, query in rows if self._store in query}
+            return self._connection.watchers(silent_s_max)
 
     def end_sessions(self) -> None:
         """End the service's open transactions, and wait until none of them can become a vote."""

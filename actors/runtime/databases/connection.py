@@ -59,6 +59,7 @@ class DatabaseConnection:
     def __init__(self, to: Link | Mapping[str, Any], store: str) -> None:
         self.link = to if isinstance(to, Link) else link_to(to)
         self._prefix, self._store = f"raytx:{store}:", literal(store)
+        self._watcher = literal(f"raytx/watch/{store}")
         self._own = f"raytx_receipts WHERE store = {self._store}"
         self._top = f"SELECT coalesce(max(number), 0) FROM {self._own}"
 
@@ -168,6 +169,25 @@ class DatabaseConnection:
     def session_name(self, ticket: int) -> str:
         """Return the `application_name` of an open transaction, as an SQL literal."""
         return literal(f"{self._prefix}{ticket:x}")
+
+    def announce(self) -> None:
+        """Show that the service is running. Any role can see the name of a session."""
+        self.rows(f"SET application_name = {self._watcher}")
+
+    def watchers(self, silent_s_max: int) -> set[int]:
+        """Return the server's processes that show the service to be running.
+
+        Release 0.3.0 does not `announce` itself, and is recognised by its latest statement. A dead
+        machine or a pooler leaves silent sessions behind.
+        """
+        rows = self.rows(
+            f"SELECT pid FROM pg_stat_activity WHERE datname = current_database() "
+            f"AND (application_name = {self._watcher} OR state = 'idle' "
+            f"AND strpos(query, {self._store}) > 0 AND strpos(query, 'pg_stat_activity') = 0) "
+            f"AND (state_change < now() - interval '{silent_s_max:d} s') IS NOT TRUE "
+            "AND pid <> pg_backend_pid()"
+        )
+        return {int(pid) for (pid,) in rows}
 
     def tickets(self) -> list[int]:
         """Return the tickets of the open transactions of all of the service's processes."""

@@ -195,6 +195,7 @@ class PostgresLane:
             case jobs.Survey():
                 if not (votes_max := connection.votes_max()):
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
+                connection.announce()
                 connection.create_table()
                 self._shared.deferrables = Deferrables.of(connection.link)
                 votes, tickets = connection.votes(), connection.tickets()
