@@ -290,11 +290,15 @@ class Transaction(msgspec.Struct, eq=False):
         if self.decision_may_be_lost:
             self.earlier_steps = frozenset(self.steps)
 
-    def must_keep(self, step: str, *, is_refused: bool) -> bool:
-        """Whether a provider's call must be neither rolled back nor replaced."""
+    def must_keep(self, step: str, *, is_refused: bool, may_be_misnamed: bool = False) -> bool:
+        """Whether a provider's call must be neither rolled back nor replaced.
+
+        Until the flow has reached every served step, the operator may have misspelt this one.
+        """
+        evidence = Evidence.RETRIED if may_be_misnamed else self.evidence
         is_new_refusal = is_refused and step not in self.earlier_steps
         action = Permission.DROP_NEW_REFUSAL if is_new_refusal else Permission.DROP_CALL
-        return step in self.served or not permits(self.evidence, action)
+        return step in self.served or not permits(evidence, action)
 
     def begin_execution(self, number: int) -> Execution:
         self.execution = Execution(self.id, number)
