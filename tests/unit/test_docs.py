@@ -138,3 +138,11 @@ def test_a_broken_link_is_found(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text("# A title\n[a](#a-title) [b](#another) [c](page.md) [d](none.md)")
     assert links(page) == ["#another", "none.md"]
+
+
+def test_every_exemption_quotes_the_guarantees() -> None:
+    page = (ROOT / "docs/contributing/verification.md").read_text()
+    guarantees = (ROOT / "docs/explanation/guarantees.md").read_text()
+    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", " ".join(guarantees.split()))
+    assert (quotes := re.findall(r'(?m)\| "(.+)" \|$', page))
+    assert [quote for quote in quotes if quote not in text] == []
