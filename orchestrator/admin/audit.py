@@ -216,7 +216,12 @@ def _read_database(place: Place, service: Any, stack: ExitStack) -> DatabaseSnap
     lost_ms = max((one.at_ms for one in place.losses()), default=0)
     purged_ms = lost_ms - make_settings(**place.settings()).retention_ms
     return DatabaseSnapshot(
-        database.votes(), database.receipts(), database.own_audit, database.accepted_ms(), purged_ms
+        database.votes(),
+        database.receipts(),
+        database.own_audit,
+        database.accepted_ms(),
+        purged_ms,
+        place.open_losses(),
     )
 
 

@@ -11,6 +11,7 @@ from raytx.actors.runtime.databases.jobs import Receipt, Vote
 from raytx.orchestrator.admin.audit_rules import Check, Violation
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.runtime.participant import ServiceAudit
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.ids import ID_LENGTH, began_ms_of
 from raytx.orchestrator.wire.messages import seal_name
@@ -26,6 +27,7 @@ class DatabaseSnapshot(NamedTuple):
         audit: runs the service's own checks.
         accepted_ms: when an operator last accepted a loss, in Unix ms.
         purged_ms: how far the watermark may have risen in commits that the log has lost.
+        losses: the log's open losses.
     """
 
     votes: Collection[Vote]
@@ -33,6 +35,7 @@ class DatabaseSnapshot(NamedTuple):
     audit: Callable[[], ServiceAudit] = lambda: ServiceAudit({}, [])
     accepted_ms: int = 0
     purged_ms: int = 0
+    losses: Collection[Loss] = ()
 
 
 class ReceiptAudit:
@@ -76,8 +79,8 @@ class ReceiptAudit:
             ):
                 text = (
                     f"{self._subject} has committed it, but the log has no such transaction: "
-                    "follow `raytx reconcile`, enter the order's other effects by hand, and run "
-                    f"`raytx settle --accept-loss {self.service}`"
+                    "follow `raytx reconcile`, enter any missing effects of the order by hand, and "
+                    f"run `raytx settle --accept-loss {self.service}`"
                 )
                 yield Violation(Check.UNKNOWN_TRANSACTION, one.transaction, text)
         for transaction, _ in self._database.votes:
@@ -108,7 +111,9 @@ class ReceiptAudit:
             self._head = next(self._database.receipts, None)
             if head.transaction == transaction:
                 return head
-            if began_ms_of(head.transaction) >= self._later.watermark_ms:
+            began_ms = began_ms_of(head.transaction)
+            is_lost = any(loss.kept_ms <= began_ms < loss.at_ms for loss in self._database.losses)
+            if is_lost or began_ms >= self._later.watermark_ms:
                 self._unknown.append(head)
         return None
 

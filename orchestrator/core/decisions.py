@@ -19,6 +19,7 @@ from raytx.orchestrator.core.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode, InvariantViolation
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
@@ -168,11 +169,30 @@ class Decisions:
             problem = (
                 f"it left out the database of {min(bypassed)!r}, which has committed this order"
             )
-        if problem:
+        if problem and not (check.committed or txn.decision_may_be_lost):
+            self._await_databases(txn, commit, problem)
+        elif problem:
             txn.forbid_abort()
             self._parking.park_lost_decision(txn, f"; it did not commit, because {problem}")
         else:
             self._append(txn, commit)
+
+    def _await_databases(self, txn: Transaction, commit: Decided, problem: str) -> None:
+        """Park an ordinary order without its locks, until all its databases answer."""
+
+        def resume(_: ReceiptCheck) -> None:
+            if not self._open.has(txn) or txn.deciding is not commit:
+                return
+            if txn.cancelled or txn.parks_on_fault or self._call.now_ms < txn.deadline_ms:
+                self._parking.retry_now(txn)
+            else:
+                self._parking.unpark(txn)
+                self.decide_abort(txn, ErrorCode.TIMEOUT, clipped(f"its deadline passed: {why}"))
+
+        why = f"until the loss is closed, every database must be asked for a receipt, but {problem}"
+        self._executions.release_abandoned(txn)
+        self._parking.park(txn, ErrorCode.SERVICE_UNAVAILABLE, why)
+        self._receipts.check(txn.begun, resume, is_patient=True)
 
     def _on_checked(self, txn: Transaction, abort: Decided, check: ReceiptCheck) -> None:
         """Store an abort, unless a database has committed the order."""

@@ -174,6 +174,12 @@ class Parking:
             self.clear_record(txn)
         return True
 
+    def retry_now(self, txn: Transaction) -> None:
+        """Have the next tick retry a transaction that a fault has parked."""
+        assert txn.fault is not None
+        txn.fault.retry_ms = self._call.now_ms
+        self._delivery.arm(txn, txn.fault.retry_ms)
+
     def clear_fault(self, txn: Transaction) -> None:
         """Clear the record of a fault, once the transaction is decided or about to sleep."""
         if txn.fault is not None:

@@ -81,9 +81,10 @@ class ReceiptChecks:
     @property
     def may_have_lost_keys(self) -> bool:
         """Whether a key that the log does not know may belong to an order that it has lost."""
-        return bool(self._all) and self.loss_ms > 0
+        return bool(self._all) and self.loss_ms > min(self.lost_since_ms, self._watermark_ms())
 
     def is_needed(self, begun: Begun, *, is_in_doubt: bool = False) -> bool:
+        is_in_doubt = is_in_doubt or (begun.due_ms or begun.began_ms) <= self.loss_ms
         return (is_in_doubt or self.may_have_lost_keys) and bool(self._databases_of(begun))
 
     def check(

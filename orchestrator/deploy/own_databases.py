@@ -32,6 +32,10 @@ T = TypeVar("T")
 _LOOK_EVERY_S: Final = 0.05
 _QUIET_LOOKS: Final = 6
 _LOOKS_MAX: Final = 40
+# A running service sends a statement every second, so a session that is silent for this long was
+# left by a dead machine or a pooler. The start after a failover is unattended, and waits that out.
+_BACKUP_SILENCE_S: Final = 60
+_FAILOVER_SILENCE_S: Final = 5
 
 
 class ServiceDatabases(ExitStack):
@@ -104,8 +108,11 @@ def refuse_connected_original(place: Place, app: App) -> None:
     """
     if not (app.databases and _is_unused_restore(place)):
         return
+    is_backup = is_unstarted_backup(place)
     with ServiceDatabases(place, app) as databases:
-        found = databases.ask(lambda database: (database.name, _lasting_sessions(database)))
+        found = databases.ask(
+            lambda database: (database.name, _lasting_sessions(database, is_backup=is_backup))
+        )
     for service, (address, pids) in found.items():
         if pids:
             raise DefiniteError(
@@ -124,11 +131,13 @@ def _is_unused_restore(place: Place) -> bool:
     return is_unstarted_backup(place) or (not has_run and bool(place.open_losses()))
 
 
-def _lasting_sessions(database: DatabaseAccess) -> set[int]:
+def _lasting_sessions(database: DatabaseAccess, *, is_backup: bool) -> set[int]:
+    silence_s = _BACKUP_SILENCE_S if is_backup else _FAILOVER_SILENCE_S
+    looks_max = _LOOKS_MAX + (0 if is_backup else silence_s / _LOOK_EVERY_S)
     looks: list[set[int]] = []
-    while len(looks) < _QUIET_LOOKS or (any(looks[-_QUIET_LOOKS:]) and len(looks) < _LOOKS_MAX):
+    while len(looks) < _QUIET_LOOKS or (any(looks[-_QUIET_LOOKS:]) and len(looks) < looks_max):
         time.sleep(_LOOK_EVERY_S)
-        looks.append(database.other_sessions())
+        looks.append(database.other_sessions(silence_s))
     return set[int]().union(*looks[-_QUIET_LOOKS:])
 
 

@@ -16,6 +16,7 @@ from raytx.orchestrator.storage.log_rows import BRANCHES, EXPIRED_COMMIT
 from raytx.orchestrator.storage.restores import (
     CLOSED_LOSSES,
     DEPLOYMENT_ID,
+    INHERITED_LOSS_MS,
     OTHER_KEYS_MS,
     RECEIPT_MARK,
     RESTORES,
@@ -88,6 +89,7 @@ _META: Final = (
     "retention",
     RESTORES,
     CLOSED_LOSSES,
+    INHERITED_LOSS_MS,
     RECEIPT_MARK,
     OTHER_KEYS_MS,
     BRANCHES,

@@ -17,6 +17,9 @@ COPY_NOTE: Final = "copied.json"
 RESTORES: Final = "restores"
 # The meta value of the log with the times of the losses that operators have closed.
 CLOSED_LOSSES: Final = "closed_losses"
+# The meta value with the time of the latest loss, if it was over a week old when the data got
+# format 18 or 19, and otherwise 0. See `LastLoss.is_inherited`.
+INHERITED_LOSS_MS: Final = "inherited_loss_ms"
 # A copy of a store has a new uuid, so this meta value keeps the uuid of the original.
 DEPLOYMENT_ID: Final = "deployment_id"
 # The meta value of a `DatabaseService` with the number of its latest receipt, as decimal digits.

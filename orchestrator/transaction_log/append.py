@@ -704,7 +704,7 @@ class AppendBatch:
     def _bound_elsewhere(self, bound: str, fingerprint: bytes) -> AppendResult:
         stored = self._load(bound)
         if stored.sleeper:
-            stored = self._loss.marked(self._with_findings(bound))
+            stored = self._loss.looked_up(self._with_findings(bound))
         fits = (
             not fingerprint
             or not stored.begun.fingerprint

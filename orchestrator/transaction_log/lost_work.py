@@ -9,20 +9,26 @@ events may have come at once, so only a timer in the surviving log proves that w
 
 A flow that cannot have committed may still have been cancelled. Unless an operator has checked the
 flow, its descendants stay in doubt until a saga recurs, which is one period of a series.
+
+An upgrade must not revive an old loss. Such an *inherited* loss keeps the rule of release 0.3.0,
+which assumes that the lost run had the same delays, so that each series leaves the doubt by itself.
 """
 
 from contextlib import closing
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.loss_rules import KEYS_KEPT_MS
 from raytx.orchestrator.storage.log_rows import decode_record
-from raytx.orchestrator.storage.place import Loss, Place
+from raytx.orchestrator.storage.place import Loss, Place, lost_period
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
 from raytx.orchestrator.storage.tables import StoreSnapshot
 from raytx.orchestrator.wire.ids import epoch_of
 from raytx.orchestrator.wire.records import Begun, FlowRecords, StoredTransaction
+
+# For this long, release 0.3.0 reported a loss, and took any event for the repeat of a lost one.
+RESENT_EVENTS_MS: Final = 7 * 24 * 3_600_000
 
 
 class Doubt(NamedTuple):
@@ -30,11 +36,14 @@ class Doubt(NamedTuple):
 
     earliest_ms: int
     doubted_sagas: tuple[str, ...]
+    # When the flow committed, if the loss is inherited.
+    decided_ms: int = 0
 
     def passed_to(self, child: Begun) -> Begun:
         if child.saga in self.doubted_sagas:
             return child
-        return replace(child, due_ms=self.earliest_ms, doubted_sagas=self.doubted_sagas)
+        delay_ms = max(child.start_ms - self.decided_ms, 0) if self.decided_ms else 0
+        return replace(child, due_ms=self.earliest_ms + delay_ms, doubted_sagas=self.doubted_sagas)
 
 
 class LastLoss(NamedTuple):
@@ -47,6 +56,12 @@ class LastLoss(NamedTuple):
     epoch: int = 0
     at_ms: int = 0
     losses: tuple[Loss, ...] = ()
+    is_inherited: bool = False
+
+    @property
+    def keys_lost_since_ms(self) -> int:
+        """The start of the period whose keys do not expire. An inherited loss has an empty one."""
+        return self.at_ms if self.is_inherited else lost_period(self.losses).since_ms
 
     def marked(self, stored: StoredTransaction) -> StoredTransaction:
         """Add the evidence that `loss_rules` needs to a transaction as the tables have it."""
@@ -64,7 +79,12 @@ class LastLoss(NamedTuple):
 
     def looked_up(self, stored: StoredTransaction) -> StoredTransaction:
         """Mark it for a lookup. Only the fate of a sleeper is decided on such a reply."""
-        return self.marked(stored) if stored.sleeper else stored
+        if not stored.sleeper:
+            return stored
+        found = self.marked(stored)
+        # Earlier releases confirmed a sleeper without a finding, and let its caller cancel it.
+        is_confirmed = self.is_inherited and not found.predates_loss
+        return replace(found, retried_after_loss=False) if is_confirmed else found
 
     def taken_over(self, stored: StoredTransaction) -> StoredTransaction:
         """Mark it for a new shard. An interrupted retry is parked, unless nothing was served."""
@@ -103,7 +123,8 @@ class LastLoss(NamedTuple):
         begun, decided = parent.begun, parent.decided
         assert decided is not None
         if self.may_have_run(parent):
-            return Doubt(min(self.earliest_ms(parent), decided.at_ms), ())
+            earliest_ms = min(self.earliest_ms(parent), decided.at_ms)
+            return Doubt(earliest_ms, (), decided.at_ms if self.is_inherited else 0)
         if self.needs_check(parent):
             return Doubt(decided.at_ms, (*begun.doubted_sagas, begun.saga))
         return None
@@ -117,14 +138,20 @@ class LastLoss(NamedTuple):
 
     def _earliest_before(self, loss_ms: int, stored: StoredTransaction) -> int:
         begun, flow = stored.begun, stored.flow or FlowRecords()
-        at_ms = begun.due_ms or max(begun.began_ms, begun.start_ms)
+        woken_ms = {wake.stage: wake.at_ms for wake in flow.wakes}
+        at_ms, delays_ms = begun.due_ms or max(begun.began_ms, begun.start_ms), 0
         # Stage 0 of a delayed transaction is its delay, which `at_ms` includes.
         for stage in flow.stages[begun.start_ms > 0 :]:
             if (wait := stage.wait) and wait.since_ms < loss_ms and not begun.due_ms:
                 # The lost run had this very wait.
                 at_ms = max(wait.since_ms, 0 if wait.event else wait.until_ms)
+            elif wait and not wait.event:
+                delays_ms += max(wait.until_ms - wait.since_ms, 0)
+            elif wait:
+                since_ms = max(wait.since_ms, loss_ms + RESENT_EVENTS_MS)
+                delays_ms += max(woken_ms.get(stage.number, 0) - since_ms, 0)
         kept_ms = min((one.kept_ms for one in self.losses if at_ms < one.at_ms), default=0)
-        return max(at_ms, kept_ms)
+        return max(at_ms, kept_ms) + (delays_ms if self.is_inherited else 0)
 
 
 def backup_time_ms(place: Place) -> int:

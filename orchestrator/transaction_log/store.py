@@ -23,10 +23,11 @@ from raytx.orchestrator.storage.log_rows import (
     decode_pins,
     split_queue,
 )
-from raytx.orchestrator.storage.place import Loss, lost_period
+from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.restores import (
     CLOSED_LOSSES,
     DEPLOYMENT_ID,
+    INHERITED_LOSS_MS,
     OTHER_KEYS_MS,
     RESTORES,
     Restore,
@@ -48,7 +49,7 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.storage.vote_rows import StoredVotes, read_votes
 from raytx.orchestrator.transaction_log.append import AppendBatch, Known, act_row
 from raytx.orchestrator.transaction_log.erasures import TRANSACTIONS_MAX, Erasures
-from raytx.orchestrator.transaction_log.lost_work import Doubt, LastLoss
+from raytx.orchestrator.transaction_log.lost_work import RESENT_EVENTS_MS, Doubt, LastLoss
 from raytx.orchestrator.transaction_log.positions import OwnBranch
 from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import (
@@ -152,6 +153,7 @@ class LogStore:
         self._doubts: dict[str, Doubt | None] = {}
         # No sleeper is due before this time.
         self._first_wake_ms: float
+        self._inherited_loss_ms: int | None
         try:
             self._load()
         except BaseException:
@@ -252,7 +254,9 @@ class LogStore:
             epoch, at_ms = max(epoch, restore.epoch), max(at_ms, restore.at_ms)
         closed = self.pauses.closed_losses
         losses = tuple(loss for loss in self.losses if loss.at_ms not in closed)
-        return LastLoss() if at_ms in closed and not losses else LastLoss(epoch, at_ms, losses)
+        if at_ms in closed and not losses:
+            return LastLoss()
+        return LastLoss(epoch, at_ms, losses, 0 < at_ms == self._inherited_loss_ms)
 
     def may_be_due(self, now_ms: int) -> bool:
         """False if `due` would find nothing; safe to call from any thread."""
@@ -467,9 +471,8 @@ class LogStore:
             open_ids = sorted(txn for txn in open_ids if txn > request.after)
             sizes = self.tables.sizes(open_ids)
             count = count_that_fits(open_ids, sizes.__getitem__, TAKE_BYTES_MAX)
+            self._note_loss_at_upgrade(changes, now_ms)
             loss = self.last_loss()
-            if self.tables.meta(OTHER_KEYS_MS) is None:
-                changes.meta.append((OTHER_KEYS_MS, loss.at_ms))
             deployment = self._deployment_id()
             stored = [
                 replace(loss.taken_over(one), recoveries=held[one.begun.transaction].recoveries)
@@ -491,8 +494,16 @@ class LogStore:
             any(self._sleepers.counts.values()),
             deployment,
             loss.at_ms,
-            lost_period(loss.losses).since_ms,
+            loss.keys_lost_since_ms,
         )
+
+    def _note_loss_at_upgrade(self, changes: LogChanges, now_ms: int) -> None:
+        at_ms = self.last_loss().at_ms
+        if self.tables.meta(OTHER_KEYS_MS) is None:
+            changes.meta.append((OTHER_KEYS_MS, at_ms))
+        if self._inherited_loss_ms is None:
+            self._inherited_loss_ms = at_ms if now_ms - at_ms > RESENT_EVENTS_MS else 0
+            changes.meta.append((INHERITED_LOSS_MS, self._inherited_loss_ms))
 
     def _on_reserved_space(self, work: Callable[[], T]) -> T:
         """Run work that begins no transaction, using the reserved space if the disk is full."""
@@ -565,6 +576,7 @@ class LogStore:
         stored = self.tables.meta(SERVICE_EPOCHS)
         self._service_epochs: dict[str, int] = msgspec.msgpack.decode(stored) if stored else {}
         self._restores = decode_restores(self.tables.meta(RESTORES), self.tables.damaged)
+        self._inherited_loss_ms = self.tables.meta(INHERITED_LOSS_MS)
 
     def _save_restore(self, taken_ms: int, now_ms: int) -> None:
         highest = max((owner.epoch for owner in self._owners.values()), default=0)

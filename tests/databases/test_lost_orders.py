@@ -1,17 +1,22 @@
 """Receipts are found by key and kept during a loss, and only the right process settles votes."""
 
 import time
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 
 import pytest
+from psycopg.errors import LockNotAvailable
 
 from databases.banks import PATIENCE_S, Script, sql, transfer
-from databases.incidents import purchase
+from databases.incidents import NOWHERE, purchase
 from polling import until
 from raytx import DefiniteError, Settings, connect
 from raytx.actors.runtime.databases import actor, entries
+from raytx.actors.runtime.databases.connection import DatabaseConnection
+from raytx.actors.runtime.databases.jobs import Receipt, Vote
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.core.flows.driver import FlowDriver
+from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.deploy import own_databases
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.wire.receipt_names import OrderName
 
@@ -89,6 +94,20 @@ def test_a_child_that_begins_again_finds_its_receipt(rig, ops, monkeypatch, is_o
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
 
 
+def test_a_vote_of_release_0_3_keeps_its_order_from_being_prepared_again(rig):
+    rig.run(transfer, 1)
+    old = Receipt("key+input", "a" * 32, 1, 1, b"")
+    new = Receipt("key", "b" * 32, 1, 2, b"", former=old.identity)
+    vote = Vote(old.transaction, old.execution)
+    with closing(DatabaseConnection(rig.east.connection_options(), "store")) as db:
+        db.rows(f"BEGIN; {db.insertion(old)}; PREPARE TRANSACTION '{db.gid(vote)}'")
+        with pytest.raises(LockNotAvailable):
+            db.rows(f"SET LOCAL lock_timeout = 10; {db.insertion(new)}")
+        db.finish(vote, commits=False)
+        db.rows(db.insertion(new))
+        assert db.find("key")[:2] == new[:2]
+
+
 def test_a_lost_key_cannot_commit_on_a_path_without_its_databases(rig, ops):
     async def elsewhere(tx):
         await tx.step("points.earn", 5)
@@ -97,6 +116,36 @@ def test_a_lost_key_cannot_commit_on_a_path_without_its_databases(rig, ops):
     assert rig.run(elsewhere).committed
     rig.submit(elsewhere, key="order")
     assert "left out the database" in ops.await_parking().message
+
+
+@pytest.mark.parametrize("code", ["", "E_CANCELLED", "E_TIMEOUT"])
+def test_a_new_order_waits_for_an_unused_database_without_its_locks(rig, ops, monkeypatch, code):
+    async def only_east(tx):
+        await tx.step("cards.charge", "card")
+        await tx.step("east.add", (0, 5))
+
+    def miss_deadline(txn):
+        txn.deadline_ms = 0
+        note_fault(txn)
+
+    note_fault, cancel, cancels = Transaction.note_fault, Transaction.cancel, []
+    monkeypatch.setattr(Transaction, "cancel", lambda txn: cancels.append(cancel(txn)))
+    if code == "E_TIMEOUT":
+        monkeypatch.setattr(Transaction, "note_fault", miss_deadline)
+    assert rig.client
+    ops.back_up()
+    ops.restore()
+    rig.west.url = NOWHERE
+    handle = rig.submit(only_east, key="order")
+    assert ops.await_parking().code == "E_SERVICE_UNAVAILABLE"
+    until(rig.prepared, [0, 0])
+    if code == "E_CANCELLED":
+        rig.client.cancel(key="order")
+        until(lambda: cancels)
+    rig.west.url = rig.urls[1]
+    assert handle.applied().answer(PATIENCE_S).code == code
+    assert (rig.balances(), ops.violations()) == ([100 if code else 105, 100], [])
+    assert ("rollback card" in rig.cards.calls) == bool(code)
 
 
 def test_a_lost_receipt_lasts_until_the_loss_is_closed(rig, ops, monkeypatch):
@@ -112,7 +161,9 @@ def test_a_lost_receipt_lasts_until_the_loss_is_closed(rig, ops, monkeypatch):
     until(lambda: watermark_after_other_work() > restored_ms + 1_000)
     with pytest.raises(DefiniteError, match="E_TOO_LATE"):
         rig.client.cancel(key="order").outcome(PATIENCE_S)
+    assert {found.transaction for found in ops.audit().examples} == {lost}
     assert ops.operator.close_loss(who="me")
+    assert ops.violations() == []
     until(lambda: sql(rig.urls[0], "SELECT min(txn) FROM raytx_receipts") != lost)
 
 
@@ -129,6 +180,33 @@ def test_a_backup_leaves_the_votes_of_its_running_original_alone(rig, ops, tmp_p
     assert ops.await_parking().code == "E_FAILOVER"
     ops.operator.cancel(["order"], who="me")
     until(rig.prepared, [0, 0])
+
+
+def test_a_backup_sees_an_idle_original_that_has_another_login(rig, ops, tmp_path):
+    def log_in(login):
+        rig.server.sql(f"CREATE ROLE {login} LOGIN IN ROLE clerks")
+        rig.server.sql(f"ALTER ROLE {login} SET role = clerks")
+        rig.east.url, rig.west.url = (url.replace("//postgres@", f"//{login}@") for url in rig.urls)
+
+    rig.server.sql("CREATE ROLE clerks")
+    for url in rig.urls:
+        sql(url, "GRANT ALL ON accounts TO clerks; GRANT ALL ON SCHEMA public TO clerks")
+    log_in("first_clerk")
+    assert rig.run(transfer, 1).committed
+    ops.back_up()
+    log_in("second_clerk")
+    with pytest.raises(DefiniteError, match="still connected"):
+        connect(tmp_path / "backup", app=rig.app, in_process=True).close()
+
+
+def test_the_start_after_a_failover_outlasts_the_sessions_of_a_dead_machine(rig, ops, monkeypatch):
+    rig.run(transfer, 1)
+    rig.stop()
+    monkeypatch.setattr(own_databases, "_is_unused_restore", lambda _: True)
+    monkeypatch.setattr(own_databases, "_FAILOVER_SILENCE_S", 1)
+    with closing(own_databases.open_database(ops.place, rig.east)) as leftover:
+        leftover.top()
+        assert rig.run(transfer, 1).committed
 
 
 def test_settle_needs_only_the_log_and_the_urls(rig, ops, monkeypatch):

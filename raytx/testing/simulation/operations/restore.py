@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from raytx.actors.runtime.operation import Call
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
-from raytx.orchestrator.admin.reconcile import DoubtfulWork, reconciliation
+from raytx.orchestrator.admin.reconcile import DoubtfulWork, reconciliation, unfinished_work
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
@@ -46,6 +46,7 @@ from raytx.testing.simulation.storage import InitialState
 from raytx.testing.simulation.workload import Signal, Workload
 
 LOOK_EVERY_MS = 400
+CLOSE_EVERY_MS = 3_000
 # The operator cancels work that no provider has served, if it is parked after this many retries.
 RETRIES_MAX = 2
 # Ticks that are much later than this rightly wait for an operator, so the schedules are removed.
@@ -185,6 +186,25 @@ class _Reconciler:
         cluster.outside.on_request = self._check_request
         cluster.after(BOOT_MS, None, self._look)
         cluster.after(BOOT_MS, None, self._end_pauses)
+        if cluster.rng.between("closes the loss", 0, 1) == 0:
+            cluster.after(CLOSE_EVERY_MS, None, self._close_loss)
+
+    def _close_loss(self) -> None:
+        """Close the loss once nothing is listed, and no served work can begin again."""
+        cluster, place = self._cluster, SimulatedPlace(self._cluster.stores)
+        if place.losses() and not place.open_losses():
+            return
+        cluster.after(CLOSE_EVERY_MS, None, self._close_loss)
+        if not (cluster.client and place.losses()) or unfinished_work(place, cluster.wall_ms):
+            return
+        decided = {lineage_of(cluster, txn) for txn in cluster.decisions}
+        if all(request.order in decided for request in self._payments.served_before) and not any(
+            server.contents.unlogged for server in cluster.databases.values()
+        ):
+            loss_ms = place.losses()[-1].at_ms
+            act = Act("", ActKind.CLOSE_LOSS, WHO, WHY, cluster.wall_ms, loss_ms=loss_ms)
+            cluster.note("operator", "raytx reconcile --close")
+            cluster.run_as(cluster.client, cluster.client.pause, act)
 
     def _end_pauses(self) -> None:
         cluster = self._cluster

@@ -6,13 +6,15 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, StepError
+from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.loss_rules import PERMITTED, Evidence, Permission
+from raytx.orchestrator.shard.relay import _request_of
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.messages import ActKind, Kind
 from raytx.orchestrator.wire.records import Act
-from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, approval, stock, take
+from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, approval, stock, take
 
 PARKED = [("", "E_FAILOVER")]
 # `test_receipt_checks` tries the last row on databases.
@@ -26,10 +28,11 @@ TABLE = {
 }
 
 
-def lose_commits(bench: FlowBench) -> FlowBench:
+def lose_commits(bench: FlowBench, days_ago: int = 0) -> FlowBench:
     bench.now_ms += 1_000
     tables = MemoryLogTables(Journal("log", bench.log.tables._journal.entries), "run")
-    tables.loss_epoch, tables.loss_ms = 1_000, bench.now_ms
+    tables.loss_epoch, tables.loss_ms = max(bench.core.epochs.values()) + 1, bench.now_ms
+    bench.now_ms += days_ago * DAY_MS
     bench.log = LogStore(tables, "run", 7 * DAY_MS)
     bench.sent.clear()
     bench.restart()
@@ -160,6 +163,51 @@ def test_closing_ends_the_doubt_of_only_the_loss_that_the_operator_has_seen() ->
     assert not bench.log.last_loss().is_in_doubt(bench.stored().begun)
     assert not lose_commits(bench).log.pause(closing, bench.now_ms)
     assert bench.said(bench.cancel()) == ("REJECTED", "E_UNAVAILABLE")
+
+
+def of_release_0_3(flow, monkeypatch) -> FlowBench:
+    with monkeypatch.context() as patch:
+        patch.setattr(LogStore, "_note_loss_at_upgrade", lambda *_: None)
+        bench = FlowBench(flow, external={("stock", "take")})
+    bench.silent = {"take"}
+    bench.submit()
+    return bench
+
+
+@pytest.mark.parametrize("is_delayed", [False, True])
+@pytest.mark.parametrize(("is_upgrade", "days", "parks"), [(1, 90, 2), (1, 2, 5), (0, 90, 5)])
+def test_an_upgrade_does_not_revive_an_old_loss(monkeypatch, is_delayed, is_upgrade, days, parks):
+    async def renewal(tx, number) -> None:
+        if number.n > 1 and not is_delayed:
+            await tx.sleep(timedelta(days=1))
+        await take(tx)
+        at = tx.now + timedelta(days=1) if is_delayed else None
+        tx.start("order", Number(n=number.n + 1), key="k" * (number.n + 1), at=at)
+
+    bench, parked = of_release_0_3(renewal, monkeypatch), []
+    if not is_upgrade:
+        bench.restart()
+    lose_commits(bench, days).silent = {"start"}
+    for key in ("k" * count for count in range(1, 6)):
+        for _ in range(2):
+            if bench.marks(key):
+                parked.append(len(key))
+                bench.act(ActKind.RETRY, key=key)
+            if not bench.stored(key).decided:
+                bench.wait(DAY_MS)
+        assert bench.stored(key).decided.commits == ["take"]
+        sent = [command for command in bench.sent if command.transaction == bench.id(key)]
+        start = _request_of(0, sent[-1])
+        bench.run(bench.core.submit([(ReplyTo(key, 0), start)], bench.now_ms))
+    # The first delay has passed by the time of the retry.
+    assert parked == [1, 2, 3, 4, 5][: parks + is_delayed]
+
+
+def test_a_sleeper_that_was_confirmed_long_before_the_upgrade_can_be_cancelled(monkeypatch) -> None:
+    bench = lose_commits(of_release_0_3(approved_later, monkeypatch), 8)
+    assert bench.said(bench.cancel()) == ("REJECTED", "E_UNAVAILABLE")
+    bench.run(Effects(records=[Act(bench.id(), ActKind.RETRY, "ann", "", 1)]))
+    assert bench.said(bench.cancel()) == ("ABORTED", "E_CANCELLED")
 
 
 @pytest.mark.parametrize("step", ["", "01a2-pay-commit", "pay,ship", "x" * 99])

@@ -167,10 +167,12 @@ class FlowBench:
         self.run(self.core.signal(caller, request, self.now_ms))
         return caller.number
 
-    def act(self, kind: ActKind, step: str = "", served: tuple[str, ...] | None = None) -> int:
+    def act(
+        self, kind: ActKind, step: str = "", served: tuple[str, ...] | None = None, key: str = "k"
+    ) -> int:
         caller = self._caller()
         request = ActRequest(
-            caller.number, kind, self.id(), "operator", "", caller.number, step, served
+            caller.number, kind, self.id(key), "operator", "", caller.number, step, served
         )
         self.run(self.core.act(caller, request, self.now_ms))
         return caller.number
