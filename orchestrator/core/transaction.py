@@ -290,7 +290,7 @@ class Transaction(msgspec.Struct, eq=False):
         if self.decision_may_be_lost:
             self.earlier_steps = frozenset(self.steps)
 
-    def must_keep(self, step: str, *, is_refused: bool, may_be_misnamed: bool = False) -> bool:
+    def must_keep(self, step: str, *, is_refused: bool, may_be_misnamed: bool) -> bool:
         """Whether a provider's call must be neither rolled back nor replaced.
 
         Until the flow has reached every served step, the operator may have misspelt this one.

@@ -44,6 +44,16 @@ def given_up_by(following: Next, flow: FlowProgress) -> list[tuple[StagedStep, b
     return [(step, step.name in refused) for step in flow.logged_steps() if step.name in names]
 
 
+def reached_by(following: Next, flow: FlowProgress) -> set[str]:
+    """Name the calls that no earlier stage has abandoned, with those of a new stage or COMMIT."""
+    names = {step.name for step in flow.logged_steps()}.difference(flow.records.abandoned())
+    if isinstance(following, Commit):
+        names.update(step.name for step in following.end.performs)
+    elif not isinstance(following, Fail) and following.record is not None:
+        names.update(step.name for step in following.record.steps)
+    return names
+
+
 def note_reply(flow: FlowProgress, progress: StepProgress, code: str) -> None:
     """Record a service's reply to a rollback, even if the rollback is not finished yet."""
     name = progress.step.name

@@ -463,8 +463,7 @@ class FlowDriver(Driver[Transaction]):
 
     def _obey(self, txn: Transaction, following: Next) -> None:
         flow = _flow_of(txn)
-        if txn.decision_may_be_lost and (name := self._voided_step(txn, following)):
-            detail = f"; the retry would have rolled back step {name!r}"
+        if txn.decision_may_be_lost and (detail := self._harm_of(txn, following)):
             self._protocol.parking.park_lost_decision(txn, detail)
         elif isinstance(following, Commit):
             self._commit(txn, following)
@@ -482,12 +481,15 @@ class FlowDriver(Driver[Transaction]):
             flow.staging = following.steps
             self._log_stage(txn, following.record)
 
-    def _voided_step(self, txn: Transaction, following: Next) -> str:
-        """Name a step that would be rolled back at a provider, where it may have committed."""
-        for step, is_refused in abandoned_steps.given_up_by(following, _flow_of(txn)):
-            is_external = (step.service, step.operation) in self._external
-            if is_external and txn.must_keep(step.name, is_refused=is_refused):
-                return step.name
+    def _harm_of(self, txn: Transaction, following: Next) -> str:
+        """Say which step would be rolled back at a provider, where it may have committed."""
+        flow = _flow_of(txn)
+        unseen = set(txn.served) - abandoned_steps.reached_by(following, flow)
+        for step, is_refused in abandoned_steps.given_up_by(following, flow):
+            is_kept = txn.must_keep(step.name, is_refused=is_refused, may_be_misnamed=bool(unseen))
+            if is_kept and (step.service, step.operation) in self._external:
+                hint = f" before it reached the served step {min(unseen)!r}" if unseen else ""
+                return f"; the retry would have rolled back step {step.name!r}{hint}"
         return ""
 
     def _sleep(self, txn: Transaction, record: Staged) -> None:

@@ -97,7 +97,7 @@ async def with_fallback(tx, _) -> None:
     [
         ((), True),
         (("invoice",), True),
-        (("invoice", "mail"), True),
+        (("invoice", "mail"), False),
         (None, False),
         (("card",), False),
         (("invoice", "invoice.2"), False),
@@ -110,6 +110,25 @@ def test_a_retry_commits_only_together_with_all_served_steps(served, commits) ->
     expected = (["invoice"], []) if commits else ([], PARKED)
     assert (bench.steps(Kind.COMMIT), bench.marks()) == expected
     assert set(bench.steps(Kind.ROLLBACK)).isdisjoint(["card"] if served is None else served)
+
+
+@pytest.mark.parametrize("served", [("crad",), ("crad", "invoice"), ("card.2",), ("Card",)])
+def test_a_misspelt_step_is_not_rolled_back(served) -> None:
+    bench = restored(with_fallback, "card")
+    bench.act(ActKind.RETRY, served=served)
+    assert (bench.steps(Kind.ROLLBACK), bench.marks()) == ([], PARKED)
+    assert repr(served[0]) in bench.stored().parked[0].message
+
+
+def test_a_new_refusal_may_precede_the_served_steps() -> None:
+    async def flow(tx, number) -> None:
+        await tx.wait(approval)
+        await with_fallback(tx, number)
+
+    bench = restored(flow)
+    bench.act(ActKind.RETRY, served=("invoice", "mail"))
+    bench.signal()
+    assert bench.steps(Kind.COMMIT) == ["invoice"]
 
 
 def test_parked_work_that_is_served_is_cancelled_only_after_a_correction() -> None:
