@@ -72,7 +72,8 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
         if cluster.app.serializable or flows_of(cluster.app) or cluster.snapshots:
             yield from _isolation_and_waits(cluster, log, readers)
         yield from (
-            (Guarantee.NO_ORPHAN, text) for text in cluster.outside.left(readers, log.watermark_ms)
+            (Guarantee.NO_ORPHAN, text)
+            for text in cluster.outside.left(readers, log.watermark_ms, cluster.decisions)
         )
         yield from (
             (Guarantee.NO_ORPHAN, text) for text in cluster.outside.wrong_holds(cluster.decisions)

@@ -206,14 +206,22 @@ class Outside:
             "with another request"
         )
 
-    def left(self, readers: Mapping[str, LedgerReader], watermark_ms: int) -> Iterator[str]:
+    def left(
+        self,
+        readers: Mapping[str, LedgerReader],
+        watermark_ms: int,
+        decisions: Mapping[str, Decided],
+    ) -> Iterator[str]:
         """Yield the external effects that remain in the end but belong to no committed step."""
         oldest = oldest_id(watermark_ms)
         for effect, captured in self.held.items():
-            if effect in self._by_hand or effect.transaction < oldest:
+            if effect in self._by_hand:
                 continue
             row = row_of(readers[effect.service], effect.transaction, effect.step)
-            if not captured or row is None or row.state != "COMMITTED":
+            is_committed = row is not None and row.state == "COMMITTED"
+            if row is None and effect.transaction < oldest:
+                is_committed = _commits(decisions[effect.transaction], effect.step)
+            if not (captured and is_committed):
                 what = "captured" if captured else "held"
                 yield (
                     f"the provider of {effect.service} has {what} for {effect.transaction} "
@@ -234,9 +242,8 @@ class Outside:
         """Yield the holds at fake providers that contradict their transaction's decision."""
         for service, books in self.books.items():
             for name, hold in books.holds.items():
-                decided = decisions[hold.transaction]
-                is_abandoned = decided.commits is not None and hold.step not in decided.commits
-                decision = Decision.ABORT if is_abandoned else decided.decision
+                commits = _commits(decisions[hold.transaction], hold.step)
+                decision = Decision.COMMIT if commits else Decision.ABORT
                 if hold.state is HoldState.IGNORED and decision is not Decision.COMMIT:
                     continue
                 due = HoldState.CAPTURED if decision is Decision.COMMIT else HoldState.RELEASED
@@ -253,6 +260,11 @@ def row_of(reader: LedgerReader, transaction: str, step: str) -> LedgerRow | Non
 
 
 _SETTLED = frozenset({"COMMITTED", "ROLLED_BACK", "REFUSED"})
+
+
+def _commits(decided: Decided, step: str) -> bool:
+    is_abandoned = decided.commits is not None and step not in decided.commits
+    return decided.decision is Decision.COMMIT and not is_abandoned
 
 
 def _has_request(row: LedgerRow, request: bytes) -> bool:
