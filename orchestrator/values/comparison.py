@@ -3,12 +3,13 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from datetime import datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache
-from inspect import getattr_static, isdatadescriptor, signature
+from inspect import getattr_static, isdatadescriptor, ismemberdescriptor, signature
 from typing import Any, NamedTuple
 
 from pydantic import BaseModel
@@ -20,6 +21,8 @@ from raytx.orchestrator.values.value_types import is_kept, packed_natively
 # are field names and positions. The key None holds the field names to remove from a model's set and
 # the names to add.
 FieldsSet = dict[str | int | None, Any]
+# How deep an attribute without a plain form is compared. Its objects may refer to each other.
+_OBJECT_LEVELS = 4
 
 
 class Difference(NamedTuple):
@@ -124,13 +127,14 @@ class Comparison:
 
     def _attributes(self, sent: Any, read: Any) -> None:
         """Compare the data that a dataclass keeps beside its fields."""
-        for name, part in [*getattr(sent, "__dict__", {}).items()]:
-            is_data = _is_own_attribute(type(sent), name) and (is_kept(part) or is_record(part))
+        for name, part in _attributes_of(sent).items():
             # A missing attribute raises an error when it is used, so it cannot be mistaken.
-            if is_data and hasattr(read, name):
-                contents = _content(part), _content(getattr(read, name))
-                if contents[0] != contents[1]:
-                    self.differences.append(Difference((*self._path, name), *contents, True))
+            if _is_own_attribute(type(sent), name) and hasattr(read, name):
+                parts = part, getattr(read, name)
+                if not _have_same_content(*parts) and not _is_made_anew(read, name):
+                    sent_data, read_data = map(_content, parts)
+                    difference = Difference((*self._path, name), sent_data, read_data, True)
+                    self.differences.append(difference)
 
     def _maps(self, sent: dict[Any, Any], read: dict[Any, Any]) -> FieldsSet:
         if len(sent) != len(read):
@@ -225,7 +229,9 @@ def field_names(kind: type) -> tuple[str, ...] | None:
 
 def _is_own_attribute(kind: type, name: str) -> bool:
     # An ORM adds a descriptor for each column that the class has chosen not to declare.
-    if name in (field_names(kind) or ()) or isdatadescriptor(getattr_static(kind, name, None)):
+    member = getattr_static(kind, name, None)
+    is_managed = isdatadescriptor(member) and not ismemberdescriptor(member)
+    if is_managed or name in (field_names(kind) or ()):
         return False
     # A private attribute may be a cache, unless it can come from an InitVar.
     return not name.startswith("_") or _has_init_var(kind)
@@ -236,10 +242,44 @@ def _has_init_var(kind: type) -> bool:
     return not signature(kind).parameters.keys() <= set(field_names(kind) or ())
 
 
-def _content(value: Any) -> Any:
-    """Return a value's plain data, or None for something like a lock or a cycle of objects."""
+def _attributes_of(value: Any) -> dict[str, Any]:
+    """Return an object's attributes, including those in slots."""
+    state: Any = object.__getstate__(value)
+    attributes, slots = state if isinstance(state, tuple) else (state, {})
+    return {**(attributes or {}), **slots}
+
+
+def _is_made_anew(record: Any, name: str) -> bool:
+    """Whether the class gives each instance its own value, such as a timestamp or a random id."""
+    if not _has_init_var(type(record)):  # type: ignore[arg-type]
+        with suppress(Exception):
+            given = {
+                field.name: getattr(record, field.name) for field in fields(record) if field.init
+            }
+            twin = type(record)(**deepcopy(given))
+            return not _have_same_content(getattr(record, name), getattr(twin, name))
+    return False
+
+
+def _have_same_content(first: Any, second: Any) -> bool:
+    if first is second:
+        return True
+    first, second = _content(first), _content(second)
+    # NaN equals itself only as text.
+    return bool(first == second) or repr(first) == repr(second)
+
+
+def _content(value: Any, levels: int = _OBJECT_LEVELS) -> Any:
+    """Return a value's plain data, or else that of its parts; None for something like a lock."""
+    if not levels or isinstance(value, Iterator):
+        return None
     with suppress(TypeError, ValueError, OverflowError, RecursionError):
         return to_plain(value)
+    if isinstance(value, list | tuple | deque):
+        return [_content(part, levels - 1) for part in value]
+    with suppress(Exception):
+        parts = value if isinstance(value, dict) else _attributes_of(value)
+        return {key: _content(part, levels - 1) for key, part in parts.items()}
     return None
 
 

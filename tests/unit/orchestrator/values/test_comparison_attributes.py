@@ -1,9 +1,13 @@
 """The attributes that a dataclass has beside its fields."""
 
 import threading
+from collections import Counter
 from dataclasses import InitVar, dataclass
+from fractions import Fraction
 from functools import cached_property
+from itertools import count
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -51,3 +55,45 @@ def test_attributes_that_follow_from_the_fields_are_accepted():
     charge = changed(scratch=1)
     assert charge.pounds == 9
     assert codec_of(Charge).encode(charge)[1].total == 900
+
+
+class Money:
+    def __init__(self, cents):
+        self.cents, self.itself = cents, self
+
+
+@pytest.mark.parametrize("has_slots", [False, True])
+@pytest.mark.parametrize(
+    "wrap", [int, Fraction, Money, lambda cents: {"net": [Money(cents)]}, lambda n: Counter(net=n)]
+)
+def test_an_attribute_of_any_class_is_compared(wrap, has_slots):
+    @dataclass
+    class Bill:
+        if has_slots:
+            __slots__ = ("cents", "total")
+        cents: int
+        discount: InitVar[int] = 0
+
+        def __post_init__(self, discount):
+            self.total = wrap(self.cents - discount)
+
+    assert codec_of(Bill).encode(Bill(900))[1].cents == 900
+    with pytest.raises(ValueError, match="total: it would arrive"):
+        codec_of(Bill).encode(Bill(900, discount=30))
+
+
+@pytest.mark.parametrize("make", [uuid4, count().__next__, lambda: [float("nan")]])
+def test_an_attribute_that_no_two_instances_share_is_accepted(make):
+    @dataclass
+    class Stamped:
+        cents: int
+
+        def __post_init__(self):
+            self.stamp, self.total, self.lines = make(), self.cents, (line for line in "ab")
+
+    stamped = Stamped(900)
+    assert codec_of(Stamped).encode(stamped)[1].total == 900
+    assert list(stamped.lines) == ["a", "b"]
+    stamped.total = 870
+    with pytest.raises(ValueError, match="total: it would arrive"):
+        codec_of(Stamped).encode(stamped)
