@@ -62,16 +62,8 @@ def bring_up(
     if not app_path:
         raise not_importable()
     place.prepare()
-    if (
-        not embedded
-        and (last := place.running())
-        and last.crash
-        and last.state == "starting"
-        and last.guardian
-        and is_local(last.guardian)
-    ):
-        progress("replacing the deployment that is restarting after a crash")
-        _stop_here(last, progress)
+    if not embedded:
+        end_restarts(place, progress)
     command = supervisor_command(
         data=place.path,
         app=app_path,
@@ -101,6 +93,20 @@ def bring_up(
     if record is None:
         raise unreachable_error(f"the deployment on {place.data} stopped right after it started")
     return record, supervisor
+
+
+def end_restarts(place: Place, progress: Callable[[str], None]) -> None:
+    """Stop a deployment on this machine that has crashed and is not serving again yet."""
+    last = place.running()
+    if (
+        last
+        and last.crash
+        and last.state == "starting"
+        and last.guardian
+        and is_local(last.guardian)
+    ):
+        progress("replacing the deployment that is restarting after a crash")
+        _stop_here(last, progress)
 
 
 def supervisor_command(**options: object) -> list[str]:

@@ -97,9 +97,11 @@ def up(
     code = "" if app or folder else add_deployed_code(place, path)
     if code:
         print_note(f"{path} was not found here: running the copy in {place.path}/code")
-    # The start is refused below if the deployment is running.
-    if restored and existing(data).running() is None:
-        mark_as_restored(place)
+    if restored:
+        start_stop.end_restarts(existing(data), print_note)
+        # The start is refused below if the deployment is running.
+        if place.running() is None:
+            mark_as_restored(place)
     began_s = time.monotonic()
     with output.progress_messages() as progress:
         record, supervisor = start_stop.bring_up(

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -21,6 +23,7 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.storage.processes import end_process, is_alive
+from raytx.orchestrator.transaction_log.lost_work import BACKUP_NOTE
 
 APP = "from raytx import App\napp = App([], [])\nTEXT = 'old'\n"
 
@@ -168,3 +171,17 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
     # After a restart of its head, the supervisor runs the reloaded code.
     os.kill(third.servers["head"], signal.SIGKILL)
     assert next_run(directory, third).namespace == "newer"
+
+
+def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    (needed := tmp_path / "needed").touch()
+    shop.write_text(APP + f"open({str(needed)!r}).close()\n")
+    with supervised(shop, tmp_path / "data") as directory:
+        directory.create_stores(())
+        needed.unlink()
+        crash(directory)
+        shop.write_text(APP)
+        command = ["up", "--restored", "--app", "shop:app", "--data", directory.path]
+        subprocess.run([Path(sys.executable).with_name("raytx"), *command], check=True)
+        assert directory.read_note(BACKUP_NOTE)
