@@ -129,7 +129,7 @@ class Comparison:
         """Compare the data that a dataclass keeps beside its fields."""
         for name, part in _attributes_of(sent).items():
             # A missing attribute raises an error when it is used, so it cannot be mistaken.
-            if _is_own_attribute(type(sent), name) and hasattr(read, name):
+            if _is_own_attribute(type(sent), name, part) and hasattr(read, name):
                 parts = part, getattr(read, name)
                 if not _have_same_content(*parts) and not _is_made_anew(read, name):
                     sent_data, read_data = map(_content, parts)
@@ -227,14 +227,16 @@ def field_names(kind: type) -> tuple[str, ...] | None:
     return tuple(field.name for field in fields(kind)) if is_dataclass(kind) else None
 
 
-def _is_own_attribute(kind: type, name: str) -> bool:
+def _is_own_attribute(kind: type, name: str, value: Any) -> bool:
     # An ORM adds a descriptor for each column that the class has chosen not to declare.
     member = getattr_static(kind, name, None)
     is_managed = isdatadescriptor(member) and not ismemberdescriptor(member)
     if is_managed or name in (field_names(kind) or ()):
         return False
-    # A private attribute may be a cache, unless it can come from an InitVar.
-    return not name.startswith("_") or _has_init_var(kind)
+    # A private attribute may be a cache or an ORM's state, unless it is data from an InitVar.
+    return not name.startswith("_") or (
+        _has_init_var(kind) and (is_kept(value) or is_record(value))
+    )
 
 
 @cache

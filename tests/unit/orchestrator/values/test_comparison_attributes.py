@@ -6,6 +6,7 @@ from dataclasses import InitVar, dataclass
 from fractions import Fraction
 from functools import cached_property
 from itertools import count
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -97,3 +98,16 @@ def test_an_attribute_that_no_two_instances_share_is_accepted(make):
     stamped.total = 870
     with pytest.raises(ValueError, match="total: it would arrive"):
         codec_of(Stamped).encode(stamped)
+
+
+def test_the_private_bookkeeping_of_an_orm_is_not_compared():
+    @dataclass
+    class User:
+        password: InitVar[str] = ""
+
+        def __post_init__(self, password):
+            self._state = SimpleNamespace(is_saved=False)
+
+    user = User()
+    user._state.is_saved = True
+    assert codec_of(User).encode(user)[1] == user
