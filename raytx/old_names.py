@@ -124,6 +124,11 @@ def alias(name: str) -> None:
     vars(module).setdefault("__path__", [])
 
 
+def is_only_alias(name: str) -> bool:
+    """Whether a top-level name is an old name that no project on the import path uses."""
+    return name in OLD_NAMES and _project_spec(name) is None
+
+
 def _project_spec(name: str) -> ModuleSpec | None:
     """Find the code that has this name outside of any installation or checkout of raytx."""
     entries = [entry for entry in sys.path if not Path(entry, "raytx", "old_names.py").exists()]

@@ -21,12 +21,14 @@ import tempfile
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from importlib.machinery import PathFinder
 from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 
 import msgspec
 
+from raytx.old_names import is_only_alias
 from raytx.orchestrator.app_code.import_path import (
     CODE_FOLDER,
     CODE_MANIFEST,
@@ -157,11 +159,15 @@ def add_deployed_code(directory: Place, app_path: str) -> str:
     the copy's digest, or "" if the copy was not added.
     """
     module = app_path.partition(":")[0].partition(".")[0]
-    record = None if not module or _is_found(module) else directory.record()
+    is_alias = is_only_alias(module)
+    record = directory.record() if is_alias or (module and not _is_found(module)) else None
     code = fetch_code(directory, record.code) if record else None
     if code is None:
         return ""
-    sys.path.extend(entries_of(directory.path, code))
+    entries = entries_of(directory.path, code)
+    if is_alias and PathFinder.find_spec(module, entries) is None:
+        return ""
+    sys.path.extend(entries)
     return code.digest
 
 

@@ -43,12 +43,12 @@ def directory(shop: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
 
 
 @contextmanager
-def supervised(shop: Path, data: Path) -> Iterator[DataDirectory]:
+def supervised(shop: Path, data: Path, app: str = "shop:app") -> Iterator[DataDirectory]:
     path = [str(Path(__file__).with_name("supervisor_without_ray")), str(shop.parent)]
     found = DataDirectory(data)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", os.pathsep.join(path))
-        _, keeper = bring_up(found, "shop:app", Settings())
+        _, keeper = bring_up(found, app, Settings())
         try:
             yield found
         finally:
@@ -185,3 +185,15 @@ def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path
         command = ["up", "--restored", "--app", "shop:app", "--data", directory.path]
         subprocess.run([Path(sys.executable).with_name("raytx"), *command], check=True)
         assert directory.read_note(BACKUP_NOTE)
+
+
+def test_a_client_finds_the_copy_of_an_app_that_has_an_old_import_name(tmp_path: Path) -> None:
+    (shop := tmp_path / "project/actors/trips.py").parent.mkdir(parents=True)
+    shop.write_text(APP)
+    client = """
+from raytx.orchestrator.deploy.attachment import app_to_start, place_at
+assert app_to_start(place_at("data"), None, None)[2]
+"""
+    with supervised(shop.parent, tmp_path / "data", "actors.trips:app"):
+        shop.unlink()
+    subprocess.run([sys.executable, "-c", client], check=True, cwd=tmp_path)
