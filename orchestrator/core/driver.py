@@ -95,7 +95,7 @@ class Driver(ABC, Generic[Txn]):
         return NEVER_MS
 
     def retry_pause_ms(self, _txn: Txn) -> int:
-        """Return the shortest pause before the shard retries a parked transaction."""
+        """Return the shortest pause before the shard retries a parked or blocked transaction."""
         return 0
 
     def on_due(self, txn: Txn) -> None:

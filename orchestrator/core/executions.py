@@ -208,8 +208,12 @@ class Executions:
         is_needed = execution.is_contested or execution.watchers
         if not (is_needed and execution.sent and self._may_give_way(txn)):
             return False
-        self._end_execution(txn, execution.caution, stalled)
+        self.suspend(txn, stalled)
         return True
+
+    def suspend(self, txn: Transaction, stalled: StepProgress) -> None:
+        """Give up the transaction's locks until a step's timer is due."""
+        self._end_execution(txn, execution_of(txn).caution, stalled)
 
     def resume(self, txn: Transaction) -> None:
         """Begin a suspended execution."""

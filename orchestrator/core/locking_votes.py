@@ -22,6 +22,7 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.votes import REFUSALS, Votes
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
+from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import Caution, Reply, Status
 from raytx.orchestrator.wire.records import Decided
 
@@ -96,7 +97,15 @@ class LockingVotes:
             progress.note_error(reply.code, reply.message)
         if reply.status is Status.DOUBTED and reply.message:
             txn.note_rerun(reply.message)
-        self._executions.restart(txn)
+        lock = txn.lock_wait_of(progress)
+        is_blocked = lock and not is_id(lock.holder) and not progress.has_voted
+        if is_blocked and (pause_ms := txn.driver.retry_pause_ms(txn)):
+            # Another program may keep its lock for long, and each rerun would replace a call.
+            progress.note_answer()
+            self._delivery.retry_at(txn, progress, pause_ms)
+            self._executions.suspend(txn, progress)
+        else:
+            self._executions.restart(txn)
         return True
 
     def _on_transient(

@@ -114,12 +114,12 @@ def is_within_limits(stages: Sequence[Staged]) -> bool:
 
 
 def retry_pause_ms(stages: Sequence[Staged]) -> int:
-    """Return how long a parked transaction must pause, so that an outage rarely reaches a limit.
+    """Return how long a stalled flow must pause, so that an outage rarely reaches a limit.
 
     The pauses add up to half an hour for accepted calls, and to two days for unanswered ones.
     """
     answered, total = _counts(stages)
-    return max(1_000 << min(answered, REPLACEMENTS_MAX), 500 * total * total)
+    return max(1_000 << min(answered, REPLACEMENTS_MAX), 500 * total * total) if total else 0
 
 
 def _counts(stages: Sequence[Staged]) -> tuple[int, int]:
