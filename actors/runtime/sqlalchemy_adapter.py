@@ -4,7 +4,9 @@ SQLAlchemy believes that it opens connections, and runs transactions on them. Du
 service's engine gets `LentConnection`s instead. A service that names no engine gets one from raytx.
 """
 
+import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from functools import cache, partial, wraps
@@ -23,11 +25,14 @@ from sqlalchemy.util import await_only
 
 from raytx.actors.runtime.databases.engine_links import EngineLink
 from raytx.actors.runtime.databases.errors import unwrapped, without_values
+from raytx.actors.runtime.databases.handler_loop import with_time_limit
 from raytx.actors.runtime.databases.loan import HAS_RETURNED, LOAN, Loan
 from raytx.actors.runtime.operation import NotYet, Refused
 from raytx.actors.runtime.sqlalchemy_connection import LentConnection
-from raytx.orchestrator.storage.postgres.app_savepoints import SharedSavepoints
+from raytx.orchestrator.app_code.user_code import app_line
+from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
 from raytx.orchestrator.storage.postgres.link import PsycopgLink
+from raytx.orchestrator.telemetry.event_log import log_event
 
 # An engine holds the cache of compiled statements, and what it has learned about its database.
 _ENGINES: Final[WeakKeyDictionary[psycopg.Connection[Any], Engine]] = WeakKeyDictionary()
@@ -62,14 +67,14 @@ class StepSessions:
         self._loan = loan
         # Those that raytx has passed to the handler, and those that the app has opened.
         self._given: list[Session | Connection] = []
-        self._joined: set[Session] = set()
+        self._joined: dict[Session, Borrower | None] = {}
 
     def call(self, kind: type, handler: Callable[[Any], Any]) -> Any:
         link = self._loan.link
         engine = link.engine if isinstance(link, EngineLink) else _engine_for(link.driver)
         db, own = self._open(kind, engine)
         if isawaitable(result := handler(db)):
-            result = await_only(result)
+            result = await_only(with_time_limit(result) if self._loan.is_query else result)
         if not _is_kept(result) or (isinstance(own, Connection) and own.closed):
             return result
         if isinstance(own, Session) and next(_objects_in(result, set()), None) is not None:
@@ -79,8 +84,8 @@ class StepSessions:
         _load(result)
         return result
 
-    def join(self, session: Session) -> None:
-        self._joined.add(session)
+    def join(self, session: Session, borrower: Borrower | None = None) -> None:
+        self._joined[session] = borrower or self._joined.get(session)
 
     def separate(self, session: Session) -> None:
         """Give a session with `bind=db.connection()` a transaction of its own, as on an engine."""
@@ -93,6 +98,7 @@ class StepSessions:
                 # A session that a flush listener opens is meant to be a part of that flush.
                 if isinstance(db, Session) and db.bind is bind and not db._flushing:  # noqa: SLF001
                     session.bind = bind.engine
+                    vars(session)["close"] = partial(self._close_bound, session)
 
     def finish(self, result: object) -> None:
         loan = self._loan
@@ -115,6 +121,19 @@ class StepSessions:
             used = [*self._joined, *reversed(self._given)]
         for db in used:
             db.close()
+
+    def _close_bound(self, session: Session) -> None:
+        """Warn of discarded writes, because the code may expect `db` to commit them."""
+        loan, borrower = self._loan, self._joined.get(session)
+        if borrower and not (loan.has_ended or sys.exception()):
+            with loan.link.turn():
+                if loan.savepoints.has_written(borrower):
+                    (loan.warn or _warn_once)(
+                        "a session with bind=db.connection() was closed without a commit, so its "
+                        f"writes were undone{app_line(traceback.extract_stack())}: call its "
+                        "commit() or rollback()"
+                    )
+        type(session).close(session)
 
     def _open(self, kind: type[Any], engine: Engine) -> tuple[Any, Session | Connection]:
         """Return the handler's `db`, and its synchronous form."""
@@ -172,13 +191,18 @@ def _on_transaction(session: Session, _transaction: SessionTransaction) -> None:
 
 def _on_connection(session: Session, _transaction: SessionTransaction, used: Connection) -> None:
     if (loan := LOAN.get()) and hasattr(used.connection, "borrower"):
-        _sessions_of(loan).join(session)
+        _sessions_of(loan).join(session, used.connection.borrower)
 
 
 def _sessions_of(loan: Loan) -> StepSessions:
     sessions: StepSessions = loan.orm or StepSessions(loan)
     loan.orm = sessions
     return sessions
+
+
+@cache
+def _warn_once(text: str) -> None:
+    log_event("database_warning", level="WARNING", message=text)
 
 
 def _is_kept(result: object) -> bool:

@@ -54,6 +54,14 @@ _BEGIN: Final = re.compile(r"BEGIN;[^;]*; COMMIT; BEGIN ([^;]*)")
 _SAVEPOINT: Final = "SAVEPOINT raytx_batch"
 # pg_dump encloses its output in these psql commands.
 _RESTRICT: Final = re.compile(r"^\\(un)?restrict \w+$", re.MULTILINE)
+# The lines in which pg_dump names roles: those for owners and privileges, and a policy's list.
+_PRIVILEGE: Final = re.compile(
+    r"^(?:GRANT .* TO|REVOKE .* FROM|ALTER DEFAULT PRIVILEGES|ALTER .* OWNER TO) (.*);$",
+    re.MULTILINE,
+)
+_POLICY: Final = re.compile(
+    r"^(CREATE POLICY .*? TO )(.*?)(?= USING | WITH CHECK |;$)", re.MULTILINE
+)
 # Finds abandoned scratch databases. A live run holds a connection named after its database from
 # before CREATE until after DROP.
 _ABANDONED: Final = f"""
@@ -367,6 +375,10 @@ def _run_script(connection: PostgresConnection, script: str, schema: Path) -> No
     except psycopg.Error as error:
         if may_pass(error):
             raise
+        if (reduced := _without_missing_role(script, error)) != script:
+            connection.driver.rollback()
+            _run_script(connection, reduced, schema)
+            return
         problem = describe(error)
         if position := error.diag.statement_position:
             line = script.count("\n", 0, int(position) - 1) + 1
@@ -374,6 +386,17 @@ def _run_script(connection: PostgresConnection, script: str, schema: Path) -> No
         if re.search(r"^\\", script, re.MULTILINE):
             problem += "; psql commands and COPY data are not supported: use pg_dump --inserts"
         raise _schema_error(schema, problem) from None
+
+
+def _without_missing_role(script: str, error: psycopg.Error) -> str:
+    """Leave out what a dump gives to a role of production. Creating it would change the server."""
+    named = re.search(r'"(.+)"', error.diag.message_primary or "")
+    if not (named and isinstance(error, psycopg.errors.UndefinedObject)):
+        return script
+    role = re.compile(rf'(?<![^ ])"?{re.escape(named[1])}"?(?![^ ,])')
+    script = _PRIVILEGE.sub(lambda line: "" if role.search(line[1]) else line[0], script)
+    # A policy needs some role, and this built-in one has no access to tables.
+    return _POLICY.sub(lambda line: line[1] + role.sub("pg_signal_backend", line[2]), script)
 
 
 def _schema_error(schema: Path, problem: str) -> DefiniteError:

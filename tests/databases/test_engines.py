@@ -4,6 +4,7 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
+import psycopg
 import pytest
 import sqlalchemy as sa
 from sqlalchemy import event, text
@@ -240,3 +241,58 @@ def test_what_cannot_work_is_refused_at_the_start(url, monkeypatch):
     refused(Forgetful, None, "Session or Connection")
     monkeypatch.setattr(sa, "__version__", "1.4.54")
     refused(Plain, new_engine(url, "psycopg"), "1.4.54 is installed")
+
+
+@pytest.mark.parametrize(
+    ("level", "statements"),
+    [
+        ("READ COMMITTED", ["SELECT add_note()", "commit"]),
+        ("READ COMMITTED", ["INSERT INTO notes VALUES ('a'); COMMIT;"]),
+        ("AUTOCOMMIT", ["DO $$ BEGIN PERFORM add_note(); END $$"]),
+        ("two phases", ["SELECT add_note()"]),
+    ],
+)
+def test_another_engine_has_no_other_way_to_commit(url, steps_of, level, statements):
+    def work(_):
+        with Session(other, twophase=level.islower()) as session, session.begin():
+            for statement in statements:
+                session.execute(text(statement))
+
+    sql(url, "CREATE FUNCTION add_note() RETURNS void AS 'INSERT INTO notes SELECT 1' LANGUAGE sql")
+    other = new_engine(url, "psycopg2", isolation_level=level if level.isupper() else None)
+    failure = (steps := steps_of(service_on(new_engine(url, "psycopg")))).attempt(work)
+    assert steps.abort() == []
+    assert "outside its step" in failure.message
+
+
+def test_a_reader_keeps_the_writes_of_a_cursor_that_the_app_has_built(url, steps_of):
+    def work(db):
+        for name in "ab":
+            psycopg.ClientCursor(db).execute("INSERT INTO notes VALUES (%s)", [name])
+            with Session(service.engine) as reader:
+                reader.scalar(sa.select(Note))
+                psycopg.Cursor(db).execute("INSERT INTO notes VALUES (%s)", [name * 2])
+
+    (service := Plain()).engine = new_engine(url, "psycopg")
+    (steps := steps_of(service)).run(work)
+    assert steps.commit() == ["a", "aa", "b", "bb"]
+
+
+@pytest.mark.parametrize(
+    "reader",
+    [
+        "ALTER TABLE notes ALTER name SET DEFAULT {}",
+        "CREATE POLICY own ON notes USING (name = {})",
+        "CREATE VIEW own AS SELECT {}",
+        "CREATE FUNCTION own() RETURNS text RETURN {}",
+    ],
+)
+def test_a_setting_from_the_creator_lasts_if_the_schema_reads_it(url, steps_of, reader):
+    def creator():
+        (connection := psycopg.connect(url)).execute("SET app.tenant = 'north'")
+        return connection
+
+    sql(url, reader.format("current_setting('app.tenant', true)"))
+    steps = steps_of(service_on(new_engine(url, "psycopg", creator=creator)))
+    for _ in range(2):
+        assert steps.run(lambda db: db.scalar(text("SHOW app.tenant"))) == "north"

@@ -18,6 +18,7 @@ from raytx.testing.contract.check import check_app
 from raytx.testing.contract.database_harness import database_harnesses
 from raytx.testing.contract.report import Rule
 from raytx.testing.run_all import CheckPlan, run_all
+from raytx.testing.scratch_database import filled_database
 
 NEW_ID = "INSERT INTO entries DEFAULT VALUES RETURNING id"
 
@@ -133,3 +134,18 @@ def test_the_error_names_what_is_missing(check, postgres):
         check(NEW_ID, schema=None)
     with pytest.raises(DefiniteError, match="max_prepared_transactions"):
         check(NEW_ID, postgres=find_url(postgres.url))
+
+
+def test_a_dump_may_name_roles_that_the_server_lacks(server, tmp_path):
+    (dump := tmp_path / "dump.sql").write_text("""CREATE TABLE sales (clerk text);
+ALTER TABLE public.sales OWNER TO shop_owner;
+INSERT INTO sales VALUES ('TO shop_owner');
+CREATE POLICY own ON public.sales TO postgres, "Night Shift" USING (true);
+GRANT SELECT ON TABLE public.sales TO "Night Shift" WITH GRANT OPTION;
+REVOKE ALL ON TABLE public.sales FROM sales;
+ALTER DEFAULT PRIVILEGES FOR ROLE migrator GRANT SELECT ON TABLES TO postgres;
+GRANT SELECT ON TABLE public.sales TO PUBLIC;
+""")
+    with filled_database(find_url(server.url), dump) as name:
+        granted = "SELECT clerk FROM sales WHERE has_table_privilege('public', 'sales', 'SELECT')"
+        assert sql(f"{server.url}&dbname={name}", granted) == "TO shop_owner"

@@ -168,3 +168,11 @@ def test_django_sets_its_connection_up_and_calls_back_with_the_tenant(url, steps
     (steps := steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})())).run(work)
     assert not steps.run(lambda _: hasattr(connections["east"], "tenant"))
     assert steps.commit() == ["ab1.0", "ab2.0"]
+
+
+@pytest.mark.parametrize("body", ["RETURN {}", "LANGUAGE sql AS 'SELECT {}'"])
+def test_the_advisory_lock_of_a_stored_function_lasts_too(url, steps_of, body):
+    sql(url, f"CREATE FUNCTION take() RETURNS bool {body.format('pg_try_advisory_lock(7)')}")
+    (steps := steps_of(Plain(url))).run(running("SELECT take()", "SELECT pg_advisory_unlock(7)"))
+    found = [steps.seal(), sql(url, "SELECT pg_try_advisory_xact_lock(7)"), steps.abort()]
+    assert found == [None, False, []]

@@ -1,13 +1,19 @@
 """One locked row, bad value, slow query or slow callback does not hurt the rest."""
 
+import asyncio
 import threading
+from contextlib import ExitStack
 
 import psycopg
+import pytest
+from sqlalchemy import select
+from sqlalchemy.ext.asyncio import AsyncSession
 
-from databases.banks import PATIENCE_S, Bank, transfer
+from databases.banks import PATIENCE_S, Bank, sql, transfer
 from polling import until
-from raytx import StepError
+from raytx import DefiniteError, StepError
 from raytx.actors.runtime.databases.loan import LOAN
+from raytx.orchestrator.app_code import cpu_limit
 from raytx.orchestrator.deploy.open_votes import await_callbacks, live_reports
 from raytx.orchestrator.storage.engines import place_at
 
@@ -79,3 +85,39 @@ def test_a_running_callback_locks_nothing_and_is_waited_for(rig):
     assert (report["prepared"], report["votes"], report["callbacks"]) == (0, [], 1)
     await_callbacks(record, may_end.set)
     assert ended.is_set()
+
+
+def test_several_locked_rows_leave_a_connection_too(rig):
+    rig.east.connections_max, rig.east.lock_timeout_ms, rig.east.statement_timeout_ms = 4, 0, 0
+    sql(rig.urls[0], "INSERT INTO accounts SELECT generate_series(1000, 1003), 0")
+    with ExitStack() as holders:
+        for account in range(1000, 1004):
+            other = holders.enter_context(psycopg.connect(rig.urls[0]))
+            other.execute("SELECT FROM accounts WHERE id = %s FOR UPDATE", [account])
+        blocked = [rig.submit(deposit, account) for account in range(1000, 1004)]
+        until(lambda: rig.east.calls >= 4)
+        assert rig.run(deposit, 1).value == 101
+    assert [handle.outcome(PATIENCE_S).value for handle in blocked] == [1] * 4
+
+
+@pytest.mark.parametrize("way", ["spin", "poll"])
+def test_an_endless_async_query_is_stopped(rig, monkeypatch, way):
+    class Reports(Bank):
+        queries_max = 1
+
+        async def query_loop(self, db: AsyncSession, request: str) -> int:
+            while request and not is_over:
+                if request == "poll":
+                    await asyncio.sleep(0.01)
+            return await db.scalar(select(1))
+
+    rig.east, is_over = Reports("east", rig.urls[0]), False
+    assert rig.client.query(rig.east.query_loop, "").answer() == 1
+    try:
+        with monkeypatch.context() as patch:
+            patch.setattr(cpu_limit, "WAIT_S_MAX", 0.3)
+            with pytest.raises(DefiniteError, match="took longer"):
+                rig.client.query(rig.east.query_loop, way).answer()
+        assert rig.client.query(rig.east.query_loop, "").answer() == 1
+    finally:
+        is_over = True

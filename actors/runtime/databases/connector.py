@@ -1,7 +1,8 @@
 """Decides how a service connects: through the app's engine if it names one, or else by its URL.
 
 A subclass with a URL may have an attribute `engine` for a purpose of its own, such as a second
-database. Its engine is therefore used only if it reaches the same database as the URL.
+database, a replica or an audit log. Its engine is therefore used only if it is a class attribute,
+and can take the place of the URL.
 """
 
 # ruff: noqa: PLC0415 - SQLAlchemy is an extra
@@ -19,6 +20,7 @@ import psycopg
 
 from raytx.actors.runtime.databases.attributes import value_of
 from raytx.actors.runtime.databases.connection import link_to, name_of, options_of_parts
+from raytx.actors.runtime.databases.errors import ReadOnlySessionError
 from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.sql_methods import (
     check_sqlalchemy,
@@ -32,7 +34,9 @@ from raytx.orchestrator.storage.postgres.connection import with_defaults
 from raytx.orchestrator.storage.postgres.link import Link
 
 _DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
-_IDENTITY: Final = "SELECT current_database(), extract(epoch FROM pg_postmaster_start_time())::text"
+_IDENTITY: Final = (
+    "SELECT current_database(), session_user, extract(epoch FROM pg_postmaster_start_time())::text"
+)
 
 
 class Connector:
@@ -76,38 +80,43 @@ class Connector:
         if not has_engine(service):
             return None
         try:
-            engine = engine_of(service)
-            _check_handlers(service, engine)
+            engine = usable_engine(service)
         except DefiniteError as error:
             if not has_url(service):
                 raise
             self.unused = error.message
             return None
         self.name = name_of(options := options_of_parts(engine.url))
-        if has_url(service) and not self._is_same_database(engine, options):
-            self.unused = f"its `engine` uses {name_of(options)}, but its URL names {self.name}"
-            return None
-        _check_driver(service, engine)
+        if has_url(service):
+            self.unused = self._difference_from_url(engine, options)
+            if self.unused:
+                return None
         for name, _ in _handlers(service):
             if is_async(type(service), name) and not engine.dialect.is_async:
                 problem = "is `async def`, so `engine` must be an AsyncEngine"
                 raise definition_error(type(service), name, problem)
         return engine
 
-    def _is_same_database(self, engine: Any, options: Mapping[str, Any]) -> bool:
+    def _difference_from_url(self, engine: Any, options: Mapping[str, Any]) -> str:
         own = self._options()
-        if options.get("dbname") and name_of(options) == name_of(own):
-            return True
+        elsewhere = f"its `engine` uses {name_of(options)}, but its URL names {self.name}"
         with closing(link_to(own)) as link:
-            identity = link.rows(_IDENTITY)
+            ((database, role, server),) = link.rows(_IDENTITY)
+            is_read_only = link.rows("SHOW transaction_read_only") == [["on"]]
         try:
-            _check_driver(self._service, engine)
             with closing(_opener(engine, is_named=True)()) as link:
-                return link.rows(_IDENTITY) == identity
-        except (psycopg.Error, DefiniteError):
-            if options.get("dbname") in (None, own.get("dbname"), identity[0][0]):
+                ((its_database, its_role, its_server),) = link.rows(_IDENTITY)
+        except psycopg.Error as error:
+            if isinstance(error, ReadOnlySessionError) and not is_read_only:
+                return "its `engine` is read-only"
+            if options.get("dbname") in (None, own.get("dbname"), database):
                 raise
-            return False
+            return elsewhere
+        # The server may have restarted between the two questions.
+        is_same_server = its_server == server or name_of(options) == self.name
+        if its_database != database or not is_same_server:
+            return elsewhere
+        return "" if its_role == role else f"its `engine` logs in as {its_role}, not as {role}"
 
     def _options(self) -> Mapping[str, Any]:
         options: Mapping[str, Any] = self._service.connection_options()
@@ -145,6 +154,16 @@ def engine_of(service: Any) -> Any:
         else:
             return engine
     raise config_error(f"service {service.name!r}: its `engine` {problem}", "engine")
+
+
+def usable_engine(service: Any) -> Any:
+    """Like `engine_of`, but also raise `DefiniteError` if the steps cannot run on the engine."""
+    if has_url(service) and getattr(type(service), "engine", None) is None:
+        problem = "must be a class attribute if the service also has a URL"
+        raise definition_error(type(service), "engine", problem)
+    _check_handlers(service, engine := engine_of(service))
+    _check_driver(service, engine)
+    return engine
 
 
 def _check_driver(service: Any, engine: Any) -> None:

@@ -1,4 +1,4 @@
-"""Keeps the flows that wait for one holder's rows from taking all of a service's lanes."""
+"""Keeps the flows that wait for stuck rows from taking all of a service's lanes."""
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
@@ -12,7 +12,7 @@ from raytx.orchestrator.wire.messages import A_ROW, SEAL
 STUCK_MS: Final = 250
 # A crowd outlasts the moment in which all of its flows run again after a lock timeout.
 FORGET_MS: Final = 1_000
-# A crowd keeps one in this many lanes.
+# A crowd keeps one in this many lanes, and all crowds together leave as many to the other flows.
 SHARE: Final = 4
 
 
@@ -28,6 +28,7 @@ class _Crowd:
 class Crowds:
     def __init__(self, lanes: int) -> None:
         self._lanes_max = max(lanes // SHARE, 1)
+        self._together_max = max(lanes - self._lanes_max, 1)
         self._by_holder: dict[str, _Crowd] = {}
         # The transactions of each crowd that is limited to its share of the lanes.
         self._limited: dict[str, set[str]] = {}
@@ -54,16 +55,19 @@ class Crowds:
         if all(entry.lane is not None for entry in entries):
             return []
         groups = ([e for e in waiters if _holder_of(e) == holder] for holder in self._limited)
-        return [entry for group in groups for entry in group[self._lanes_max :]]
+        surplus = [entry for group in groups for entry in group[self._lanes_max :]]
+        others = [e for e in waiters if _holder_of(e) in self._limited and e not in surplus]
+        return surplus + others[self._together_max :]
 
     def ahead_of(self, entry: SqlEntry, running: Collection[SqlEntry]) -> list[SqlEntry]:
-        """Return the running entries of an entry's crowd, if they have used up its share."""
+        """Return the running entries that have used up the share of an entry's crowd, or of all."""
         for transactions in self._limited.values():
             if entry.transaction in transactions:
                 ahead = [other for other in running if other.transaction in transactions]
                 if len(ahead) >= self._lanes_max:
                     return ahead
-        return []
+        ahead = list(filter(self._is_limited, running)) if self._is_limited(entry) else []
+        return ahead if len(ahead) >= self._together_max else []
 
     def to_wound(
         self, queued: Collection[SqlEntry], running: Collection[SqlEntry]
@@ -76,6 +80,9 @@ class Crowds:
             if not ahead:
                 break
         return found
+
+    def _is_limited(self, entry: SqlEntry) -> bool:
+        return any(entry.transaction in transactions for transactions in self._limited.values())
 
 
 def _holder_of(entry: SqlEntry) -> str:

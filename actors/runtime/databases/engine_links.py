@@ -17,7 +17,7 @@ from psycopg.pq import TransactionStatus
 from sqlalchemy import Engine, NullPool, event
 from sqlalchemy.util import await_only
 
-from raytx.actors.runtime.databases.errors import database_error
+from raytx.actors.runtime.databases.errors import ReadOnlySessionError, database_error
 from raytx.actors.runtime.databases.handler_loop import call_on_loop, is_on_loop
 from raytx.actors.runtime.databases.loan import LOAN
 from raytx.actors.runtime.sqlalchemy_connection import (
@@ -47,7 +47,7 @@ def open_engine_link(engine: Engine, *, is_named: bool) -> "EngineLink":
     # After a failover, a connection to a standby would otherwise be kept for good.
     if link.rows("SHOW transaction_read_only") == [["on"]]:
         link.close()
-        raise psycopg.OperationalError("the session is read-only")
+        raise ReadOnlySessionError("the session is read-only")
     return link
 
 

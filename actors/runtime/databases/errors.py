@@ -17,6 +17,10 @@ _ORMS: Final = {"sqlalchemy", "django"}
 _CURABLE: Final = ("25", "26", "3F000", "42P01", "42703", "42704", "42883", "XX")
 
 
+class ReadOnlySessionError(psycopg.OperationalError):
+    """A new connection cannot write, for example because it has reached a standby."""
+
+
 def chain_of(raised: BaseException) -> list[BaseException]:
     """Return an error and all that led to it, the nearest first."""
     errors = [raised]

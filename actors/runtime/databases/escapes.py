@@ -13,9 +13,11 @@ from raytx.orchestrator.app_code.user_code import app_line
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
 _WRITE: Final = re.compile(
-    r"(?:^|[;()]|\*/)\s*(?:insert|update|delete|merge|replace|truncate|create|alter|drop|call)\s",
+    r"(?:^|[;()]|\*/)\s*(?:insert|update|delete|merge|replace|truncate|create|alter|drop|call|do)\s"
+    r"|^\s*copy\s+[^(\s].*\sfrom\s",
     re.IGNORECASE | re.MULTILINE,
 )
+_COMMIT: Final = re.compile(r"(?:^|;)\s*commit\b|^\s*end\b", re.IGNORECASE)
 _WRITERS: Final[WeakSet[Any]] = WeakSet()
 
 
@@ -35,14 +37,24 @@ def _listen() -> None:
 
     event.listen(engine.Engine, "before_cursor_execute", _before_statement)
     event.listen(engine.Engine, "commit", _before_commit)
+    event.listen(engine.Engine, "prepare_twophase", _before_prepare)
     event.listen(engine.Engine, "rollback", lambda connection: _WRITERS.discard(connection))  # noqa: PLW0108 - must be a function
 
 
 def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
-    if (loan := _bypassed_loan(connection)) and _WRITE.search(statement):
-        if getattr(connection.connection, "autocommit", False) is True:
+    if (loan := _bypassed_loan(connection)) is None:
+        return
+    commits = _COMMIT.search(statement)
+    if _WRITE.search(statement):
+        if commits or getattr(connection.connection, "autocommit", False) is True:
             _report(loan, connection)
         _WRITERS.add(connection)
+    elif commits:
+        _before_commit(connection)
+
+
+def _before_prepare(connection: Any, _xid: object) -> None:
+    _before_commit(connection)
 
 
 def _before_commit(connection: Any) -> None:
@@ -72,8 +84,9 @@ def _report(loan: Loan, connection: Any) -> None:
     what = "a handler commits a write outside its step, which an abort would not undo"
     what += app_line(_stack())
     if getattr(loan.link, "is_named", False):
-        # SQLAlchemy does not roll back after a commit has failed.
-        connection.connection.rollback()
+        # SQLAlchemy rolls back after a failed prepare, but not after a failed commit.
+        with suppress(connection.dialect.dbapi.ProgrammingError):
+            connection.connection.rollback()
         loan.failure = EscapedWriteError(
             f"{what}: use the service's `engine`, or give the other database a service of its own"
         )

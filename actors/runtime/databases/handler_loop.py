@@ -6,12 +6,16 @@ All lanes of a process share it, because the app's clients and locks each belong
 import asyncio
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Generator
 from concurrent.futures import Future
-from functools import cache
-from typing import Final, TypeVar
+from functools import cache, partial
+from types import coroutine
+from typing import Any, Final, TypeVar
 
 from sqlalchemy.util import greenlet_spawn
+
+from raytx.orchestrator.app_code import cpu_limit
+from raytx.orchestrator.app_code.time_limit import TookTooLongError
 
 T = TypeVar("T")
 
@@ -39,6 +43,36 @@ def call_on_loop(function: Callable[[], T]) -> T:
 
 def is_on_loop() -> bool:
     return threading.current_thread().name == _NAME
+
+
+async def with_time_limit(query: Awaitable[T]) -> T:
+    """Await a query. The limit of the thread that waits for it does not reach this loop."""
+    seconds, where = cpu_limit.WAIT_S_MAX, ""
+    try:
+        async with asyncio.timeout(seconds) as limit:
+            return await _interruptible(query.__await__(), seconds)
+    except TookTooLongError as error:
+        where = error.where
+    except TimeoutError:
+        if not limit.expired():
+            raise
+    raise TimeoutError(f"it took longer than {seconds:g} s{where}: make it read less")
+
+
+@coroutine
+def _interruptible(steps: Generator[Any, Any, T], seconds: float) -> Generator[Any, Any, T]:
+    """Drive a coroutine, and limit the time between two of its waits."""
+    resume = partial(steps.send, None)
+    while True:
+        try:
+            awaited = cpu_limit.thread_limit().call(seconds, resume)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+        try:
+            resume = partial(steps.send, (yield awaited))
+        except BaseException as error:  # noqa: BLE001 - the coroutine handles its cancellation
+            resume = partial(steps.throw, error)
 
 
 @cache

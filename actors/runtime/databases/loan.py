@@ -38,6 +38,7 @@ class Loan:
         plain: the borrower behind a psycopg connection; None while an ORM is using that connection.
         callbacks: the functions to call after the flow's commit.
         failure: an error that fails the step, even if the handler has caught it.
+        postponed: the borrower whose `copy` or `stream` has not sent its statement yet.
         orm: the handler's `StepSessions`, once it has used SQLAlchemy.
     """
 
@@ -52,6 +53,8 @@ class Loan:
     callbacks: list[Callable[[], object]] = field(default_factory=list)
     failure: Exception | None = None
     orm: Any = None
+    postponed: Borrower | None = None
+    is_query: bool = False
     has_ended: bool = False
     is_sending: bool = False
 
@@ -86,6 +89,7 @@ class Loan:
         """Call a cursor's method that sends one of the app's statements."""
         if borrower is not None:
             self.current().use(borrower)
+        self.postponed = borrower if getattr(method, "__name__", "") in ("copy", "stream") else None
         locks = self.mentions and values and self.mentions.note(*values[:2])
         self.is_sending = True
         try:
@@ -147,6 +151,7 @@ class PlainConnection:
                 transaction=self.transaction,
                 cursor_factory=watched(vars(driver)["cursor_factory"]),
                 raytx_send=self.send,
+                _start_query=self._start_query,
                 # After a handler's own ROLLBACK, psycopg then begins a transaction that never ends.
                 _autocommit=not self._loan.is_pooled,
             )
@@ -187,6 +192,14 @@ class PlainConnection:
             self._is_idle = commits
         if commits:
             self.commit()
+
+    def _start_query(self) -> Any:
+        """Every cursor calls this before a statement, even one that the app has built itself."""
+        loan, driver = self._loan, self._driver
+        if loan.plain and not (loan.is_sending or loan.has_ended or driver.pgconn.pipeline_status):
+            borrower, loan.postponed = loan.postponed or loan.plain, None
+            loan.savepoints.use(borrower)
+        return type(driver)._start_query(driver)  # noqa: SLF001 - psycopg has no public hook
 
     def _end(self, end: Callable[[Borrower], None]) -> None:
         loan = self._loan

@@ -107,7 +107,7 @@ class AppSession:
         try:
             self.connection.rows(self._opening(app.READ_ONLY))
             self.enter(0)
-            return self.call(lambda db: query(db, *arguments))
+            return self.call(lambda db: query(db, *arguments), is_query=True)
         finally:
             self.rollback()
 
@@ -122,12 +122,12 @@ class AppSession:
             )
         self._steps[position] = _Step()
 
-    def call(self, handler: Callable[[Any], T]) -> T:
+    def call(self, handler: Callable[[Any], T], *, is_query: bool = False) -> T:
         """Call the latest step's handler with the psycopg connection, or else with the link."""
         link, position = self._link, max(self._steps)
         savepoints = SharedSavepoints(link, len(self._steps.keys() | {0}) + 1, f"raytx_{position}")
         loan = Loan(link, savepoints, self._mentions, self.deferrables, self._isolation)
-        loan.is_pooled, loan.warn = self._is_pooled, self._warn
+        loan.is_pooled, loan.warn, loan.is_query = self._is_pooled, self._warn, is_query
         loan.callbacks = self._steps[position].callbacks
 
         def run(db: Any) -> T:
@@ -182,7 +182,7 @@ class AppSession:
         if self._usual_settings is not None:
             return
         link, mentions = self._link, self._usual_mentions
-        mentions.note_functions(link)
+        mentions.note_schema(link)
         opened = settings = mentions.settings_of(link)
         self._restore = f"{app.RESET}; {statement_for(opened, is_local=False)}"
         if isolation := link.set_up(mentions.note):

@@ -1,8 +1,8 @@
 """Keeps track of the settings and the advisory locks that the app's code leaves in a session.
 
 Asking the server after every step would be slow, and PostgreSQL does not list custom settings such
-as `app.tenant` at all. The words in the app's statements and stored functions therefore decide what
-to ask for. The answers always come from the server.
+as `app.tenant` at all. The words in the app's statements and in its schema therefore decide what to
+ask for. The answers always come from the server.
 """
 
 import re
@@ -19,8 +19,16 @@ _CUSTOM_NAME: Final = re.compile(
 )
 _SET_CONSTRAINTS: Final = re.compile(r"set\s+constraints")
 _SETTING: Final = re.compile(r"set_config|current_setting|set\s+(local\s|session\s|\"?\w+\.)")
-_FUNCTIONS: Final = """SELECT DISTINCT prosrc FROM pg_proc
-WHERE oid >= 16384 AND prosrc ~* 'set_config|current_setting|advisory|constraints'"""
+# These are the two forms of `current_setting` in a parsed expression.
+_READS_SETTING: Final = "::text ~ ':funcid (2077|3294) '"
+_STORED_CODE: Final = f"""SELECT lower(proname), source FROM pg_proc,
+    LATERAL (SELECT CASE prosrc WHEN '' THEN pg_get_functiondef(oid) ELSE prosrc END) body(source)
+WHERE oid >= 16384 AND source ~* 'set_config|current_setting|advisory|constraints'
+UNION SELECT '', pg_get_expr(rule, polrelid)
+FROM pg_policy, LATERAL (VALUES (polqual), (polwithcheck)) rules(rule) WHERE rule{_READS_SETTING}
+UNION SELECT '', pg_get_expr(adbin, 0) FROM pg_attrdef WHERE adbin{_READS_SETTING}
+UNION SELECT '', pg_get_ruledef(oid) FROM pg_rewrite
+WHERE oid >= 16384 AND ev_action{_READS_SETTING}"""  # noqa: S608 - only constants
 # The role comes last, because it may lack the right to change the other settings.
 _SETTINGS: Final = """
 SELECT name, current_setting(name) FROM pg_settings
@@ -50,6 +58,8 @@ class Mentions:
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
         self.has_locks = self.sets_constraints = False
+        # PostgreSQL's own functions for advisory locks, and the stored functions that call them.
+        self._lockers = re.compile("_advisory_")
 
     def note(self, statement: object, parameters: object = None) -> bool:
         """Look at a statement, and return whether it may take an advisory lock."""
@@ -58,13 +68,15 @@ class Mentions:
             self.sets_constraints |= bool(_SET_CONSTRAINTS.search(text))
             if _SETTING.search(text) or not isinstance(statement, str):
                 self.names |= set(_CUSTOM_NAME.findall(f"{text} {parameters!r}".lower()))
-        locks = "_advisory_" in text
+        locks = bool(self._lockers.search(text))
         self.has_locks |= locks
         return locks
 
-    def note_functions(self, link: Link) -> None:
-        for (source,) in link.rows(_FUNCTIONS):
-            self.note(source)
+    def note_schema(self, link: Link) -> None:
+        """Look at the stored functions, policies, defaults and views."""
+        names = {name for name, source in link.rows(_STORED_CODE) if self.note(source) and name}
+        calls = (rf'\b{re.escape(name)}"?\s*\(' for name in names)
+        self._lockers = re.compile("|".join([self._lockers.pattern, *calls]))
 
     def settings_of(self, link: Link) -> Settings:
         """Return the settings that have been changed since the session began."""

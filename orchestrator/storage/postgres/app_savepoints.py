@@ -105,6 +105,14 @@ class SharedSavepoints:
         owners = {savepoint.owner for savepoint in self._stack} - {None}
         return owners == {borrower} and not self._has_failed()
 
+    def has_written(self, borrower: Borrower) -> bool:
+        """Whether a borrower has written or locked rows that it could still commit."""
+        if self._has_failed() or all(savepoint.owner is not borrower for savepoint in self._stack):
+            return False
+        at = [savepoint.owner for savepoint in self._stack].index(borrower)
+        depth = self._depth() - len(self._stack[at + 1 :])
+        return int(self._link.rows(_LEVELS_WITH_WRITES)[0][0]) >= depth
+
     def use(self, borrower: Borrower) -> None:
         """Attribute the statements that follow to a borrower."""
         self._check_borrower(borrower)

@@ -17,7 +17,7 @@ from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.blocked_connections import blocked_in_process
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connection import link_to
-from raytx.actors.runtime.databases.connector import engine_of, has_engine, has_url
+from raytx.actors.runtime.databases.connector import has_engine, has_url, usable_engine
 from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
 from raytx.actors.runtime.databases.loan import LOAN
@@ -215,10 +215,15 @@ def _with_scratch_database(service: Any, options: Mapping[str, Any]) -> Any:
     settings = copy(service)
     vars(settings).update(url="scratch", connection_options=lambda: options)
     with suppress(DefiniteError):
-        if has_engine(service) and has_url(service):
-            own = service.connection_options().get("dbname")
-            if engine_of(service).url.database not in (own, None):
-                # That engine is for another database, so it does not join the steps.
+        if has_engine(service):
+            its = usable_engine(service).url
+            if not has_url(service):
+                vars(settings)["url"] = None
+                return settings
+            own = service.connection_options()
+            roles = {its.username, own.get("user")} - {None}
+            if its.database not in (own.get("dbname"), None) or len(roles) > 1:
+                # That engine is for another database or role, so it does not join the steps.
                 vars(settings)["engine"] = None
     return settings
 
