@@ -176,3 +176,27 @@ def test_the_advisory_lock_of_a_stored_function_lasts_too(url, steps_of, body):
     (steps := steps_of(Plain(url))).run(running("SELECT take()", "SELECT pg_advisory_unlock(7)"))
     found = [steps.seal(), sql(url, "SELECT pg_try_advisory_xact_lock(7)"), steps.abort()]
     assert found == [None, False, []]
+
+
+def test_a_callback_keeps_a_tenant_that_the_handler_has_left_since(url, steps_of):
+    def choose(db, tenant):
+        connections["east"].tenant = tenant
+        db.execute("SELECT set_config('my.shop', %s, false)", [tenant])
+
+    def note():
+        insert = "INSERT INTO notes VALUES (concat(%s, current_setting('my.shop')))"
+        connections["east"].cursor().execute(insert, [connections["east"].tenant])
+
+    def work(db):
+        choose(db, "a")
+        transaction.on_commit(note, "east")
+        for tenant in ("b", "undone"):
+            with transaction.atomic("east"):
+                transaction.on_commit(note, "east")
+                choose(db, tenant)
+                transaction.set_rollback(tenant == "undone", "east")
+        choose(db, "public")
+
+    set_up_django()
+    (steps := steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})(url))).run(work)
+    assert steps.commit() == ["aa", "bb"]

@@ -6,13 +6,14 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import fields, is_dataclass
-from functools import partial, wraps
+from functools import cache, partial, wraps
 from types import MethodType, SimpleNamespace
 from typing import Any, Final, NoReturn
 
 import psycopg
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
+from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError, atomic
@@ -98,11 +99,12 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
             _without_other_aliases(service),
             _attached(service.alias, db) as wrapper,
         ):
+            callbacks = _Callbacks(service, wrapper, loan) if loan else None
             result = _evaluated(method(service, db, *arguments, **options))
             if not isinstance(result, Refused):
                 _check_no_rollback(wrapper)
-                if loan and wrapper.run_on_commit:
-                    _keep_callbacks(service, wrapper, loan)
+                if callbacks:
+                    callbacks.keep()
             return result
 
     return call
@@ -133,8 +135,44 @@ def _check_no_rollback(wrapper: Any) -> None:
         )
 
 
-def _keep_callbacks(service: Any, wrapper: Any, loan: Loan) -> None:
-    """Let the callbacks use the handler's wrapper and settings, which may select a tenant."""
+class _Callbacks:
+    """Notes the tenant of each `on_commit` callback when plain Django would run it."""
+
+    def __init__(self, service: Any, wrapper: Any, loan: Loan) -> None:
+        self._service, self._wrapper, self._loan = service, wrapper, loan
+        # A rollback rebuilds the entries of `run_on_commit`, but each keeps its set of savepoints.
+        # The id of that set is the key, and stays unique while the entry is kept here.
+        self._due: dict[int, tuple[object, Callable[[], None]]] = {}
+        for name in ("on_commit", "savepoint_commit"):
+            setattr(wrapper, name, partial(self._watch, getattr(wrapper, name)))
+
+    def keep(self) -> None:
+        self._note()
+        self._wrapper.inc_thread_sharing()
+        entries = self._wrapper.run_on_commit
+        self._loan.callbacks.extend(self._due[id(entry[0])][1] for entry in entries)
+
+    def _watch(self, method: Callable[..., None], /, *values: Any, **options: Any) -> None:
+        method(*values, **options)
+        wrapper = self._wrapper
+        if not (self._loan.has_ended or wrapper.needs_rollback or any(wrapper.savepoint_ids)):
+            self._note()
+
+    def _note(self) -> None:
+        if new := [entry for entry in self._wrapper.run_on_commit if id(entry[0]) not in self._due]:
+            call_back = _caller_as_of_now(self._service, self._wrapper, self._loan)
+            self._due.update({id(entry[0]): (entry, partial(call_back, entry[1])) for entry in new})
+
+
+@cache
+def _djangos_attributes() -> frozenset[str]:
+    return frozenset(dir(DatabaseWrapper({})))
+
+
+def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., None]:
+    """Let callbacks use the backend's present attributes and settings, which may name a tenant."""
+    backend = {name: vars(wrapper)[name] for name in vars(wrapper).keys() - _djangos_attributes()}
+    backend["settings_dict"] = dict(wrapper.settings_dict)
     assert loan.mentions is not None
     # Behind a pooler, settings last only for a transaction.
     is_local = loan.is_pooled
@@ -153,7 +191,9 @@ def _keep_callbacks(service: Any, wrapper: Any, loan: Loan) -> None:
 
     def call_back(callback: Callable[[], object]) -> None:
         before, connections[wrapper.alias] = connections[wrapper.alias], wrapper
-        wrapper.connect = connect
+        vars(wrapper).update(backend, connect=connect)
+        # The backend forgets what it had set on the step's connection.
+        wrapper.close()
         try:
             with atomic(wrapper.alias) if is_local else nullcontext():
                 if is_local:
@@ -164,8 +204,7 @@ def _keep_callbacks(service: Any, wrapper: Any, loan: Loan) -> None:
             connections.close_all()
             connections[wrapper.alias] = before
 
-    wrapper.inc_thread_sharing()
-    loan.callbacks.extend(partial(call_back, entry[1]) for entry in wrapper.run_on_commit)
+    return call_back
 
 
 @contextmanager
