@@ -116,6 +116,7 @@ def new_record(
         **split_settings(settings),
         owner=this_process(),
         host=os.uname().nodename,
+        directory=place.identity(),
         keeper=supervision.stays,
         guardian=supervision.guardian,
         crash=supervision.crash,

@@ -192,6 +192,8 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     restarted_ms: int = 0
     # Whether a reload may replace this run without another check; see `deploy.handover`.
     is_switching: bool = False
+    # The path and inode of the owner's directory, by which a copy of that directory is recognised.
+    directory: tuple[str, int] | None = None
 
     @property
     def json_styles(self) -> JsonStyles:
@@ -227,6 +229,7 @@ def stopped(record: DeploymentRecord) -> DeploymentRecord:
         guardian=None,
         crash="",
         is_switching=False,
+        directory=None,
     )
 
 
@@ -237,7 +240,11 @@ def of_copy(record: DeploymentRecord) -> DeploymentRecord:
 
 def starting_again(record: DeploymentRecord, crash: str = "") -> DeploymentRecord:
     return msgspec.structs.replace(
-        stopped(record), state="starting", guardian=record.guardian, crash=crash
+        stopped(record),
+        state="starting",
+        guardian=record.guardian,
+        crash=crash,
+        directory=record.directory,
     )
 
 
@@ -439,7 +446,23 @@ class Place(ABC):
 
     def record(self) -> DeploymentRecord | None:
         """The record of the deployment that runs here, or ran here last."""
-        return self._read(self._record_path, DeploymentRecord)
+        record = self._read(self._record_path, DeploymentRecord)
+        if record and record.directory and self._is_copy_of(*record.directory):
+            return of_copy(record)
+        return record
+
+    def identity(self) -> tuple[str, int] | None:
+        """Return the value for `DeploymentRecord.directory`."""
+        with contextlib.suppress(OSError):
+            return os.fsencode(self.path.resolve()).decode(
+                errors="replace"
+            ), self.path.stat().st_ino
+        return None
+
+    def _is_copy_of(self, original: str, inode: int) -> bool:
+        with contextlib.suppress(OSError):
+            return Path(original).stat().st_ino == inode and not self.path.samefile(original)
+        return False
 
     def settings(self) -> dict[str, Any]:
         """Return the last deployment's settings, which are the defaults for the next one.

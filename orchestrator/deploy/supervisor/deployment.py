@@ -135,11 +135,23 @@ class ServingDeployment:
         )
 
     def announce_switch(self, *, is_switching: bool) -> None:
-        with self._writing:
-            if not self._is_over and is_switching != self.record.is_switching:
+        while is_switching != self.record.is_switching:
+            with self._writing:
+                if self._is_over:
+                    return
                 self.record = replace(self.record, is_switching=is_switching)
-                # Unlike `write`, this waits for a database that is unavailable.
-                self.place.hand_over(self.record)
+                try:
+                    # Unlike `write`, this waits for a database that is unavailable.
+                    self.place.hand_over(self.record)
+                except DefiniteError:
+                    # The log is held while the announcement stands, so outlast a full disk.
+                    if is_switching:
+                        raise
+                    stored = self.place.record() or self.record
+                    self.record = replace(self.record, is_switching=stored.is_switching)
+                else:
+                    return
+            time.sleep(_POLL_S)
 
     def switch_to(self, launcher: Launcher) -> None:
         """Make a reload's run the current one, durably, and send the clients to its gateway."""
