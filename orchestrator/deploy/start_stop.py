@@ -74,7 +74,7 @@ def bring_up(
         embedded=embedded,
         code=code,
     )
-    # A service manager restarts the first kind, and a cluster can have standby supervisors.
+    # Restarts are left to a service manager in the foreground, and to standbys on a cluster.
     if foreground or (place.is_shared and address and not embedded):
         command.append("--report-fd")
     else:

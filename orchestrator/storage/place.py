@@ -454,9 +454,8 @@ class Place(ABC):
     def identity(self) -> tuple[str, int] | None:
         """Return the value for `DeploymentRecord.directory`."""
         with contextlib.suppress(OSError):
-            return os.fsencode(self.path.resolve()).decode(
-                errors="replace"
-            ), self.path.stat().st_ino
+            name = os.fsencode(self.path.resolve()).decode(errors="replace")
+            return name, self.path.stat().st_ino
         return None
 
     def _is_copy_of(self, original: str, inode: int) -> bool:
