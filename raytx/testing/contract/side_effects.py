@@ -48,11 +48,12 @@ _OF_A_PROCESS = frozenset({"id", "hash"})
 # These modules may read the clock, because log timestamps and the database driver's timeouts do not
 # affect any result.
 _EXEMPT = frozenset({"logging", "loguru", "psycopg"})
-# These modules read the clock to time the handlers of a `SqlService`, connections and caches. Code
+# These modules read the clock or sleep in order to time the app, connections and caches. Code
 # that they call, such as the default of a column, is not exempt.
 _TIMERS = frozenset(
     {
         "raytx.actors.runtime.sql_runner",
+        "raytx.orchestrator.app_code.cpu_limit",
         "sqlalchemy.engine.default",
         "sqlalchemy.pool.base",
         "sqlalchemy.sql.compiler",
