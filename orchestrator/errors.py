@@ -325,8 +325,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "build requests only from the input and the results of steps; if those results can change, "
         "write the transaction as a flow",
         parked_remedy="a request has changed since it was sent: fix any code that the message "
-        "blames, and run `raytx retry ID`. For a declared Saga, run `raytx cancel ID` and submit "
-        "the work under a new key",
+        "blames, and run `raytx retry ID`. For a declared Saga, restore the values that it has "
+        "read before you retry, or give the work up with `raytx cancel ID`",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
         "a message contradicts the service's record of the step, so nothing was changed and the "

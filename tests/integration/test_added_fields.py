@@ -105,13 +105,13 @@ def test_a_wide_model_may_gain_fields_anywhere(start) -> None:
         assert finish(client).value["total"] == 1_250
 
 
-def test_a_step_that_failed_before_a_charge_stays_failed(start) -> None:
+def test_a_step_that_failed_before_a_charge_runs_again(start) -> None:
     calls: list[str] = []
     with start(release(calls=calls)) as client:
         client.submit("order", ORDER, key="order")
         until(lambda: calls[:1], ["charge"])
     with start(release(note=(str, ""), is_sold_out=False)) as client:
-        assert list(finish(client).results) == ["charge"]
+        assert set(finish(client).results) == {"sell", "charge"}
 
 
 async def shown(client) -> tuple[Any, ...]:

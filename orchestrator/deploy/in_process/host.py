@@ -37,7 +37,6 @@ from raytx.orchestrator.deploy.open_votes import finish_votes
 from raytx.orchestrator.deploy.own_databases import refuse_connected_original
 from raytx.orchestrator.deploy.record import with_definitions
 from raytx.orchestrator.errors import RaytxError, unreachable_error
-from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import (
@@ -124,7 +123,7 @@ class Host:
         """Give the open transactions a few seconds to end, and leave no vote behind."""
         # Count the attempts instead of reading a clock, which a test may have frozen.
         with suppress(RaytxError):
-            for _ in range(round(stretched(FINISH_S_MAX) / _FINISH_POLL_S)):
+            for _ in range(round(FINISH_S_MAX / _FINISH_POLL_S)):
                 if self.failure or wait_until_finished(self.place, 0):
                     break
                 time.sleep(_FINISH_POLL_S)

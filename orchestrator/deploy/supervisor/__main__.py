@@ -48,7 +48,6 @@ from raytx.orchestrator.deploy.reload_requests import RELOAD_SIGNAL, note_answer
 from raytx.orchestrator.deploy.start_stop import supervisor_command
 from raytx.orchestrator.deploy.supervisor.guardian import SERVING_SIGNAL, STABLE_S, backoff_s
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
-from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
 from raytx.orchestrator.storage.processes import ProcessId, identify, open_pidfd, wait_for_end
@@ -160,7 +159,7 @@ def _supervise(
         deployment.start_dashboard()
         began_s = time.monotonic()
         if not (crash := _await_crash(deployment.record, unused)):
-            wait_until_finished(place, stretched(FINISH_S_MAX))
+            wait_until_finished(place, FINISH_S_MAX)
             return
         stack.pop_all()
         lock_fd = lock.pass_on()

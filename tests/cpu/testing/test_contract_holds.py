@@ -83,7 +83,7 @@ async def breaks_in_its_fallback(tx: Tx, order: Order) -> None:
 )
 def test_the_check_passes_with_a_note_for_each_trap(run, expected) -> None:
     reports = check_app(app_of(run), cases=2)
-    assert [finding for one in reports for finding in one.findings] == []
+    assert all(report.ok for report in reports), "\n".join(map(str, reports))
     notes = [note for one in reports for note in one.notes if "example" not in note]
     notes = [note for note in notes if "hash seeds" not in note]
     assert [note[: len(expected)] for note in notes] == ([expected] if expected else []), notes
@@ -126,5 +126,5 @@ def test_a_held_transaction_refuses_others_until_it_ends(ending, parts) -> None:
 
 def test_the_serializable_shop_keeps_the_contract() -> None:
     reports = check_app(serializable_app, examples=4, cases=2, flows=[])
-    assert [finding for one in reports for finding in one.findings] == []
+    assert all(report.ok for report in reports), "\n".join(map(str, reports))
     assert [note for one in reports for note in one.notes if "state.take" in note] == []

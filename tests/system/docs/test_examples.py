@@ -88,7 +88,9 @@ def wrong_imports(source: str) -> list[str]:
     for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             found += [
-                alias.name for alias in node.names if importlib.util.find_spec(alias.name) is None
+                alias.name
+                for alias in node.names
+                if alias.name not in EXAMPLES and importlib.util.find_spec(alias.name) is None
             ]
         elif isinstance(node, ast.ImportFrom) and node.module not in EXAMPLES:
             module = importlib.import_module(str(node.module))

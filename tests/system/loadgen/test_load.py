@@ -38,7 +38,7 @@ class Client:
             owned=True,
             record=SimpleNamespace(in_process=False),
             data_dir=shop.path,
-            statuses=lambda _timeout_s: [],
+            statuses=list,
         )
 
     def submit(self, saga, data, *, key):

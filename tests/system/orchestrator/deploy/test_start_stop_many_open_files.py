@@ -8,6 +8,7 @@ import resource
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -51,7 +52,8 @@ def test_a_process_can_be_terminated(
 
 def test_a_supervisor_notices_that_a_server_has_exited(child: subprocess.Popen[bytes]) -> None:
     child.kill()
-    assert supervisor._wait({"gcs_server": os.getpid(), "raylet": child.pid}, {}) == "raylet"
+    record = SimpleNamespace(servers={"gcs_server": os.getpid(), "raylet": child.pid}, temp_dir="")
+    assert supervisor._await_crash(record, None) == "raylet exited"
 
 
 def test_workers_are_forked(server: ForkServer, tmp_path: Path) -> None:  # noqa: F811 - the fixture
