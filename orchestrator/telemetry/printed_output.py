@@ -9,6 +9,9 @@ from pathlib import Path
 
 from raytx.orchestrator.telemetry.event_log import FILE_BYTES_MAX, drop_old_files
 
+# Ray prints these in a worker to label the output for its own log monitor.
+RAY_MARKERS = (":actor_name:", ":job_id:", ":task_name:")
+
 
 def keep_printed_output(role: str, logs: Path) -> None:
     """Copy this process's `sys.stdout` and `sys.stderr` from now on."""
@@ -25,7 +28,7 @@ def keep_printed_output(role: str, logs: Path) -> None:
 def _write_twice(write: Callable[[str], int], path: Path, text: str) -> int:
     count = write(text)
     # A line from loguru has a record, and is already in the event log.
-    if text and not hasattr(text, "record"):
+    if text and not hasattr(text, "record") and not text.startswith(RAY_MARKERS):
         # A full disk must not fail the handler. No lock is taken, as a handler can be interrupted.
         with suppress(OSError), open(path, "ab", 0, opener=partial(os.open, mode=0o600)) as file:
             file.write(text.encode(errors="backslashreplace"))
