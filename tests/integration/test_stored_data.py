@@ -25,13 +25,18 @@ Till.state_migrations = [to_cents]
 # The service passes the deploy check, and fails only in its own actor, after `till` has migrated.
 FAILS_LATE = """
 def late(key, value):
+    import time
+
     import ray
     from raytx.orchestrator.deploy.check.migration_check import applied_migrations
     from raytx.orchestrator.errors import config_error
     from raytx.orchestrator.storage.engines import place_at
 
     if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
-        until(lambda: len(applied_migrations(place_at({data!r}))["till"]) == 2)
+        end_s = time.monotonic() + 60
+        while len(applied_migrations(place_at({data!r}))["till"]) != 2:
+            assert time.monotonic() < end_s, "till has not migrated"
+            time.sleep(0.01)
         raise config_error("a setting is missing")
     return {{key: value}}
 
