@@ -6,7 +6,7 @@ import inspect
 import re
 import sys
 from collections.abc import Callable, Iterator
-from functools import wraps
+from functools import cache, wraps
 from types import MethodType
 from typing import Any, Final
 
@@ -65,15 +65,11 @@ def is_async(cls: type, name: str) -> bool:
 
 def _with_sqlalchemy(method: Callable[..., Any], kind: type | None) -> Callable[..., Any]:
     """Without a `kind`, the method gets a session only if there is no psycopg connection."""
-    with from_extra("postgres", "a handler with a database"):
-        from psycopg import Connection
-
-        from raytx.orchestrator.storage.postgres.link import Link
-
-    replaced = (Link, Connection) if kind else Link
 
     @wraps(method)
     def call(service: object, /, *arguments: Any, **options: Any) -> Any:
+        link, connection = _connection_classes()
+        replaced = (link, connection) if kind else link
         # One handler may call another, and pass on what it has received.
         if not (arguments and isinstance(arguments[0], replaced)):
             return method(service, *arguments, **options)
@@ -85,6 +81,17 @@ def _with_sqlalchemy(method: Callable[..., Any], kind: type | None) -> Callable[
         return call_with(kind or Session, db, lambda lent: method(service, lent, *rest, **options))
 
     return call
+
+
+@cache
+def _connection_classes() -> tuple[type[Any], type[Any]]:
+    """Import psycopg at the first call, since a client may import the app without that extra."""
+    with from_extra("postgres", "a handler with a database"):
+        from psycopg import Connection
+
+        from raytx.orchestrator.storage.postgres.link import Link
+
+    return Link, Connection
 
 
 def class_of_connection(method: Callable[..., Any]) -> type:

@@ -415,6 +415,11 @@ def test_the_public_names_can_be_imported_without_psycopg():
     subprocess.run([sys.executable, "-c", script], check=True)
 
 
+def test_an_app_with_database_services_can_be_imported_without_psycopg():
+    script = "import sys; sys.modules['psycopg'] = None; import raytx.loadgen.chaos.databases_app"
+    subprocess.run([sys.executable, "-c", script], check=True)
+
+
 def test_the_message_of_a_syntax_error_does_not_reveal_values(owner, events):
     owner.plans[1] = "SELECT to_tsquery(name) FROM people"
     assert owner.run(1) == [ERROR]
