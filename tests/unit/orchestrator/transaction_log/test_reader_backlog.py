@@ -96,7 +96,7 @@ def test_a_partial_count_of_parked_transactions_is_marked_as_partial(
     with closing(LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)) as store:
         parked = Parked(COMMITTED, "notify", "NO", "", NOW, "mail")
         store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, parked)])], NOW)
-    found = LogReader(SqliteLogSnapshot(path)).backlog(NOW + 1_000)
+    found = read_backlog(path, NOW + 1_000)
     # Both steps belong to the newest transaction.
     assert (found.parked_more, sum(found.parked.values())) == (True, 2)
 
@@ -107,7 +107,7 @@ def test_an_undecided_parked_transaction_is_not_late(tmp_path: Path) -> None:
     with closing(LogStore(SqliteLogTables(path, "run"), "run", 7 * 24 * 3_600_000)) as store:
         parked = Parked(UNDECIDED, "", "E_UNKNOWN_SAGA", "", NOW, "")
         store.append([AppendRequest(1, 0, "first", 2, [EpochRecord(1, parked)])], NOW)
-    assert LogReader(SqliteLogSnapshot(path)).backlog(DEADLINE_MS + OVERDUE_MS + 1).overdue == 0
+    assert read_backlog(path, DEADLINE_MS + OVERDUE_MS + 1).overdue == 0
 
 
 def test_an_empty_log_has_no_backlog(tmp_path: Path) -> None:
