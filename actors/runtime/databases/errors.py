@@ -1,4 +1,4 @@
-"""Recognizes PostgreSQL's errors, whichever driver has raised them and whoever has wrapped them."""
+"""Recognizes PostgreSQL's errors from any driver, including wrapped ones."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

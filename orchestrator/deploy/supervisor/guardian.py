@@ -2,7 +2,7 @@
 
 Until the supervisor has served, the guardian only forwards stop signals and the exit code. Then:
 
-- with `RESTART`, it replaces a supervisor that crashes, until one of the two is told to stop;
+- with `RESTART`, it replaces a supervisor that crashes, until either receives a stop request;
 - with `DETACH`, it exits. The supervisor is then no descendant of the program that started it, and
   survives when Ray kills the children of a worker.
 

@@ -12,7 +12,7 @@ from psycopg.errors import error_from_result
 from psycopg.pq import ExecStatus, TransactionStatus
 
 T = TypeVar("T")
-# A function that is told the text and the parameters of a statement.
+# A function that receives the text and the parameters of a statement.
 Note = Callable[[object, object], object]
 
 _STATEMENT: Final = re.compile(r"""(?:'[^']*'|"[^"]*"|[^;])+""")
