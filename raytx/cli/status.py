@@ -44,9 +44,19 @@ _STYLES = {Severity.BAD: "bold red", Severity.WARN: "yellow"}
 FALLBACK = "# read from the actors: Ray's metrics agent has none of their metrics"
 GRAFANA, ALERTS = "grafana.json", "alerts.yaml"
 
+Check = Annotated[
+    bool, typer.Option("--check", help="Exit 1 if the deployment is unhealthy, for monitoring.")
+]
+Ready = Annotated[bool, typer.Option("--ready", help="Exit 1 unless every actor is serving.")]
+
 
 def status(
-    *, data: Data = DATA_DEFAULT, timeout: ActorTimeout = None, as_json: Json = False
+    *,
+    data: Data = DATA_DEFAULT,
+    timeout: ActorTimeout = None,
+    check: Check = False,
+    ready: Ready = False,
+    as_json: Json = False,
 ) -> None:
     """Show the state of every actor and any problems; exit 3 if nothing is running.
 
@@ -70,11 +80,7 @@ def status(
         "open": None if observed.unreadable else observed.backlog.open,
         "waiting": [one._asdict() for one in observed.backlog.waiting],
         "paused": _pauses_json(place) if observed.paused else [],
-        "pinned": [
-            {"saga": one.saga, "version": one.version, "at_ms": one.at_ms}
-            | {"who": redact(one.who), "reason": redact(one.reason)}
-            for one in observed.pins
-        ],
+        "pinned": _pins_json(observed),
         "losses": [one._asdict() for one in observed.losses],
         "code": {
             "digest": record.code,
@@ -99,13 +105,17 @@ def status(
         output.deployment_text(record, place.data),
         Text(f"version     {version.describe() if version else 'unknown'}"),
         *([Text(f"code        {code.describe()}")] if code else []),
-        "",
-        output.actors_table(actors),
-        "",
-        *map(Text, backlog_lines(observed)),
-        advice_text(advice),
+        _state_text(observed, advice),
     )
     print_result(result, text, as_json=as_json)
+    is_ready = all(actor["state"] == "serving" for actor in actors)
+    if (check and not result["healthy"]) or (ready and not is_ready):
+        raise typer.Exit(output.EXIT_BAD)
+
+
+def _state_text(observed: Observed, advice: Sequence[Advice]) -> RenderableType:
+    backlog = map(Text, backlog_lines(observed))
+    return Group("", output.actors_table(observed.actors), "", *backlog, advice_text(advice))
 
 
 def _statuses(data: Path, timeout_s: float | None) -> list[dict[str, Any]]:
@@ -190,6 +200,14 @@ def _without_keys(actor: dict[str, Any]) -> dict[str, Any]:
     """Remove the lock waits, whose keys are not redacted yet, and the data for other reports."""
     left_out = ("lock_waits", "carried_locks", "recent_decisions")
     return {name: value for name, value in actor.items() if name not in left_out}
+
+
+def _pins_json(observed: Observed) -> list[dict[str, Any]]:
+    return [
+        {"saga": pin.saga, "version": pin.version, "at_ms": pin.at_ms}
+        | {"who": redact(pin.who), "reason": redact(pin.reason)}
+        for pin in observed.pins
+    ]
 
 
 def _pauses_json(place: Place) -> list[dict[str, Any]]:

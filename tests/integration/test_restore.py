@@ -16,6 +16,7 @@ from integration.billing_app import DAY, Bill, scheduled
 from polling import until
 from postgres.dumps import dump
 from raytx import App, Client, DefiniteError, Flow, IndefiniteError, Tx, connect
+from raytx.orchestrator.deploy.record import unreachable
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
 
@@ -35,6 +36,17 @@ def app_with(run, *services) -> App:
     return App(services=[billing_app.cards], sagas=[flow, billing_app.fee])
 
 
+@ON_SQLITE
+@pytest.mark.parametrize("flag", ["--check", "--ready"])
+def test_status_fails_on_request_while_an_actor_is_silent(billing, monkeypatch, flag) -> None:
+    with billing.start(scheduled) as client:
+        until(lambda: billing.run("status", flag).exit_code == 0)
+        *others, last = client.deployment.statuses()
+        statuses = [*others, unreachable(last["name"], "no answer")]
+        monkeypatch.setattr("raytx.cli.status.actor_statuses", lambda *_: statuses)
+        assert [billing.run("status", *flags).exit_code for flags in ([], [flag])] == [0, 1]
+
+
 def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) -> None:
     billing.start(scheduled).close()
     backup, billing.days_ahead = billing.back_up(), 2
@@ -46,6 +58,7 @@ def test_ticks_from_before_the_restore_wait_for_an_operator(billing: Billing) ->
         until(lambda: parked(client), ticks)
         until(lambda: len(keys(client, saga="nothing", state="committed")), 2)
         assert not billing.ask("status")["healthy"]
+        assert [billing.run("status", flag).exit_code for flag in ("--check", "--ready")] == [1, 0]
     with billing.start(scheduled) as client:
         found = billing.ask("reconcile")
         (loss,), taken = found["losses"], json.loads((backup / "backup.json").read_text())
