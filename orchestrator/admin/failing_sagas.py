@@ -4,14 +4,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.transaction_log.undone_work import is_failure
+from raytx.orchestrator.admin.abort_kinds import AbortKind, abort_kind
 
 RECENT_MINUTES: Final = 15
 # The same share as in the alert RaytxFailing.
 FAILED_SHARE_MAX: Final = 0.05
-# raytx reports these outcomes, but correct code meets them in the ordinary course of business.
-_EXPECTED: Final = (ErrorCode.TOO_LITTLE, ErrorCode.HELD, ErrorCode.WAIT_TIMEOUT)
 
 
 class FailingSaga(NamedTuple):
@@ -41,4 +38,4 @@ def failing_sagas(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> Iterato
 
 
 def _is_technical(code: str) -> bool:
-    return is_failure(code) and code not in _EXPECTED
+    return abort_kind(code) is not AbortKind.BUSINESS
