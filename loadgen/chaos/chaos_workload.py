@@ -228,15 +228,15 @@ class ChaosClient:
         for _, key, event in due:
             self._signal(key, event)
 
-    def take_snapshot(self, queries: list[Query]) -> None:
-        """Take and record a snapshot. A snapshot that fails because of a fault is skipped."""
+    def take_snapshot(self, queries: list[Query]) -> bool:
+        """Take and record a snapshot; return False if a fault prevented it."""
         began_us = time.monotonic_ns() // 1_000
         labelled = {str(number): query for number, query in enumerate(queries)}
         try:
             answers = self._client.snapshot(labelled, timeout_s=SNAPSHOT_S_MAX).answer()
         except RaytxError as error:
             self._count(f"snapshot:{error.code}")
-            return
+            return False
         found = []
         for label, query in labelled.items():
             answer = answers[label]
@@ -246,6 +246,7 @@ class ChaosClient:
                 else QueryAnswer(*query, answer)
             )
         self._history.snapshot(began_us, answers.position, found)
+        return True
 
     def _plan_event(self, key: str, event: str) -> None:
         delay_s = next(self._delays_s)

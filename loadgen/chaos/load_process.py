@@ -208,12 +208,13 @@ class LoadWorker:
         drive = partial(Driver, self._port, patience_s=PATIENCE_S)
         if self._life == 1:
             drive(self._workload.opening(), concurrency=SEED_CONCURRENCY).run()
-        if self._options.snapshots:
-            threading.Thread(target=self._take_snapshots, name="snapshots", daemon=True).start()
+        snapshots = threading.Thread(target=self._take_snapshots, name="snapshots", daemon=True)
+        snapshots.start()
         threading.Thread(target=self._listen, name="load-commands", daemon=True).start()
         with self._history:
             self._send(placing=True)
             drive(self._feed, concurrency=self._options.concurrency, progress=self._progress).run()
+            snapshots.join()
             self._send(drained=True)
 
     def _listen(self) -> None:
@@ -232,16 +233,19 @@ class LoadWorker:
         os._exit(EXIT_FAILED)
 
     def _take_snapshots(self) -> None:
+        """Take snapshots until one succeeds after the faults, which may prevent all others."""
         draw = random.Random(f"{self._options.seed}/snapshots/{self._life}")
         notification = self._client.deployment.app.by_service.get("notification")
         # The ordinary shop sends notifications after the commit, so a snapshot may not include
         # them.
         outbox = notification is not None and notification.is_serializable
-        while not self._feed.draining:
+        while self._options.snapshots:
             time.sleep(SNAPSHOT_PAUSE_S)
-            end = self._feed.next + 1
+            is_healed, end = self._feed.draining, self._feed.next + 1
             in_flight = range(max(0, end - 1 - self._options.concurrency), end)
-            self._port.take_snapshot(self._workload.queries(in_flight, draw, outbox=outbox))
+            queries = self._workload.queries(in_flight, draw, outbox=outbox)
+            if self._port.take_snapshot(queries) and is_healed:
+                return
 
     def _on_recovery(self, kill: Kill, took_ms: float) -> None:
         self._send(recovered=kill.number, took_ms=round(took_ms, 3))
