@@ -105,6 +105,7 @@ class Options:
             no backup. Schedules on PostgreSQL take none either.
         outage_ms: for how long from the start every step after a decision answers `NotYet`.
         connections_max: replaces that attribute of each `DatabaseService`, unless it is 0.
+        workers: the number of workers of each `DatabaseService`.
         database_faults: how often such a service's database crashes, ends its sessions, or has rows
             locked by another program. Further such faults follow votes.
         database_errors: the probability that a job in such a database is slow, or that its
@@ -185,6 +186,7 @@ class Options:
     database_errors: float = 0.0
     database_restores: int = 0
     call_outage_ms: int = 0
+    workers: int = 1
 
     def __str__(self) -> str:
         base = asdict(Options())
