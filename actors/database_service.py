@@ -8,7 +8,7 @@ from inspect import isfunction
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.actor import DatabaseActor
-from raytx.actors.runtime.databases.attributes import value_of
+from raytx.actors.runtime.databases.attributes import value_of, workers_of
 from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.store_reader import StoreReader
@@ -53,6 +53,8 @@ class DatabaseService(Service):
             the level of the engine, of Django's settings or of the database.
         connections_max: how many flows may use the database at once. The service opens two more
             connections for itself.
+        workers: how many processes run the handlers, from 1 (the default) to 64. They share
+            `connections_max`, and each has its own module variables. The in-process mode uses one.
         queries_max: how many queries may run at once, each on its own connection; 4 by default.
         lock_timeout_ms: how long a statement may wait for a lock before its flow runs again.
         statement_timeout_ms: how long a statement may run before its step is retried.
@@ -69,6 +71,7 @@ class DatabaseService(Service):
     refusals: Any
     transaction_isolation: Any
     queries_max: Any
+    workers: Any
     connections_max: int = 16
     lock_timeout_ms: int = 2_000
     statement_timeout_ms: int = LOCK_MS_MAX
@@ -81,6 +84,7 @@ class DatabaseService(Service):
         super().__init__()
         check_timeouts(self)
         check_limit(self, "connections_max", CONNECTIONS_MAX)
+        workers_of(self)
         if not isfunction(type(self).isolation_level):
             problem = "is not a setting: use the attribute transaction_isolation"
             raise definition_error(type(self), "isolation_level", problem)

@@ -1,6 +1,6 @@
 """A service's tracing spans. Each lasts from a message's arrival until its effect is durable."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from raytx.actors.runtime.batch import Handled
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.state import State
-from raytx.orchestrator.telemetry.tracer import Tracer, failed, open_tracer
+from raytx.orchestrator.telemetry.tracer import Tracer, failed, open_tracer, remote_span
 from raytx.orchestrator.wire.messages import Command, Kind, Status
 from raytx.orchestrator.wire.trace_context import parse
 
@@ -66,10 +66,7 @@ class ServiceSpans:
 
     def within(self, operations: Mapping[str, Operation]) -> dict[str, Operation]:
         """Wrap operations so that handlers run within the span of their message."""
-        return {
-            name: _TracedOperation(**inner.parts(), inner=inner, spans=self)
-            for name, inner in operations.items()
-        }
+        return _within(operations, self.span_of)
 
     def _start(self, command: Command) -> None:
         under = parse(command.traceparent)
@@ -97,7 +94,7 @@ class ServiceSpans:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _TracedOperation(Operation):
     inner: Operation
-    spans: ServiceSpans
+    span_of: Callable[[Command], Span]
 
     @property
     def asks(self) -> bool:
@@ -106,15 +103,15 @@ class _TracedOperation(Operation):
     async def call_external(
         self, command: Command, request: BaseModel, result: BaseModel | None = None
     ) -> Any:
-        with _current(self.spans.span_of(command)):
+        with _current(self.span_of(command)):
             return await self.inner.call_external(command, request, result)
 
     def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:
-        with _current(self.spans.span_of(command)):
+        with _current(self.span_of(command)):
             return self.inner.start(command, state, request, answer)
 
     def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
-        with _current(self.spans.span_of(command)):
+        with _current(self.span_of(command)):
             self.inner.finish(command, state, request, result)
 
 
@@ -122,6 +119,27 @@ def open_service_spans(path: str, service: str, data_dir: Path) -> ServiceSpans 
     """Create a service's spans, or return None if the `tracing` setting's function fails."""
     tracer = open_tracer(path, f"service-{service}", data_dir)
     return ServiceSpans(tracer, service) if tracer else None
+
+
+def within_steps(
+    operations: Mapping[str, Operation], path: str, actor: str, data_dir: Path
+) -> Mapping[str, Operation]:
+    """Set up tracing in a worker, whose handlers run within the shard's spans of their steps."""
+
+    def span_of(command: Command) -> Span:
+        under = parse(command.traceparent)
+        return remote_span(under) if under else trace.INVALID_SPAN
+
+    return _within(operations, span_of) if open_tracer(path, actor, data_dir) else operations
+
+
+def _within(
+    operations: Mapping[str, Operation], span_of: Callable[[Command], Span]
+) -> dict[str, Operation]:
+    return {
+        name: _TracedOperation(**inner.parts(), inner=inner, span_of=span_of)
+        for name, inner in operations.items()
+    }
 
 
 def _current(span: Span) -> Any:

@@ -8,6 +8,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from raytx.actors.runtime.databases.attributes import workers_of
+from raytx.actors.runtime.databases.worker_actor import DatabaseWorker, WorkerSpec
 from raytx.orchestrator.app_code.import_path import import_path
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
@@ -15,7 +17,7 @@ from raytx.orchestrator.deploy.check.app_definitions import stored_definitions
 from raytx.orchestrator.deploy.code_copy import DeployedCode
 from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.input_shape import shape_of
 from raytx.orchestrator.runtime.participant import (
@@ -126,10 +128,16 @@ def new_record(
         previous_code=last.previous_code if (last := place.record()) else "",
         services=[service.name for service in app.services],
         shards=settings.shards,
+        workers=worker_counts(app),
         input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
         # Keep the previous definitions until the new run is serving.
         definitions=stored_definitions(place),
     )
+
+
+def worker_counts(app: App) -> dict[str, int]:
+    counts = {name: workers_of(service) for name, service in app.databases.items()}
+    return {name: count for name, count in counts.items() if count > 1}
 
 
 def app_path_of(code: DeployedCode | None) -> list[str]:
@@ -144,8 +152,11 @@ def launches_of(place: Place, record: DeploymentRecord, app: App) -> Iterator[La
     common = (place.data, record.namespace, record.run, settings.pack())
     yield Launch(LOG_ACTOR, TransactionLog, LogSpec(*common))
     for service in app.services:
-        participant = ParticipantSpec(service.name, record.app, *common)
+        workers = record.workers.get(service.name, 1)
+        participant = ParticipantSpec(service.name, record.app, *common, workers)
         yield Launch(service_actor(service.name), service.actor_class(), participant)
+        for name in worker_actors(service.name, workers):
+            yield Launch(name, DatabaseWorker, WorkerSpec(name, participant))
     for index in range(record.shards):
         spec = ShardSpec(index, record.shards, record.app, *common)
         yield Launch(shard_actor(index), Shard, spec)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.patience import Patience
-from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
 from raytx.orchestrator.telemetry.event_log import log_event
 
@@ -107,7 +107,11 @@ def still_reloading(place: Place) -> IndefiniteError:
 
 
 def actor_names(record: DeploymentRecord) -> list[str]:
-    services = [service_actor(name) for name in record.services]
+    services = [
+        actor
+        for name in record.services
+        for actor in (service_actor(name), *worker_actors(name, record.workers.get(name, 1)))
+    ]
     return [LOG_ACTOR, *services, *(shard_actor(index) for index in range(record.shards))]
 
 

@@ -61,6 +61,16 @@ def service_actor(name: str) -> str:
     return f"service-{name}"
 
 
+def worker_actors(service: str, workers: int) -> list[str]:
+    """Name the workers of a `DatabaseService`. A single one would be the service's own actor."""
+    return [f"service-{service}-worker-{index}" for index in range(workers if workers > 1 else 0)]
+
+
+def service_of_worker(actor: str) -> str:
+    """Return the service to which a worker's name or role belongs, or "" for any other actor."""
+    return actor.rpartition("-worker-")[0].removeprefix("service-")
+
+
 class ActorPort(Protocol):
     """One method of one actor: a `RayPort`, a `GatewayPort` or a `SocketPort`."""
 

@@ -18,6 +18,7 @@ from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.time_limit import TimeLimit
 from raytx.orchestrator.definitions.settings import LogLevel, Transport, unpack_settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
+from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import MakePort
@@ -55,6 +56,10 @@ class Process:
     def new_id(self) -> str:
         """Return a name that no other incarnation or session has."""
         return uuid.uuid4().hex
+
+    def stretched(self, limit_s: float) -> float:
+        """Adapt a time limit to the machine's load."""
+        return stretched(limit_s)
 
     def load_app(self, path: str) -> App:
         return load_app(path)

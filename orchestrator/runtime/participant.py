@@ -213,6 +213,8 @@ class ParticipantSpec(msgspec.Struct, frozen=True):
     run: str
     # The `Settings`, encoded as msgpack.
     settings: bytes
+    # For a `DatabaseService`, the number of processes that run its handlers.
+    workers: int = 1
 
 
 class Mail(NamedTuple):

@@ -194,6 +194,8 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     is_switching: bool = False
     # The path and inode of the owner's directory, by which a copy of that directory is recognised.
     directory: tuple[str, int] | None = None
+    # The number of workers of each `DatabaseService` that has more than one.
+    workers: dict[str, int] = {}
 
     @property
     def json_styles(self) -> JsonStyles:

@@ -88,6 +88,7 @@ EVENTS: Final = {
         "fatal": "a process exits because of a disk or database error",
     },
     "WARNING": {
+        "worker_lost": "a worker does not answer its service, so its open transactions run again",
         "restarting": "the deployment starts again after a crash",
         "change_lost": "in the in-process mode, a handler changed a value without storing it",
         "restored": "the deployment has started from a backup",

@@ -128,6 +128,8 @@ _SERVICE = (
         "database",
         "transaction",
     ),
+    _counter("worker_steps", "Steps that a worker of a database service has run", "service"),
+    _gauge("worker_transactions", "Database transactions that such a worker has open", "service"),
     _gauge("holds", "Flows that hold changes of their earlier parts", "service"),
     _gauge("lock_holders", "Transactions that hold locks", "service"),
     _gauge("lock_waiters", "Steps waiting for a lock", "service"),

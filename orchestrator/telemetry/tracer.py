@@ -201,11 +201,16 @@ class _DecidedRoots:
         return getattr(self._own, name)
 
 
+def remote_span(under: TraceParent) -> Span:
+    """Stand in for a span that another process writes."""
+    return NonRecordingSpan(_span_context(under))
+
+
 def _context(under: TraceParent) -> Context:
     """Return a context with only the parent span, since the process's current span is unrelated."""
     if under.is_root:
         return Context()
-    return trace.set_span_in_context(NonRecordingSpan(_span_context(under)), Context())
+    return trace.set_span_in_context(remote_span(under), Context())
 
 
 def _span_context(under: TraceParent) -> SpanContext:

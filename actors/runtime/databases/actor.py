@@ -15,13 +15,15 @@ from typing import Any, Final
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases.core import DatabaseCore
-from raytx.actors.runtime.databases.jobs import Database
+from raytx.actors.runtime.databases.jobs import Database, JobRunner
+from raytx.actors.runtime.databases.pool import PoolOwner, WorkerPool
 from raytx.actors.runtime.databases.queries import QueryPool
 from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.rpc.transport import worker_actors
 from raytx.orchestrator.storage.place import Loss, lost_period
 from raytx.orchestrator.storage.restores import RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled
@@ -46,7 +48,8 @@ LOSSES_READ_MS: Final = 5_000
 class DatabaseActor(ServiceActor):
     _core: DatabaseCore
     _sweeper: Sweeper
-    _database: Database
+    _lanes: Database
+    _database: JobRunner
     _query_pool: QueryPool | None = None
     _saved_mark = _inquiry_calls = 0
 
@@ -61,9 +64,11 @@ class DatabaseActor(ServiceActor):
         return b""
 
     async def has_callbacks(self, _: bytes = b"") -> bytes:
-        """Return a true value if ending this process now would lose `on_commit` callbacks."""
+        """Return a true value if ending the service now might lose `on_commit` callbacks."""
         if self._state != "serving":
             return b""
+        if isinstance(self._database, WorkerPool) and not await self._database.refresh():
+            return b"1"
         report = self._database.report()
         return b"1" if report["committed" if self._core.outage else "callbacks"] else b""
 
@@ -78,12 +83,21 @@ class DatabaseActor(ServiceActor):
         self._sweeper, self._has_result = Sweeper(self._core), asyncio.Event()
         await self._learn_losses()
         store = service_identity(redo.deployment, service.name)
-        self._database = self._process.open_database(
+        self._database = self._lanes = self._process.open_database(
             service, store, self._runner.operations, self._watchdog, self._failed
         )
+        if names := worker_actors(service.name, self._spec.workers):
+            owner = PoolOwner(store, tables.epoch, self._process.new_id(), service.connections_max)
+            self._database = self._open_pool(names, owner)
         self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._disconnect())
         self._spawn(self._await_closing())
         await self._has_result.wait()
+
+    def _open_pool(self, names: list[str], owner: PoolOwner) -> WorkerPool:
+        transport, refused = self._settings.transport, self._endpoint.refused
+        make_port = self._process.port_maker(self._deployment, transport, refused)
+        ports = {name: make_port(name, "work") for name in names}
+        return WorkerPool(self._lanes, ports, owner, self._spawn, self._process.stretched)
 
     async def _learn_losses(self) -> None:
         def read() -> list[Loss] | None:
@@ -112,7 +126,7 @@ class DatabaseActor(ServiceActor):
         return await self._query_pool.answer(batch.queries)
 
     def _queries(self) -> Mapping[str, Query]:
-        return queries_of(self._service, self._database)
+        return queries_of(self._service, self._lanes)
 
     def _locks_in_memory(self) -> dict[str, Any]:
         if self._state != "serving":

@@ -8,10 +8,11 @@ from contextlib import suppress
 from inspect import isfunction, signature
 from typing import Any, Final
 
-from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.operation import Refused, definition_error
 
 ISOLATION_LEVELS: Final = ("read uncommitted", "read committed", "repeatable read", "serializable")
 QUERIES_MAX: Final = 4
+WORKERS_MAX: Final = 64
 
 
 def isolation_of(service: object) -> str:
@@ -24,6 +25,20 @@ def isolation_of(service: object) -> str:
 def queries_max_of(service: object) -> int:
     given = getattr(service, "queries_max", None)
     return given if type(given) is int and given > 0 else QUERIES_MAX
+
+
+def workers_of(service: Any) -> int:
+    """Return `workers`, or raise E_SERVICE_DEFINITION if it is text or an unsuitable number."""
+    given = getattr(service, "workers", 1)
+    if not isinstance(given, int | float | str):
+        return 1
+    if type(given) is not int or not 1 <= given <= WORKERS_MAX:
+        problem = f"must be a whole number from 1 to {WORKERS_MAX}; got {given!r}"
+    elif given > service.connections_max:
+        problem = f"is {given}, and each needs a connection: raise connections_max to at least that"
+    else:
+        return given
+    raise definition_error(type(service), "workers", problem)
 
 
 def refusal_for(service: object, error: BaseException) -> Refused | None:

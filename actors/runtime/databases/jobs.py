@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.wire.messages import Command
+from raytx.orchestrator.wire.messages import Command, Wire
 
 # These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
 FINISH_LANE: Final = -1
@@ -73,7 +73,7 @@ class Failure(NamedTuple):
     message: str
 
 
-class Begin(NamedTuple):
+class Begin(Wire, frozen=True, tag=True):
     """Open a transaction whose session is named by the ticket. The result is a `Began`."""
 
     ticket: int
@@ -87,26 +87,26 @@ class Began(NamedTuple):
     top: int
 
 
-class Run(NamedTuple):
+class Run(Wire, frozen=True, tag=True):
     """Call a handler in a savepoint, which a refusal rolls back. The result is an `Answer`."""
 
     command: Command
 
 
-class Undo(NamedTuple):
+class Undo(Wire, frozen=True, tag=True):
     """Roll back the step at this position and all later ones."""
 
     position: int
 
 
-class Seal(NamedTuple):
+class Seal(Wire, frozen=True, tag=True):
     """Delete the receipt that `Begin` found, insert a new one, and prepare the transaction."""
 
     receipt: Receipt
     replaces: Receipt | None
 
 
-class Finish(NamedTuple):
+class Finish(Wire, frozen=True, tag=True):
     """Roll back the lane's open transaction, and finish the votes of these executions.
 
     Missing votes are skipped. The result is a `Finished`.
@@ -171,11 +171,22 @@ class Purge(NamedTuple):
     losses: Sequence[Loss] = ()
 
 
-Job = Begin | Run | Undo | Seal | Finish | FindReceipt | Survey | FindWaits | Interrupt | Purge
+class CallBack(NamedTuple):
+    """Run the `on_commit` callbacks of those of these votes that another process has committed.
+
+    The result is a list of the votes that are still prepared.
+    """
+
+    votes: tuple[Vote, ...]
 
 
-class Database(Protocol):
-    """A service's own database."""
+# These jobs can be sent to a worker.
+TransactionJob = Begin | Run | Undo | Seal | Finish
+Job = TransactionJob | FindReceipt | Survey | FindWaits | Interrupt | Purge | CallBack
+
+
+class JobRunner(Protocol):
+    """Runs jobs in a service's own database, from this process or through workers."""
 
     @property
     def name(self) -> str:
@@ -193,3 +204,18 @@ class Database(Protocol):
 
     def close(self) -> None:
         """Drop the queued jobs, and close the connections, without waiting."""
+
+
+class Database(JobRunner, Protocol):
+    """This process's lanes to a service's own database.
+
+    Attributes:
+        deferrables: the `Deferrables` that the service's latest survey has found.
+        shortages: how often a connection could not be opened.
+    """
+
+    deferrables: tuple[bool, ...]
+    shortages: int
+
+    def spare(self, kept: int) -> None:
+        """Close the connections of the idle lanes, except those numbered below `kept`."""

@@ -181,6 +181,8 @@ class PostgresLane:
             return self._seal(job)
         if isinstance(job, jobs.Finish):
             return self._end(job)
+        if isinstance(job, jobs.CallBack):
+            return self._call_back(job.votes)
         return self._connected(lambda session: self._do_alone(session, job))
 
     def _do_alone(self, session: AppSession, job: jobs.Job) -> Any:
@@ -308,6 +310,17 @@ class PostgresLane:
     def _finish(self, vote: Vote, *, commits: bool) -> int:
         """Finish a vote, and return the number of its receipt if it has committed."""
         existed = self._connected(lambda session: session.connection.finish(vote, commits=commits))
+        return self._conclude(vote, commits=commits, existed=existed)
+
+    def _call_back(self, votes: tuple[Vote, ...]) -> list[Vote]:
+        prepared = self._connected(lambda session: session.connection.votes())
+        for vote in votes:
+            if vote in self._shared.sealed and vote not in prepared:
+                self._conclude(vote, commits=True, existed=False)
+        return [vote for vote in votes if vote in self._shared.sealed]
+
+    def _conclude(self, vote: Vote, *, commits: bool, existed: bool) -> int:
+        """Forget a finished vote. If this lane has not found it, its receipt shows the outcome."""
         number, callbacks = self._shared.sealed.get(vote, (0, []))
         if commits and not (existed and number):
             number = self._connected(lambda session: session.connection.number_of(vote))

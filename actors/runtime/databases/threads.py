@@ -8,6 +8,7 @@ from contextvars import copy_context
 from queue import SimpleQueue
 from typing import Any, Literal
 
+from raytx.actors.runtime.databases.constraints import Deferrables
 from raytx.actors.runtime.databases.jobs import FINISH_LANE, Failure, FailureCause, Finish, Job
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
 from raytx.orchestrator.storage.postgres.app_transaction import TransactionLostError
@@ -26,13 +27,21 @@ class ThreadedDatabase:
         self._shared, self._watchdog, self._failed = shared, watchdog, failed
         self._loop = asyncio.get_running_loop()
         self._queues: dict[int, _Queue] = {}
-        self._is_closed = False
+        self._is_closed, self.shortages = False, 0
         # The lanes for queries that are not in use.
         self._readers: list[PostgresLane] = []
 
     @property
     def name(self) -> str:
         return self._shared.name
+
+    @property
+    def deferrables(self) -> tuple[bool, ...]:
+        return self._shared.deferrables
+
+    @deferrables.setter
+    def deferrables(self, kinds: tuple[bool, ...]) -> None:
+        self._shared.deferrables = Deferrables(*kinds)
 
     def run(self, lane: int, job: Job, done: Callable[[Any], None]) -> None:
         if not self._is_closed:
@@ -57,6 +66,11 @@ class ThreadedDatabase:
     def report(self) -> dict[str, Any]:
         return self._shared.report()
 
+    def spare(self, kept: int) -> None:
+        for number, queue in self._queues.copy().items():
+            if number >= kept:
+                queue.put("spare")
+
     def close(self) -> None:
         self._is_closed = True
         for queue in self._queues.values():
@@ -71,9 +85,8 @@ class ThreadedDatabase:
     def _make_room(self) -> None:
         """Close the idle lanes' connections, because the server may have none to spare."""
         self._close_readers()
-        for number, queue in self._queues.copy().items():
-            if number >= 0:
-                queue.put("spare")
+        self.shortages += 1
+        self.spare(0)
 
     def _start(self, number: int) -> _Queue:
         queue = self._queues[number] = _Queue()

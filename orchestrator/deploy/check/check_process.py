@@ -53,6 +53,7 @@ from raytx.orchestrator.deploy.check.required_fields import (
 )
 from raytx.orchestrator.deploy.child_process import Child, Reporter, read_result, start_importer
 from raytx.orchestrator.deploy.code_copy import DeployedCode, entries_of, fetch_code
+from raytx.orchestrator.deploy.launch import worker_counts
 from raytx.orchestrator.deploy.open_votes import noted_votes
 from raytx.orchestrator.deploy.record import START_S_MAX
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
@@ -91,6 +92,7 @@ class Outline(msgspec.Struct, frozen=True):
     services: list[str]
     input_shapes: dict[str, Shape]
     definitions: Definitions
+    workers: dict[str, int] = {}
 
 
 def release_of(data_dir: Path, app_path: str, code: DeployedCode | None) -> Release:
@@ -416,7 +418,7 @@ class _Worker:
         for database in app.databases.values() if checks_settings else ():
             database.check_database()
         shapes = {name: shape_of(saga) for name, saga in newest(app.sagas).items()}
-        return Outline(VERSION, list(app.by_service), shapes, self._definitions)
+        return Outline(VERSION, list(app.by_service), shapes, self._definitions, worker_counts(app))
 
     def _write_requests(self, task: _Task) -> None:
         built = next_requests(self._place, self._app, task.after, self._starting, only=task.only)

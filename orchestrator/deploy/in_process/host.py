@@ -174,7 +174,7 @@ class Host:
         record = new_record(
             place, manifest.log, app, self.app_path, settings, supervision=Supervision(code=code)
         )
-        self.record = replace(record, in_process=True, warnings=warnings)
+        self.record = replace(record, in_process=True, workers={}, warnings=warnings)
         place.begin_run(record.run)
         place.write_record(self.record)
         self._resources.callback(self._note_stop)

@@ -133,6 +133,7 @@ class _HandoverOnRay(Handover[Checker]):
             code=self._code.digest,
             app_path=app_path_of(self._code),
             services=outline.services,
+            workers=outline.workers,
             input_shapes=outline.input_shapes,
             warnings=[*others, *self._code.warnings],
         )

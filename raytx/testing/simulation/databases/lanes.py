@@ -40,6 +40,9 @@ class ConstraintError(Exception):
 class SimulatedDatabase:
     """The connections of one process. A job that was sent runs even if the process dies."""
 
+    deferrables: tuple[bool, ...] = ()
+    shortages = 0
+
     def __init__(
         self, process: SimulatedProcess, operations: Mapping[str, Operation], lock_timeout_ms: int
     ) -> None:
@@ -48,6 +51,9 @@ class SimulatedDatabase:
         self._operations, self._lock_timeout_ms = operations, lock_timeout_ms
         self._queues: dict[int, deque[tuple[jobs.Job, Done]]] = {}
         self._open: dict[int, OpenTransaction] = {}
+        # The numbered lanes that have a connection, and the votes whose callbacks have not run.
+        self.connected: set[int] = set()
+        self.sealed: set[Vote] = set()
 
     def run(self, lane: int, job: jobs.Job, done: Done) -> None:
         queue = self._queues.setdefault(lane, deque())
@@ -57,6 +63,10 @@ class SimulatedDatabase:
 
     def report(self) -> dict[str, Any]:
         return {"warnings": [], "callbacks": 0, "committed": []}
+
+    def spare(self, kept: int) -> None:
+        busy = (lane for lane, queue in self._queues.items() if queue)
+        self.connected &= {*range(kept), *self._open, *busy}
 
     def close(self) -> None:
         for lane in list(self._open):
@@ -92,7 +102,9 @@ class SimulatedDatabase:
         self._process.after(delay_ms, partial(self._deliver, lane, result))
 
     def _deliver(self, lane: int, result: object) -> None:
-        _, done = self._queues[lane].popleft()
+        job, done = self._queues[lane].popleft()
+        if isinstance(job, jobs.Seal) and result is None:
+            self.sealed.add(Vote(job.receipt.transaction, job.receipt.execution))
         if self._queues[lane]:
             self._send(lane)
         self._process.loop.run(done, result)
@@ -181,10 +193,11 @@ class SimulatedDatabase:
 
         self._continue(db, seal, done)
 
-    def _do(self, lane: int, job: jobs.Job) -> object:
+    def _do(self, lane: int, job: jobs.Job) -> object:  # noqa: PLR0911 - one for each job
         server, contents, now_ms = self._server, self._server.contents, self._cluster.wall_ms
         match job:
             case jobs.Begin():
+                self.connected.add(lane)
                 self._open[lane] = server.begin(job.ticket)
                 return jobs.Began(self._find(job.identity), contents.top)
             case jobs.Finish():
@@ -198,6 +211,9 @@ class SimulatedDatabase:
                 return self._find(job.prefix)
             case jobs.FindWaits():
                 return server.waits()
+            case jobs.CallBack():
+                self.sealed -= set(job.votes) - contents.votes.keys()
+                return [vote for vote in job.votes if vote in self.sealed]
             case jobs.Interrupt():
                 self._interrupt(job)
             case jobs.Purge():
@@ -210,6 +226,7 @@ class SimulatedDatabase:
         return max(found, key=lambda receipt: receipt.number, default=None)
 
     def _finish(self, end: jobs.Finish) -> jobs.Finished:
+        self.sealed -= {Vote(end.transaction, number) for number in (*end.rollbacks, end.commit)}
         for execution in end.rollbacks:
             self._server.finish(Vote(end.transaction, execution), commits=False)
         self._server.finish(vote := Vote(end.transaction, end.commit), commits=True)

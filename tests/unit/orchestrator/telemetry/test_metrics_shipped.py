@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from raytx.actors.runtime import metrics as meter
+from raytx.actors.runtime.databases import worker_actor
 from raytx.cli.status import ALERTS, GRAFANA, shipped
 from raytx.orchestrator.shard import metrics as shard_meter
 from raytx.orchestrator.telemetry import metrics as figures
@@ -130,7 +131,8 @@ def test_no_panel_or_alert_mixes_deployments() -> None:
 
 def test_every_registered_metric_is_reported_by_an_actor() -> None:
     meters = "".join(
-        Path(module.__file__).read_text() for module in (shard_meter, log_meter, meter, figures)
+        Path(module.__file__).read_text()
+        for module in (shard_meter, log_meter, meter, worker_actor, figures)
     )
     assert [name for name in METRICS if f'"{name}"' not in meters] == []
 
