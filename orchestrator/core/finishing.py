@@ -22,6 +22,7 @@ from raytx.orchestrator.core.parking import MANUAL_CODES, Parking
 from raytx.orchestrator.core.requests import build_request, logged_request
 from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.timers import BUCKET_MS
 from raytx.orchestrator.core.transaction import Transaction, unknown_results
 from raytx.orchestrator.core.trials import Trials
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
@@ -30,8 +31,8 @@ from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Acknowledged, Ended, Sent, TransactionState
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
-# Applied messages are repeated at multiples of this time, so that they share one sync. It is a
-# multiple of `timers.BUCKET_MS`.
+# A service's applied messages are repeated together at this interval, so that they share one sync.
+# It is a multiple of `BUCKET_MS`.
 SYNC_EVERY_MS = 240
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING, _COMMITTING = TransactionState.PREPARING, TransactionState.COMMITTING
@@ -64,6 +65,11 @@ class Finishing:
         self._service_limits = delivery.service_limits
         self.counts = Counts()
         self._parking, self._trials = parking, trials
+        # The services take turns, because an order would be slow if it met all repeats at once.
+        self._sync_phases_ms = {
+            service: SYNC_EVERY_MS // BUCKET_MS * number // len(serializable) * BUCKET_MS
+            for number, service in enumerate(sorted(serializable))
+        }
 
     def finish(self, txn: Transaction) -> None:
         """Send whichever commits, rollbacks and performs are ready, and report the outcome."""
@@ -124,7 +130,9 @@ class Finishing:
         The answer also waits until the services have applied the decision, so that a caller reads
         its own writes. That wait ends after `apply_wait_ms`, or when a step is parked.
         """
-        if not txn.callers or txn.decided is None or _awaits_results(txn):
+        if not txn.callers or txn.decided is None:
+            return
+        if txn.counts.votes_missing and _awaits_results(txn):
             return
         if txn.counts.unapplied and self._call.now_ms < txn.apply_until_ms and not txn.ended:
             self._delivery.arm(txn, txn.apply_until_ms)
@@ -226,12 +234,14 @@ class Finishing:
         now_ms = self._call.now_ms
         self._service_limits.on_answer(progress, reply.attempt, now_ms)
         txn.note_applied(progress)
-        self._delivery.retry_at(txn, progress, SYNC_EVERY_MS - now_ms % SYNC_EVERY_MS)
+        since_ms = (now_ms - self._sync_phases_ms.get(progress.step.service, 0)) % SYNC_EVERY_MS
+        self._delivery.retry_at(txn, progress, SYNC_EVERY_MS - since_ms)
         if progress.result is None:
             txn.set_result(progress, reply.result)
         if not txn.counts.unapplied or txn.run_state is not _RUNNING:
             self.report_outcome(txn)
-        self.perform_ready(txn, progress.step)
+        if txn.counts.performs_waiting:
+            self.perform_ready(txn, progress.step)
 
     def _on_not_acknowledged(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if reply.status is _APPLIED:
@@ -354,7 +364,7 @@ def _may_have_prepared(txn: Transaction, progress: StepProgress) -> bool:
 
 
 def _awaits_results(txn: Transaction) -> bool:
-    if not txn.counts.votes_missing or txn.driver.logs_steps or txn.state is not _COMMITTING:
+    if txn.driver.logs_steps or txn.state is not _COMMITTING:
         return False
     unknown = (one for one in txn.steps.values() if one.result is None)
     return not all(

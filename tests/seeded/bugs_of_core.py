@@ -119,7 +119,7 @@ CORE: Final = (
     Bug(
         "outcome without results",
         "after a recovery, COMMITTED is reported before the results are known",
-        (Edit(f"{_FINISHING}.report_outcome", " or _awaits_results(txn)", ""),),
+        (Edit(f"{_FINISHING}.report_outcome", "_awaits_results(txn)", "False"),),
     ),
     Bug(
         "executions do not contain the epoch",

@@ -41,7 +41,7 @@ SYNCS: Final = (
         (
             Edit(
                 "raytx.orchestrator.core.finishing:Finishing._on_applied",
-                "SYNC_EVERY_MS - now_ms % SYNC_EVERY_MS",
+                "SYNC_EVERY_MS - since_ms",
                 "5_000",
             ),
         ),

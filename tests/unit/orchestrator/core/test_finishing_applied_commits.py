@@ -55,3 +55,12 @@ def test_rollbacks_are_synced_at_once_if_a_compensation_may_wait_for_them() -> N
     bench = ChainBench()
     bench.submit(order=["provider: pay", "left: need z"])
     assert (bench.said("order"), bench.log.open_count) == ("MISSING", 0)
+
+
+def test_the_services_sync_in_turn() -> None:
+    bench, seen = ChainBench(), set()
+    bench.submit(order=ORDER)
+    for _ in range(0, TICK_MS, 10):
+        bench.wait(10)
+        seen.add(sum(bench.stores[name].tables.is_synced for name in ("left", "right")))
+    assert seen == {0, 1, 2}
