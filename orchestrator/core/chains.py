@@ -60,9 +60,6 @@ class Chains:
         """Watch the transactions that a vote's conditions name."""
         execution = txn.execution
         assert execution is not None
-        if not (reply.after or execution.unsettled):
-            progress.stop_timer()
-            return
         unmet, wait_ms = {}, progress.step.prepare_retry.attempt_timeout_ms
         for identity, ticket in reply.after:
             other = self._by_id.get(identity)

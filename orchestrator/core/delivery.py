@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
 from raytx.orchestrator.core.lanes import Lanes
 from raytx.orchestrator.core.service_limits import ServiceLimits
@@ -24,7 +26,8 @@ PAUSED_CHECK_MS = 1_000
 # A perform that its lane holds back is sent after this time, unless it is deferred by then.
 DELAYED_MS = 1_000
 # Enum members are bound to globals for speed; see `two_phase_commit`.
-_PREPARE, _ROLLBACK, _NO_CAUTION = Kind.PREPARE, Kind.ROLLBACK, Caution.NONE
+_PREPARE, _ROLLBACK = Kind.PREPARE, Kind.ROLLBACK
+_NO_CAUTION, _STRICT = Caution.NONE, Caution.STRICT
 # After this many restarts a STRICT step is trusted, so that a slow or failing handler can end.
 DOUBTED_RESTARTS_MAX = 32
 
@@ -58,50 +61,43 @@ class Delivery:
         self.service_limits.on_send(progress, policy, now_ms)
         if progress.due_ms < txn.armed_ms:
             self.arm(txn, progress.due_ms)
-        caution, is_speculative, restarts = _NO_CAUTION, False, 0
-        may_skip_sync, is_retried, origin = False, False, txn.begun.origin
-        identity, ticket = "" if origin is None else origin.identity, 0
+        effects = self._call.effects
+        caution, restarts = _NO_CAUTION, 0
+        may_skip_sync = is_speculative = False
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
-            self._call.effects.urgent.add(step.service)
+            effects.urgent.add(step.service)
             may_skip_sync = txn.may_skip_sync and not (progress.is_applied or step.is_performed)
             if kind is _PREPARE and (execution := txn.execution) is not None:
                 caution, restarts = execution.caution, execution.restarts
-                is_speculative = bool(execution.unsettled) or execution.has_changed
                 # A service may have lost the locks of the carried votes behind this request.
-                is_speculative |= execution.carried_bytes > 0
-                if caution is Caution.STRICT and restarts < DOUBTED_RESTARTS_MAX:
+                if execution.carried_bytes or execution.unsettled or execution.has_changed:
+                    is_speculative = True
+                if caution is _STRICT and restarts < DOUBTED_RESTARTS_MAX:
                     # While this step waits, another service may void the votes behind its request.
                     is_speculative |= len(execution.entries) > 1
-                if step.service in txn.databases:
-                    identity = OrderName.of(txn.begun).encode()
-                    is_retried = txn.decision_may_be_lost
-                    ticket = execution.tickets.get(step.service, 0)
-        self._call.effects.commands[step.service].append(
-            Command(
-                txn.id,
-                step.name,
-                kind,
-                progress.attempt,
-                txn.epoch,
-                step.operation,
-                progress.request,
-                "",
-                progress.resolved or (kind is _ROLLBACK and txn.is_resolved),
-                is_retried,
-                progress.execution,
-                caution,
-                txn.woken_ms > 0 or origin is not None,
-                progress.vote.position,
-                is_speculative,
-                restarts,
-                may_skip_sync,
-                txn.held.execution,
-                identity,
-                txn.held.unsettled,
-                ticket,
-            )
+        command = Command(
+            txn.id,
+            step.name,
+            kind,
+            progress.attempt,
+            txn.epoch,
+            step.operation,
+            progress.request,
+            "",
+            progress.resolved or (kind is _ROLLBACK and txn.is_resolved),
+            False,
+            progress.execution,
+            caution,
+            txn.woken_ms > 0,
+            progress.vote.position,
+            is_speculative,
+            restarts,
+            may_skip_sync,
         )
+        if txn.held.execution or txn.databases or txn.begun.origin:
+            command = _completed(command, txn, step.service)
+        effects.commands[step.service].append(command)
 
     def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
         """Send a message again, unless the breaker or the retry budget postpones it."""
@@ -192,3 +188,20 @@ class Delivery:
         # Add jitter, so that postponed messages do not all become due at the same time.
         self.retry_at(txn, progress, policy.postponed_ms(now_ms, f"{txn.id}/{step.name}"))
         return True
+
+
+def _completed(command: Command, txn: Transaction, service: str) -> Command:
+    """Add the fields for holds, for started transactions and for services' own databases."""
+    if txn.held.execution:
+        command = replace(command, held=txn.held.execution, unsettled=txn.held.unsettled)
+    if (origin := txn.begun.origin) is not None:
+        command = replace(command, may_park=True, identity=origin.identity)
+    is_sql = command.execution and command.kind is _PREPARE and service in txn.databases
+    if not is_sql or txn.execution is None:
+        return command
+    return replace(
+        command,
+        identity=OrderName.of(txn.begun).encode(),
+        retried=txn.decision_may_be_lost,
+        ticket=txn.execution.tickets.get(service, 0),
+    )

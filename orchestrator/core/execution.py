@@ -74,10 +74,8 @@ class Execution(msgspec.Struct, eq=False):
     expires_ms: int = NEVER_MS
     # A (step, key) pair that this execution has locked, if an inquiry has reported one.
     locked: tuple[str, str] | None = None
-
-    @property
-    def is_frozen(self) -> bool:
-        return self.state is _FROZEN
+    # Follows `state`. Every vote reads it, so it is no property.
+    is_frozen: bool = False
 
     def freeze(self) -> None:
         self._move(ExecutionEvent.FREEZE)
@@ -144,11 +142,16 @@ class Execution(msgspec.Struct, eq=False):
         return voided
 
     def note_vote(
-        self, progress: StepProgress, reply: Reply, refusal: tuple[str, str] | None
+        self,
+        progress: StepProgress,
+        reply: Reply,
+        refusal: tuple[str, str] | None,
+        *,
+        is_first: bool,
     ) -> None:
         """Record a step's first or new vote, before the transaction stores the result."""
         vote = progress.vote
-        if not progress.has_voted:
+        if is_first:
             self.unvoted -= 1
         elif refusal != vote.refusal or reply.result != (progress.result or b""):
             self.has_changed = True
@@ -232,4 +235,4 @@ class Execution(msgspec.Struct, eq=False):
     def _move(self, event: ExecutionEvent) -> None:
         if (following := EXECUTION_TRANSITIONS.get((self.state, event))) is None:
             raise InvariantViolation(f"{self.transaction} cannot {event} while {self.state.name}")
-        self.state = following
+        self.state, self.is_frozen = following, following is _FROZEN

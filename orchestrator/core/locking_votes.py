@@ -47,11 +47,14 @@ class LockingVotes:
         execution, status = txn.execution, reply.status
         if execution is None or execution.number != reply.execution:
             return
-        is_final, is_sql = (
-            execution.is_frozen or not txn.is_undecided,
-            progress.step.service in txn.databases,
-        )
-        if is_final or (is_sql and self._reruns(txn, execution, progress, reply)):
+        if (
+            execution.is_frozen
+            or not txn.is_undecided
+            or (
+                progress.step.service in txn.databases
+                and self._reruns(txn, execution, progress, reply)
+            )
+        ):
             return
         if reply.ticket and not self._executions.chains.note_ticket(txn, progress, reply.ticket):
             return
@@ -118,24 +121,27 @@ class LockingVotes:
     def _on_vote(
         self, txn: Transaction, execution: Execution, progress: StepProgress, reply: Reply
     ) -> None:
-        result, refusal = reply.result, None
-        if reply.status is not _YES:
-            refusal = reply.code or ErrorCode.VIOLATION, reply.message
+        refusal = (
+            None if reply.status is _YES else (reply.code or ErrorCode.VIOLATION, reply.message)
+        )
         is_first = not progress.has_voted
         if is_first:
             self._delivery.service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
         else:
             progress.stop_awaiting()
-        execution.note_vote(progress, reply, refusal)
+        execution.note_vote(progress, reply, refusal, is_first=is_first)
         if refusal is None and progress.phase is not _VOTED:
             txn.move_step(progress, _VOTE_YES)
         elif refusal is not None and progress.phase is _VOTED:
             txn.move_step(progress, StepEvent.CHANGE_VOTE)
-        txn.set_result(progress, None if refusal else result)
+        txn.set_result(progress, None if refusal else reply.result)
         if (refusal or execution.has_changed) and self._must_restart(txn, execution, progress):
             self._executions.restart(txn)
             return
-        self._executions.chains.note_conditions(txn, progress, reply)
+        if reply.after or execution.unsettled:
+            self._executions.chains.note_conditions(txn, progress, reply)
+        else:
+            progress.stop_timer()
         if execution.carried_bytes > CARRIED_BYTES_MAX:
             self._executions.restart(txn, Caution.ALONE)
             return

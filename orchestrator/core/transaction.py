@@ -182,11 +182,12 @@ class Transaction(msgspec.Struct, eq=False):
     def move_step(self, progress: StepProgress, event: StepEvent) -> None:
         """Move a step to its next phase, as `STEP_TRANSITIONS` says, and update the counters."""
         before = progress.phase
-        following = STEP_TRANSITIONS.get((before, event))
-        if following is None:
+        try:
+            following = STEP_TRANSITIONS[before, event]
+        except KeyError:
             raise self._violation(
                 f"step {progress.step.name!r} cannot {event.value} in {before.name}"
-            )
+            ) from None
         progress.enter(following)
         if before is _WAITING and progress.step.is_performed:
             self.counts.performs_waiting -= 1
@@ -209,7 +210,13 @@ class Transaction(msgspec.Struct, eq=False):
         if step.name in self.steps:
             self.counts.add(self.steps[step.name], -1)
         progress = self.steps[step.name] = StepProgress(step)
-        self.counts.add(progress)
+        counts = self.counts
+        counts.unfinished += 1
+        if step.is_performed:
+            counts.performs_waiting += 1
+        else:
+            counts.votes_missing += 1
+            counts.unapplied += 1
         return progress
 
     def add_definition(self, saga: Saga) -> None:

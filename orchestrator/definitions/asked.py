@@ -136,6 +136,15 @@ class GeneratorAttempt(msgspec.Struct, eq=False):
 class Asked:
     """The steps and waits that one run of a flow requested, and the run's first broken rule."""
 
+    # With this many attributes, CPython would otherwise give every instance its own dictionary.
+    __slots__ = (
+        "_counts", "_lost", "_misuses", "_open_blocks", "_starts", "abandoned", "awaitables",
+        "blocks", "branches", "events", "fatal", "gather_depth", "generator_attempts",
+        "has_branch_contexts", "has_log", "is_closing_branches", "is_replaying", "is_running",
+        "key", "limit", "now_ms", "parks_on_fault", "performs", "replaced", "sagas", "steps",
+        "targets", "times_branches", "uncaught", "undone",
+    )  # fmt: skip
+
     def __init__(
         self,
         targets: Mapping[str, Target],

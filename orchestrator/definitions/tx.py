@@ -588,8 +588,9 @@ class Tx:
                     ):
                         failure = error
                 # The branch may have ended an attempt that a generator began before the gather.
-                depth = _depth_of(begun, blocks)
-                if len(blocks) > depth:
+                depth = len(blocks)
+                if blocks[-1] is not begun:
+                    depth = _depth_of(begun, blocks)
                     attempts[index], blocks[depth:] = blocks[depth:], ()
         finally:
             del blocks[depth - 1 :]

@@ -265,7 +265,8 @@ class KeysUsed:
         stake = Stake(deltas, deltas, least, below) if deltas or least or below else NO_STAKE
         if self._entry.caution is _STRICT:
             return LockSet({}, {**reads, **writes}, writes, ranges, stake, deltas)
-        shared = {key: SHARED for key in reads if key not in writes}
+        has_shared = not reads.keys() <= writes.keys()
+        shared = {key: SHARED for key in reads if key not in writes} if has_shared else {}
         return LockSet(shared, writes, writes, ranges, stake, deltas)
 
     def _quantity(self, key: str) -> int | None:

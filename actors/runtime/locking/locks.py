@@ -360,8 +360,21 @@ class LockTable:
     def quantity_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
         """Return a conflict between a take or an add, and a read, a write or a scan."""
         escrow, stake = self.escrow, needs.stake
-        if stake is NO_STAKE and not (escrow.changers or escrow.floors or escrow.ceilings):
-            return None
+        if not (escrow.floors or escrow.ceilings):
+            if stake is NO_STAKE and not escrow.changers:
+                return None
+            # Usually nobody reads, writes or scans a quantity.
+            if (
+                not (needs.ranges or self._scanners)
+                and escrow.changers.keys().isdisjoint({**needs.shared, **needs.exclusive})
+                and self.writers.keys().isdisjoint(stake.all_keys)
+                and self._readers.keys().isdisjoint(stake.lowest)
+            ):
+                return None
+        return self._find_quantity_blocker(entry, needs)
+
+    def _find_quantity_blocker(self, entry: Entry, needs: LockSet) -> Blocker | None:
+        escrow, stake = self.escrow, needs.stake
         sides: tuple[tuple[Mapping[str, Any], Mapping[str, Iterable[Entry]]], ...] = (
             (needs.shared, escrow.changers),
             (needs.exclusive, escrow.changers),
@@ -463,7 +476,7 @@ class LockTable:
         self.changed.setdefault((entry.transaction, step), entry.rows.get(step))
         self.has_changed_stored |= not entry.is_carried
         before = entry.granted
-        entry.rows[step], entry.granted = lock, before.joined(needs)
+        entry.rows[step], entry.granted = lock, needs if before is NOTHING else before.joined(needs)
         entry.placed += 1
         if needs.stake is not NO_STAKE:
             if before.stake is not NO_STAKE:

@@ -98,9 +98,12 @@ class _Trial:
         )
 
     def add(self, needs: LockSet, *, is_ample: bool) -> None:
-        is_alike = self.whole is self.needs
-        self.needs = self.needs.joined(needs)
-        self.whole = self.needs if is_alike else self.whole.joined(needs)
+        if self.whole is NOTHING:
+            self.needs = self.whole = needs
+        elif self.whole is self.needs:
+            self.needs = self.whole = self.needs.joined(needs)
+        else:
+            self.needs, self.whole = self.needs.joined(needs), self.whole.joined(needs)
         self.is_ample &= is_ample
 
     def all_steps(self) -> list[LockRow]:
@@ -392,7 +395,7 @@ class SerializableRunner(BatchRunner):
             if works[position].command.operation in BUILT_IN:
                 reply = self._run_built_in(works[position].command, batch.now_ms)
             else:
-                reply = self._handle(works[position], batch, runs)
+                reply = super()._handle(works[position], batch, runs)
             if reply is _HAS_RUN:
                 continue
             failed, *later = works[position:]
@@ -673,7 +676,7 @@ def lock_row(
         entry.is_carried,
         needs.stake.below,
         None,
-        entry.shows_values(command.step),
+        command.step in entry.rows and entry.shows_values(command.step),
     )
     check_size(lock)
     return lock

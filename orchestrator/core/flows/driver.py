@@ -9,8 +9,9 @@ leave the transaction; at each service, a resume then stands for all of them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import cast
 
 from msgspec.structs import replace
@@ -331,7 +332,8 @@ class FlowDriver(Driver[Transaction]):
     def _on_answer(self, txn: Transaction, progress: StepProgress, answer: StepAnswer) -> None:
         """Resume the function once all steps that it awaits have voted or failed."""
         flow = _flow_of(txn)
-        progress.set_timeout(NEVER_MS)
+        if progress.timeout_ms != NEVER_MS:
+            progress.set_timeout(NEVER_MS)
         # A timeout must not replace an earlier refusal.
         is_timeout = answer.code in STEP_TIMEOUTS and not progress.execution
         if is_timeout and flow.has_new_refusal and self._answer_early(txn):
@@ -341,8 +343,9 @@ class FlowDriver(Driver[Transaction]):
         if flow.unanswered_calls:
             flow.unanswered_calls -= {answer.step}
         if flow.unanswered:
-            flow.has_failure |= bool(answer.code)
-            flow.has_new_refusal |= bool(answer.code) and not is_timeout
+            if answer.code:
+                flow.has_failure = True
+                flow.has_new_refusal |= not is_timeout
             if flow.has_failure and not flow.due_ms:
                 self._await_siblings(txn)
             return
@@ -613,6 +616,5 @@ def _is_locking(following: Send | Sleep) -> bool:
     return isinstance(following, Send) and bool(following.steps) and following.steps[0].locking
 
 
-def _flow_of(txn: Transaction) -> FlowProgress:
-    assert txn.flow is not None
-    return txn.flow
+# Every transaction that this driver is given has a flow.
+_flow_of: Callable[[Transaction], FlowProgress] = attrgetter("flow")

@@ -6,6 +6,7 @@ Nothing here runs the flow's function, because the log names every step that has
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator
+from operator import attrgetter
 
 import msgspec
 
@@ -50,10 +51,8 @@ class StagedStep(msgspec.Struct, frozen=True, gc=False):
     is_performed: bool = False
     after: tuple[str, ...] = ()
 
-    @property
-    def label(self) -> str:
-        """Label metrics by operation, because flows can generate any number of step names."""
-        return self.operation
+    # Metrics are labelled by operation, because flows can generate any number of step names.
+    label = property(attrgetter("operation"))
 
 
 class FlowProgress:

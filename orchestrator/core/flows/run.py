@@ -112,7 +112,14 @@ class FlowRun:
         replaced: the stages to skip; see `FlowRecords.replaced`. They may lie beyond `stages`.
     """
 
-    changed_step: FlowStep | None = None
+    # With this many attributes, CPython would otherwise give every instance its own dictionary.
+    __slots__ = (
+        "_abandoned", "_answers", "_ask", "_asked", "_begun", "_context", "_events", "_flow",
+        "_function", "_inbox", "_input", "_is_asleep", "_limit", "_loop", "_may_run_again",
+        "_needed", "_new_context", "_parts", "_passed", "_position", "_sagas", "_sent", "_value",
+        "_waits", "_wakes", "changed_step", "has_log", "has_slept", "is_premature", "left_out",
+        "replaced", "size", "stages", "stays_open",
+    )  # fmt: skip
 
     def __init__(
         self,
@@ -128,6 +135,7 @@ class FlowRun:
         self.stages = list(records.stages)
         self.replaced = records.replaced() if records.stages else {}
         self.has_slept = bool(records.wakes)
+        self.changed_step: FlowStep | None = None
         self._flow, self._begun, self._input, self._new_context = flow, begun, data, new_context
         self._wakes = {woken.stage: woken for woken in records.wakes}
         self._events, self._sagas = records.events, sagas
