@@ -139,6 +139,10 @@ class LoadCommand:
         list[str] | None,
         Option(metavar="SERVICE.FAILURE=NUMBER", help="Simulated failure; repeatable."),
     ] = None
+    event: Annotated[
+        list[str] | None,
+        Option(metavar="NAME[=JSON]", help="Send this event to flows that await it; repeatable."),
+    ] = None
     patience: Annotated[
         float, Option(min=0.1, help="Seconds after which a missing outcome counts as unknown.")
     ] = 120.0
@@ -251,6 +255,7 @@ class LoadCommand:
             stock_share=parse_share(self.stock_share),
             table=table,
             faults=parse_faults(self.fault or []),
+            events=tuple(self.event or ()),
             patience_s=self.patience,
         )
 

@@ -14,6 +14,7 @@ from rich.table import Table
 from raytx.cli.options import app_path
 from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.clients.arrivals import SECONDS_MAX, Schedule
+from raytx.loadgen.clients.event_sender import event_bodies
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.tables.table import TableFormat
 from raytx.loadgen.workloads.appends import Appends
@@ -74,6 +75,7 @@ class LoadPlan:
     skip_bad: bool = False
     table: TableFormat = field(default_factory=TableFormat)
     faults: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    events: tuple[str, ...] = ()
     patience_s: float = 120.0
     history: Path | None = None
     chaos: str | None = None
@@ -101,6 +103,8 @@ class LoadPlan:
         if not is_shop and self.workload not in (BANK, APPEND) and ":" not in self.workload:
             known = f"{', '.join(OrderProfile)}, {BANK}, {APPEND}, or your own as MODULE:SAGA"
             yield f"--workload: there is no workload {self.workload!r}: choose from {known}"
+        if self.events and ":" not in self.workload:
+            yield "--event is for your own flows: also give --workload MODULE:FLOW"
         if self.returns and self.trace is None:
             yield "--returns needs --trace: generated orders have no credit notes"
         if self.skip_bad and self.trace is None:
@@ -252,6 +256,7 @@ class LoadPlan:
             "stock_share": None if self.stock_share is None else float(self.stock_share),
             "returns": self.returns,
             "skip_bad": self.skip_bad,
+            "events": [event.partition("=")[0] for event in self.events],
             "patience_s": self.patience_s,
             "watch": self.watch,
             "history": None if self.history is None else str(self.history),
@@ -273,6 +278,7 @@ class Prepared:
     workload: Source
     trace: Trace | None
     unmatched_return_lines: int | None
+    event_bodies: Mapping[str, Any] = field(default_factory=dict)
 
 
 def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Prepared:
@@ -294,7 +300,14 @@ def prepare(plan: LoadPlan, run: str = "", baskets: Baskets | None = None) -> Pr
             plan.trace, skip_bad=plan.skip_bad, orders_max=plan.trace_orders, form=plan.table
         )
         return _from_trace(plan, trace, run)
-    return Prepared(plan, _generated(plan, run), None, None)
+    return Prepared(plan, _generated(plan, run), None, None, _event_bodies(plan))
+
+
+def _event_bodies(plan: LoadPlan) -> dict[str, Any]:
+    if not plan.events:
+        return {}
+    app, _, name = _saga_of(plan.workload, plan.app)
+    return event_bodies(app.saga(name), plan.events)
 
 
 def _generated(plan: LoadPlan, run: str) -> Source:

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple
 
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import CLIENT, status_of
+from raytx.loadgen.clients.event_sender import sending_events
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient
 from raytx.loadgen.clients.loop import Port
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch, sum_tallies
@@ -55,7 +56,7 @@ def load_seed_data(client: Port, prepared: Prepared) -> None:
 
 
 def place(
-    client: Port,
+    client: RecordedClient,
     prepared: Prepared,
     *,
     begin_ns: int | None = None,
@@ -67,18 +68,19 @@ def place(
     feed = source.feed()
     times = replace(plan.times, begin_ns=begin_ns)
     loop: Callable[..., Driver | OpenLoop]
-    if plan.arrivals is None:
-        loop = partial(Driver, client, feed, concurrency=plan.concurrency)
-    else:
-        loop = partial(OpenLoop, client, feed, [plan.arrivals])
-    driver = loop(
-        patience_s=plan.patience_s,
-        times=times,
-        orders_are=source.orders_are,
-        watch=watch,
-        progress=progress,
-    )
-    tally = driver.run()
+    with sending_events(client, prepared.event_bodies) as port:
+        if plan.arrivals is None:
+            loop = partial(Driver, port, feed, concurrency=plan.concurrency)
+        else:
+            loop = partial(OpenLoop, port, feed, [plan.arrivals])
+        driver = loop(
+            patience_s=plan.patience_s,
+            times=times,
+            orders_are=source.orders_are,
+            watch=watch,
+            progress=progress,
+        )
+        tally = driver.run()
     orders = tally.orders.outcomes.total()
     return PlacedOrders(tally, feed.skipped, source.contents(orders), orders, driver.begin_ns)
 

@@ -111,7 +111,7 @@ class Driver(Loop):
         except DefiniteError as error:
             flight = self._settle(number, Answer.REJECTED, error.code, ended_ns)
         else:
-            answer = Answer.COMMITTED if outcome.committed else Answer.ABORTED
+            answer = Answer.COMMITTED if outcome.committed else self._aborted(outcome)
             flight = self._settle(number, answer, outcome.code, ended_ns)
         if self.watch is not None and flight is not None:
             self.watch(flight.key, flight.began_ns, ended_ns)

@@ -7,11 +7,16 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import Any
 
 import psutil
 
 CLIENT = "client"
+# A machine counts as full if its processors were this busy on average.
+FULL_SHARE = 0.8
+# The kernel counts CPU time in units of 1/100 s, so shares of a shorter time mean little.
+SAMPLED_S_MIN = 0.2
 Statuses = Sequence[Mapping[str, Any]]
 
 
@@ -40,6 +45,16 @@ class Usage:
 
     def us_per_order(self, orders: int) -> dict[str, float]:
         return {role: cpu_s * 1e6 / max(orders, 1) for role, cpu_s in sorted(self.cpu_s.items())}
+
+    def crowding(self, processors: int) -> float:
+        """Return the share of the machine that other programs took, or 0 if it was not full."""
+        whole_s = busy_s = 0.0
+        for before, after in pairwise(self.samples):
+            whole_s += (span_s := (after.at_ns - before.at_ns) / 1e9 * processors)
+            busy_s += after.busy * span_s
+        if whole_s < SAMPLED_S_MIN * processors or busy_s < FULL_SHARE * whole_s:
+            return 0.0
+        return max(0.0, busy_s - sum(self.samples[-1].cpu_s.values())) / whole_s
 
 
 @dataclass(slots=True)

@@ -390,7 +390,7 @@ class RecordedClient:
     def __init__(
         self, client: Client, history: HistoryWriter, observed: Container[str] = ()
     ) -> None:
-        self._client, self.history, self._observed = client, history, observed
+        self.client, self.history, self._observed = client, history, observed
 
     def submit(self, saga: str, data: Any, *, key: str) -> Handle:
         is_checked = isinstance(data, dict) and CHECKED_FIELD in data
@@ -400,7 +400,7 @@ class RecordedClient:
             key, saga=saga, asked=asked, data=data if is_observed else None
         )
         try:
-            handle = self._client.submit(saga, data, key=key)
+            handle = self.client.submit(saga, data, key=key)
         except RaytxError as error:
             self.history.raised(number, error)
             raise

@@ -10,6 +10,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raytx.loadgen.clients.measurements import AT_ONCE, NS, Progress, Tally, Times, Watch
 from raytx.loadgen.workloads.workload import PLACE_ORDER, Answer, Feed, Work
+from raytx.orchestrator.admin.abort_kinds import AbortKind, abort_kind
 from raytx.orchestrator.client.handle import Outcome
 
 # The interval between progress reports and between checks for overdue transactions.
@@ -77,6 +78,12 @@ class Loop:
     def _start(self, work: Work, at_ns: int) -> None:
         self._flights[work.number] = Flight(work.saga, work.key, at_ns)
 
+    def _aborted(self, outcome: Outcome) -> Answer:
+        if abort_kind(outcome.code, outcome.message) is AbortKind.BUG:
+            with self._lock:
+                self.tally.add_bug(outcome.code, outcome.message)
+        return Answer.ABORTED
+
     def _record(self, number: int, answer: Answer, code: str, ended_ns: int) -> Flight | None:
         """Record an outcome; return None if the transaction was already settled or timed out."""
         flight = self._flights.pop(number, None)
@@ -85,8 +92,7 @@ class Loop:
         tally, second = self.tally, self._second_at(ended_ns)
         tally.by_saga[flight.saga].add(answer, code)
         tally.seconds[second].outcomes[answer] += 1
-        if answer is not Answer.UNKNOWN and ended_ns > self._ended_ns:
-            self._ended_ns = ended_ns
+        self._ended_ns = max(self._ended_ns, ended_ns)
         if flight.saga in tally.orders_are and answer is not Answer.REJECTED:
             warm = flight.began_ns >= self._warm_ns
             self._latencies_us[second, warm].append((ended_ns - flight.began_ns) // 1_000)

@@ -85,11 +85,12 @@ class Tally:
         censored: how many latencies are only lower bounds, because the outcome never came and the
             time waited was recorded instead.
         lateness_us: the measured submits of an open loop, counted by their delay.
-        wall_s: the time from the first submit to the last outcome.
-        window_s: the time from the end of the warm-up to the end of the duration or to the last
-            outcome.
+        wall_s: the time from the first submit until the last order ended or was given up.
+        window_s: the time from the end of the warm-up to the end of the duration or of `wall_s`.
         ended_in_window: the number of orders that ended during `window_s`.
         repeats: the number of submits that were retried after an unknown outcome or an overload.
+        bugs: the number of transactions that bugs in the app have aborted or parked, by code.
+        bug_messages: an example for each of those codes.
     """
 
     orders_are: frozenset[str] = frozenset({PLACE_ORDER})
@@ -104,6 +105,8 @@ class Tally:
     repeats: int = 0
     censored: int = 0
     lateness_us: Counter[int] = field(default_factory=Counter)
+    bugs: Counter[str] = field(default_factory=Counter)
+    bug_messages: dict[str, str] = field(default_factory=dict)
 
     @property
     def orders(self) -> RunCounts:
@@ -125,6 +128,10 @@ class Tally:
             shown[_rounded(latency_us, _COARSE_BITS)] += times
             if warm:
                 self.latencies.record_value(latency_us, times)
+
+    def add_bug(self, code: str, message: str) -> None:
+        self.bugs[code] += 1
+        self.bug_messages.setdefault(code, message)
 
     def record_lateness(self, late_us: array[int]) -> None:
         self.lateness_us.update([_rounded(value, _FINE_BITS) for value in late_us])
@@ -172,6 +179,8 @@ class Tally:
         self.repeats += other.repeats
         self.censored += other.censored
         self.lateness_us.update(other.lateness_us)
+        self.bugs.update(other.bugs)
+        self.bug_messages |= other.bug_messages
 
     def __getstate__(self) -> dict[str, Any]:
         # Encode the histogram, because it cannot be pickled and driver processes send their tallies

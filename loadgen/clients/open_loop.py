@@ -98,7 +98,7 @@ class OpenLoop(Loop):
             except (DefiniteError, IndefiniteError) as error:
                 self._fail(number, error, ended_ns)
             else:
-                answer = Answer.COMMITTED if outcome.committed else Answer.ABORTED
+                answer = Answer.COMMITTED if outcome.committed else self._aborted(outcome)
                 self._settle(number, answer, outcome.code, ended_ns)
         if self._tick():
             now_ns = time.perf_counter_ns()

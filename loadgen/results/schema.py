@@ -120,6 +120,7 @@ class LoadResult(_Part):
     lateness_ms: dict[str, float] | None = None
     # Number of orders in the histogram whose latency is a lower bound.
     latency_censored: int = 0
+    bugs_by_code: dict[str, int] = {}
     lines: int | None = None
     units: int | None = None
     amount_minor: int | None = None

@@ -31,6 +31,8 @@ LATER = ("committed", "aborted", "open", "absent")
 # The generator counts as too slow if its p99 delay exceeds this limit. The limit is five times the
 # 2 ms within which arrivals are deliberately submitted together.
 LATE_MS_MAX = 10.0
+# Other programs may take this share of a full machine, because Ray and the kernel are among them.
+CROWDING_MAX = 0.25
 # Retries are normal for up to this fraction of the orders.
 RETRIED_SHARE_MAX = 0.05
 # The generator's own delay is negligible below this fraction of the p99 latency.
@@ -81,6 +83,7 @@ class Summary:
         """Return whether the run measured something and passed the audit and all checks.
 
         The only acceptable reasons for refusing an order are overload and a service that was down.
+        No order may fail through a bug in the app.
         """
         orders = self.tally.orders
         for_a_while = sum(
@@ -88,7 +91,7 @@ class Summary:
         )
         refused = orders.outcomes[Answer.REJECTED] - for_a_while
         failed = refused or self._all_in_warm_up or (self.chaos and self.chaos.failures)
-        return self.audit.ok and self.check.ok and not failed
+        return self.audit.ok and self.check.ok and not failed and not self.tally.bugs
 
     def to_json(self) -> dict[str, Any]:
         """Return plain data for `--json`. Each field's name includes its unit."""
@@ -101,6 +104,7 @@ class Summary:
             "machine": socket.gethostname(),
             **self.placed,
             **_counts(self.tally.orders),
+            "bugs_by_code": dict(self.tally.bugs.most_common()),
             "unknown_later": {state: self.check.counts[f"unknown_{state}"] for state in LATER},
             "wall_s": round(self.tally.wall_s, 3),
             "window_s": round(self.tally.window_s, 3),
@@ -135,7 +139,17 @@ class Summary:
         return LoadResult.model_validate(self.to_json())
 
     def all_notes(self) -> list[str]:
-        found = [*self.usage.notes]
+        found = [
+            f"the run fails, because {count:,} orders hit a bug in the app ({code}), for example: "
+            f"{self.tally.bug_messages[code]}"
+            for code, count in self.tally.bugs.most_common()
+        ]
+        found += self.usage.notes
+        if (share := self.usage.crowding(os.cpu_count() or 1)) > CROWDING_MAX:
+            found.append(
+                f"the machine was full, and other programs (including any database server) took "
+                f"{share:.0%} of its CPU time: repeat the run on an idle machine"
+            )
         if self._all_in_warm_up:
             found.append(
                 "nothing was measured: every order began within the warm-up of "

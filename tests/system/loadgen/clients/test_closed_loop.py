@@ -153,14 +153,14 @@ def test_an_outcome_stays_unknown_after_the_wait_times_out():
     assert tally.latencies.get_max_value() >= 199_000
 
 
-def test_throughput_is_measured_up_to_the_last_outcome_and_not_the_timeout():
+def test_the_measured_time_includes_the_wait_for_an_order_that_never_ends():
     client = ImmediateClient({"run-1-1": [None]})
     times, ends_ns = Times(duration_s=60, begin_ns=time.perf_counter_ns()), []
     tally, _ = run(
         client, workload(40), patience_s=0.3, times=times, watch=lambda *one: ends_ns.append(one[2])
     )
     assert tally.orders.outcomes == {Answer.COMMITTED: 39, Answer.UNKNOWN: 1}
-    assert tally.wall_s == tally.window_s == (max(ends_ns) - times.begin_ns) / 10**9
+    assert tally.wall_s == tally.window_s >= max(0.3, (max(ends_ns) - times.begin_ns) / 10**9)
     assert tally.orders_per_s == 39 / tally.wall_s
 
 
@@ -171,7 +171,7 @@ def test_time_spent_waiting_for_a_hung_deployment_counts_up_to_the_duration():
     )
     assert tally.orders.outcomes == {Answer.COMMITTED: 4, Answer.UNKNOWN: 4}
     assert tally.window_s == pytest.approx(0.4)
-    assert tally.wall_s < 0.4
+    assert tally.wall_s >= 0.3
 
 
 def test_an_unanswered_order_from_the_warm_up_is_not_measured():

@@ -94,7 +94,7 @@ def test_the_latency_of_an_unanswered_order_is_the_time_waited():
     )
 
 
-def test_the_measured_time_ends_at_the_last_outcome_and_not_the_timeout():
+def test_the_total_time_includes_the_wait_for_an_order_that_never_ends():
     client, times = Client(lambda number: None if number == 1 else COMMITTED), []
     loop, tally, _ = run(
         client,
@@ -104,7 +104,7 @@ def test_the_measured_time_ends_at_the_last_outcome_and_not_the_timeout():
         watch=lambda key, began, ended: times.append(ended),
     )
     assert tally.orders.outcomes[Answer.UNKNOWN] == 1
-    assert tally.wall_s == (max(times) - loop.begin_ns) / 1e9
+    assert tally.wall_s >= max(0.5, (max(times) - loop.begin_ns) / 1e9)
 
 
 def test_latency_counts_from_the_intended_arrival():

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from raytx.loadgen.checker.report import CheckReport, Invariant
-from raytx.loadgen.clients.cpu_usage import Usage
+from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
@@ -256,3 +256,15 @@ def test_a_refusal_fails_the_run_unless_it_is_due_to_overload():
     assert summary(tally=tally).ok
     tally.by_saga["place_order"].add(Answer.REJECTED, "E_INVALID_INPUT")
     assert not summary(tally=tally).ok
+
+
+@pytest.mark.parametrize(
+    ("busy", "own_s", "is_noted"), [(1.0, 2.0, True), (1.0, 7.5, False), (0.6, 1.0, False)]
+)
+def test_other_programs_are_named_only_if_they_filled_the_machine(
+    monkeypatch, busy, own_s, is_noted
+):
+    monkeypatch.setattr("os.cpu_count", lambda: 4)
+    samples = [CpuSample(0, {}, 0.0), CpuSample(2 * 10**9, {"log": own_s}, busy)]
+    notes = summary(usage=Usage(samples=samples)).all_notes()
+    assert ["took 75% of its CPU" in note for note in notes] == [True] * is_noted
