@@ -395,7 +395,7 @@ class SerializableRunner(BatchRunner):
             if works[position].command.operation in BUILT_IN:
                 reply = self._run_built_in(works[position].command, batch.now_ms)
             else:
-                reply = super()._handle(works[position], batch, runs)
+                reply = self._handle(works[position], batch, runs)
             if reply is _HAS_RUN:
                 continue
             failed, *later = works[position:]
