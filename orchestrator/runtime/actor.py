@@ -26,6 +26,7 @@ from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.own_deployment import become_actor_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import Writer
+from raytx.orchestrator.telemetry.cpu_time import cpu_reading
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
 from raytx.orchestrator.telemetry.printed_output import keep_printed_output
@@ -193,6 +194,7 @@ class Actor:
                 "restarts": restarts,
                 "detail": self._detail if detail is None else detail,
                 "figures": self._metrics(),
+                "cpu": cpu_reading(),
                 **({"refusal": self._refusal} if self._refusal else {}),
                 **more,
             }

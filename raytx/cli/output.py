@@ -31,6 +31,7 @@ from raytx.orchestrator.admin.audit import AuditReport
 from raytx.orchestrator.admin.health import describe_loss
 from raytx.orchestrator.admin.number_text import number, plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
+from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import DeploymentRecord
 from raytx.orchestrator.values.redaction import redact
 
@@ -203,6 +204,7 @@ def actors_table(actors: Sequence[Mapping[str, Any]]) -> Table:
     table = make_table("actor", "role", "state", "pid", "node", "epoch", "restarts", "detail")
     for actor in actors:
         role = "shard" if actor["role"] == "orchestrator" else actor["role"]
+        role = "worker" if service_of_worker(actor["name"]) else role
         values = (_or_dash(actor.get(name)) for name in ("pid", "node", "epoch", "restarts"))
         table.add_row(actor["name"], role, styled_state(actor["state"]), *values, _detail(actor))
     return table

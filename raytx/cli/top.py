@@ -15,12 +15,14 @@ from rich.text import Text
 from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json
 from raytx.cli.output import styled_state
+from raytx.orchestrator.admin.bottleneck import find_bottleneck
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import breakers_of, describe_pause
 from raytx.orchestrator.admin.number_text import UNKNOWN, format_duration, number, size
 from raytx.orchestrator.admin.waits import describe_awaited, lock_waiters
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow, Status
@@ -170,16 +172,22 @@ def frame(
     window = MetricsWindow.between(before, after)
     shards, breakers = window.shards, breakers_of(after)
     sagas = shards.by("saga", sorted(shards.totals("transactions", "saga")))
+    limit = find_bottleneck(before, after)
     return {
         "at_ms": window.at_ms,
         "seconds": window.seconds,
         "totals": _totals(window) | {"sleeping": sleeping},
+        "limit": limit and limit._asdict(),
         "lock_waits": [one._asdict() for one in lock_waiters(after)],
         "sagas": [_saga(name, own) for name, own in sagas.items()],
         "services": [
-            _service(one, window) | {"breaker": breakers.get(one["role"])}
+            _service(one, window)
+            | {
+                "breaker": breakers.get(one["role"]),
+                "workers": _workers(one["role"], after, window),
+            }
             for one in after
-            if one["role"] not in (LOG, ORCHESTRATOR)
+            if one["role"] not in (LOG, ORCHESTRATOR) and not service_of_worker(one["name"])
         ],
         "shards": [_shard(one, window) for one in after if one["role"] == ORCHESTRATOR],
         "log": next((_log(one, window.of(LOG)) for one in after if one["role"] == LOG), None),
@@ -230,6 +238,18 @@ def _service(status: Status, window: MetricsWindow) -> dict[str, Any]:
     }
 
 
+def _workers(service: str, statuses: Sequence[Status], window: MetricsWindow) -> list[Status]:
+    return [
+        {
+            **_process(status),
+            "steps_per_s": window.of(status["name"]).rate("worker_steps"),
+            "open": window.of(status["name"]).total("worker_transactions"),
+        }
+        for status in statuses
+        if service_of_worker(status["name"]) == service
+    ]
+
+
 def _shard(status: Status, window: MetricsWindow) -> dict[str, Any]:
     own = window.of(status["name"])
     return {
@@ -272,7 +292,8 @@ def view(found: Mapping[str, Any], heading: str, remarks: list[str], width: int)
     no_log = Text("no answer from the log", "bold red")
     sections = [
         _totals_text(found["totals"]),
-        _table(_SERVICE_COLUMNS, [one | _latency(one) for one in found["services"]], width),
+        Text(found["limit"]["advice"]) if found["limit"] else None,
+        _table(_SERVICE_COLUMNS, list(_service_rows(found)), width),
         _table(_LOCK_COLUMNS, _lock_rows(found), width),
         _table(_SHARD_COLUMNS, found["shards"], width),
         _table(_LOG_COLUMNS, [found["log"]], width) if found["log"] else no_log,
@@ -303,6 +324,14 @@ def _totals_text(totals: Mapping[str, Any]) -> RenderableType:
     for name, label in (("sleeping", "sleeping"), ("lock_waiters", "waiting for locks")):
         now.append(f"   {label} {number(totals[name])}" if totals[name] else "")
     return Group(Text("   ".join(rates)), Text("   ".join(latencies)), now)
+
+
+def _service_rows(found: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    for service in found["services"]:
+        yield service | _latency(service)
+        for index, worker in enumerate(service["workers"]):
+            own = {"service": f"  worker {index}", "answers_per_s": worker["steps_per_s"]}
+            yield dict.fromkeys(_SERVICE_COLUMNS.values()) | worker | own
 
 
 def _latency(service: Mapping[str, Any]) -> dict[str, Any]:

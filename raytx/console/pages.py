@@ -26,6 +26,7 @@ from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_live
 from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.orchestrator.deploy.open_votes import database_reports
 from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
+from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
@@ -218,6 +219,7 @@ def services(site: Site, request: Request) -> Response:
         request,
         "services.html",
         statuses={status["role"]: status for status in site.statuses},
+        workers={name: _worker_rows(site, window, name) for name in deployed.services},
         deployed=deployed,
         pauses=site.queries.pauses(),
         pins=site.queries.pins(),
@@ -314,6 +316,18 @@ def _service_metrics(window: MetricsWindow, name: str, *, has_locks: bool) -> di
         **({"Flows with holds": number(own.total("holds"))} if has_locks else {}),
         **({"Lock waiters": number(own.total("lock_waiters"))} if has_locks else {}),
     }
+
+
+def _worker_rows(site: Site, window: MetricsWindow, service: str) -> list[dict[str, object]]:
+    return [
+        {
+            **status,
+            "steps": number(window.of(status["name"]).rate("worker_steps")),
+            "open": number(window.of(status["name"]).total("worker_transactions")),
+        }
+        for status in site.statuses
+        if service_of_worker(status["name"]) == service
+    ]
 
 
 def _shard_metrics(own: MetricsWindow) -> dict[str, str]:

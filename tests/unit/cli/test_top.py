@@ -166,3 +166,22 @@ def test_the_tables_show_the_metrics(width: int) -> None:
 
 def test_the_tables_render_without_any_metrics() -> None:
     assert "no answer from the log" in drawn(frame([], []), 80)
+
+
+def test_workers_are_listed_under_their_service_and_the_limit_is_named() -> None:
+    def reading(at_s: int) -> list[dict[str, Any]]:
+        (figures := MetricsSnapshot(5)).value("worker_steps", 70 * at_s, service="stock")
+        cpu = {"at_s": at_s, "used_s": at_s, "idle_s": at_s / 2}
+        return [
+            service(0, at_s * 1_000),
+            status("service-stock-worker-0", "stock-worker-0", figures, at_s * 1_000, cpu=cpu),
+            status("service-stock-worker-1", "stock-worker-1", None, 0, **SILENT),
+        ]
+
+    found, console = frame(reading(1), reading(3)), Console(file=io.StringIO(), width=160)
+    assert [row["service"] for row in found["services"]] == ["stock"]
+    assert [row["steps_per_s"] for row in found["services"][0]["workers"]] == [70, None]
+    console.print(view(found, "", [], 160))
+    text = " ".join(console.file.getvalue().split())
+    assert "service-stock-worker-0 uses 100% of a core, and limits throughput: raise `work" in text
+    assert "worker 1 unreachable" in text

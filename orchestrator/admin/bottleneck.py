@@ -1,0 +1,72 @@
+"""Names the process that limits a deployment's throughput, and the setting that helps."""
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_of_worker
+from raytx.orchestrator.telemetry.cpu_time import CpuUse, cpu_between
+from raytx.orchestrator.telemetry.metrics import Status
+
+# Python runs on one core at a time, and a process at its limit still waits for some syncs.
+SATURATED_CORES: Final = 0.7
+FULL_MACHINE: Final = 0.9
+IDLE_CORES: Final = 0.05
+GENERATOR: Final = "the load generator"
+_NEITHER: Final = "more workers or shards will not help"
+_GUIDE: Final = "docs/how-to/scale-up.md"
+
+
+class Bottleneck(NamedTuple):
+    """The busiest process, and the cores that it uses. `setting` is "workers", "shards" or ""."""
+
+    process: str
+    cores: float
+    setting: str
+    advice: str
+
+
+def cpu_by_actor(before: Sequence[Status], after: Sequence[Status]) -> dict[str, CpuUse]:
+    earlier = {status["name"]: status for status in before}
+    uses = ((now["name"], cpu_between(earlier.get(now["name"], {}), now)) for now in after)
+    return {name: use for name, use in uses if use}
+
+
+def find_bottleneck(
+    before: Sequence[Status], after: Sequence[Status], generator_cores: float = 0.0
+) -> Bottleneck | None:
+    """Judge the time between two readings. Return None if the deployment was idle."""
+    uses = cpu_by_actor(before, after)
+    name = max(uses, key=lambda actor: uses[actor].cores, default="")
+    if not name or uses[name].cores < IDLE_CORES:
+        return None
+    (cores, machine), (setting, remedy) = uses[name], _remedy(name, after)
+    if len({(status.get("node"), status["pid"]) for status in after}) == 1:
+        name, setting, remedy = "the deployment's one process", "", f"{_NEITHER}: run it on Ray"
+    elif generator_cores > cores:
+        name, cores, setting, remedy = GENERATOR, generator_cores, "", "raise --processes"
+    use = f"{name} uses {cores:.0%} of a core"
+    if machine >= FULL_MACHINE:
+        setting = ""
+        advice = f"{use}, and its machine has no idle core: {_NEITHER} until you add cores or nodes"
+    elif cores >= SATURATED_CORES:
+        advice = f"{use}, and limits throughput: {remedy}"
+    else:
+        setting = ""
+        advice = (
+            f"no process is at its limit (the busiest, {name}, uses {cores:.0%} of a core), so "
+            f"{_NEITHER}: the load is light, or it waits for locks, connections, disks or providers"
+        )
+    return Bottleneck(name, round(cores, 2), setting, advice)
+
+
+def _remedy(actor: str, statuses: Sequence[Status]) -> tuple[str, str]:
+    if actor.startswith("shard-"):
+        return "shards", "raise the setting `shards`"
+    if actor == LOG_ACTOR:
+        return "", f"{_NEITHER}; use one deployment for each group of tenants ({_GUIDE})"
+    own = next(status for status in statuses if status["name"] == actor)
+    service = service_of_worker(actor) or own["role"]
+    has_workers = any(service_of_worker(status["name"]) == service for status in statuses)
+    if service_of_worker(actor) or (own.get("database") and not has_workers):
+        return "workers", f"raise `workers` in the class of service {service}"
+    return "", f"{_NEITHER}; divide service {service} by key ({_GUIDE})"
