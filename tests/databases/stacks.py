@@ -15,7 +15,7 @@ from raytx import DatabaseService
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
 from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind
 
 DRIVERS = ("psycopg", "psycopg2", "psycopg_async", "asyncpg")
@@ -81,7 +81,7 @@ class Steps(ExitStack):
 
     def attempt(self, work) -> jobs.Answer | jobs.Failure:
         if not self._position:
-            self._id = oldest_id(next(self._numbers))
+            self._id = make_id(next(self._numbers), 0, 0, 0)
             self._do(jobs.Begin(1, self._id))
         self.service.work, step = work, (self._id, "work", Kind.PREPARE, 1, 1, "work")
         command = Command(*step, encode_plain(0), position=self._position)

@@ -119,6 +119,10 @@ class SqlWorkload(generated.GeneratedWorkload):
         Workload.__init__(self, app, "flow")
 
     def draw(self, rng: SeededRandom) -> Options:
+        options, workers = self._draw_faults(rng), rng.pick("workers", (1, 1, 2, 3))
+        return replace(options, workers=min(workers, options.connections_max or workers))
+
+    def _draw_faults(self, rng: SeededRandom) -> Options:
         options = super().draw(rng)
         if not rng.between("nothing fails", 0, 7):
             # Only these schedules can show that deadlocks end without a timeout.

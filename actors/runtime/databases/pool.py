@@ -115,7 +115,7 @@ class WorkerPool:
             self._send(placed)
 
     def report(self) -> dict[str, Any]:
-        """See `Database.report`. The workers' parts are as old as their last pings."""
+        """See `JobRunner.report`. The workers' parts are as old as their last pings."""
         found = self._local.report()
         for link in self._links.values():
             found["warnings"] += link.report.warnings

@@ -23,7 +23,6 @@ from raytx.actors.runtime.databases.worker_messages import (
     Ping,
     WorkerReport,
     encode_result,
-    lost,
     why_unreachable,
 )
 
@@ -53,8 +52,8 @@ class Worker:
         problem: why the database cannot be reached from here, or "".
     """
 
-    def __init__(self, name: str, process: str, database: Database) -> None:
-        self._name, self._process, self._database = name, process, database
+    def __init__(self, process: str, database: Database) -> None:
+        self._process, self._database = process, database
         self.generation: Generation | None = None
         self.slots: set[int] = set()
         self.steps, self.restarts, self.problem = 0, 0, ""
@@ -77,10 +76,9 @@ class Worker:
         return msgspec.msgpack.encode(report)
 
     async def work(self, assignment: Assignment) -> bytes:
-        if assignment.generation != self.generation:
+        # Another process of this worker may have the transaction, so the generation must end.
+        if assignment.generation != self.generation or (result := self._accept(assignment)) is None:
             return REFUSED
-        if (result := self._accept(assignment)) is None:
-            return encode_result(lost(f"{self._name} has lost the transaction"))
         await asyncio.wait([result], timeout=HOLD_S)
         return encode_result(result.result()) if result.done() else PENDING
 

@@ -101,7 +101,7 @@ class DatabaseWorker(Actor):
         database = process.open_database(
             self._service, ping.store, operations, self._watchdog, self._failed
         )
-        return Worker(self._name, process.new_id(), database)
+        return Worker(process.new_id(), database)
 
     def _refuse(self, error: DefiniteError) -> None:
         self._state, self._detail = "refused", str(error)

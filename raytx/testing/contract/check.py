@@ -262,6 +262,7 @@ def _check(
         *_check_coverage(verdicts, replies, recorded),
         *_notes_on_order(verdicts),
         *recorded.slow,
+        *_notes_on_workers(service),
     )
     answers = {name: dict(Counter(map(_answer_name, found))) for name, found in replies.items()}
     return verdicts.report(service.name, len(cases), answers=answers, notes=notes)
@@ -291,6 +292,14 @@ def _check_coverage(
                 f"{operation} was not checked, because no example reaches it: add one that "
                 "does, or use check_service"
             )
+
+
+def _notes_on_workers(service: object) -> Iterator[str]:
+    if type(workers := getattr(type(service), "workers", 1)) is int and workers > 1:
+        yield (
+            f"`workers = {workers}` starts no processes, because only a DatabaseService has "
+            "workers: see docs/how-to/scale-up.md"
+        )
 
 
 def _notes_on_order(verdicts: Verdicts) -> Iterator[str]:

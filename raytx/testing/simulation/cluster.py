@@ -8,11 +8,12 @@ from functools import partial
 from typing import Any
 
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.rpc.transport import service_of_worker, worker_actors
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.records import Decided, Parked
 from raytx.testing.contract.flows import await_advice
 from raytx.testing.simulation.client import SimulatedClient
-from raytx.testing.simulation.databases.service import SimulatedDatabaseService
+from raytx.testing.simulation.databases.service import database_process
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.log import SimulatedLog
 from raytx.testing.simulation.process import Network, SimulatedProcess
@@ -56,6 +57,11 @@ class SimulatedCluster(Network):
     @property
     def shard_roles(self) -> list[str]:
         return [f"shard-{index}" for index in range(self.shards)]
+
+    @property
+    def worker_roles(self) -> list[str]:
+        actors = (worker_actors(name, self.options.workers) for name in self.databases)
+        return [actor.removeprefix("service-") for group in actors for actor in group]
 
     def plan(self, after_ms: int, action: Callable[[], None]) -> None:
         """Schedule a caller's action, starting the client process first if necessary."""
@@ -127,7 +133,7 @@ class SimulatedCluster(Network):
         return self.trace[:end][-LEAD_UP_EVENTS:]
 
     def start_all(self) -> None:
-        for role in (*self.stores.names, *self.shard_roles, "client"):
+        for role in (*self.stores.names, *self.worker_roles, *self.shard_roles, "client"):
             if role not in self.roles:
                 self.start(role)
 
@@ -160,8 +166,8 @@ class SimulatedCluster(Network):
             return SimulatedClient(self, role, number)
         if role.startswith("shard-"):
             return SimulatedShard(self, role, number)
-        if role in self.databases:
-            return SimulatedDatabaseService(self, role, number)
+        if role in self.databases or service_of_worker(role):
+            return database_process(self, role, number)
         return SimulatedService(self, role, number)
 
 

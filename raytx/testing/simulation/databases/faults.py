@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.databases.server import (
     Blocked,
@@ -14,6 +15,8 @@ from raytx.testing.simulation.databases.server import (
     Savepoint,
     Server,
 )
+from raytx.testing.simulation.databases.worker_checks import check_workers
+from raytx.testing.simulation.databases.workers import SimulatedWorker
 
 _LENGTHS_MS = (0, 30, 400, 3_000)
 # The rows that other programs lock. A workload should use these names too.
@@ -29,6 +32,8 @@ class DatabaseFaults:
         self._backups = {one: [one.contents.copy()] for one in self._servers}
         self._restores_left = options.database_restores
         cluster.plan_faults("database fault", options.database_faults, self._strike)
+        if cluster.worker_roles:
+            cluster.final_checks.append(partial(check_workers, cluster))
         for server in self._servers:
             server.observers.append(self._changed)
             if options.database_faults and self._rng.hits("early program", 0.3):
@@ -43,14 +48,39 @@ class DatabaseFaults:
             self._soon(partial(self._restore, server))
         elif cluster.faulty and self._rng.hits("at a vote", cluster.options.database_faults / 30):
             self._soon(self._strike)
+        chance = cluster.options.database_faults / 10 * bool(cluster.worker_roles)
+        if cluster.faulty and self._rng.hits("worker at a vote", chance):
+            self._soon(partial(self._strike_worker, server))
 
     def _soon(self, fault: Callable[[], None]) -> None:
         delay_ms = self._rng.pick("database fault after", (0, 2, 30, 300))
         self._cluster.after(delay_ms, None, partial(self._cluster.while_faulty, fault))
 
     def _strike(self) -> None:
-        faults = (self._crash, self._end_sessions, self._run_program)
+        faults = [self._crash, self._end_sessions, self._run_program]
+        faults += [self._strike_worker] * 3 * bool(self._cluster.worker_roles)
         self._rng.pick("which database fault", faults)(self._rng.pick("database", self._servers))
+
+    def _strike_worker(self, server: Server) -> None:
+        """Harm a worker, or all of a service's workers, for less or more than the ping's limit."""
+        cluster, rng = self._cluster, self._rng
+        roles = [role for role in cluster.worker_roles if service_of_worker(role) == server.name]
+        fault = rng.pick("worker fault", ("kill", "freeze", "deaf", "mute", "no database"))
+        for_ms = rng.pick("worker fault for", (30, 3_000, 8_000))
+        for role in rng.pick("which workers", (roles[:1], roles[-1:], roles)):
+            if not isinstance(worker := cluster.roles.get(role), SimulatedWorker):
+                continue
+            cluster.note("worker fault", f"{worker} {fault}, {for_ms} ms")
+            if fault == "kill":
+                cluster.crash(worker)
+            elif fault == "freeze":
+                cluster.freeze(worker, for_ms)
+            elif fault != "no database":
+                cut = (server.name, role) if fault == "deaf" else (role, server.name)
+                cluster.cuts.add(cut)
+                cluster.after(for_ms, None, partial(cluster.cuts.discard, cut))
+            elif worker.database is not None:
+                worker.database.cut_until_ms = cluster.now_ms + for_ms
 
     def _crash(self, server: Server) -> None:
         self._cluster.note("database crashes", server.name)

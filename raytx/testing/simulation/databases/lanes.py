@@ -14,6 +14,7 @@ from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.store import Retention
 from raytx.orchestrator.errors import ErrorCode, RaytxError
+from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing.simulation.databases.server import Blocked, OpenTransaction, RowWait, Savepoint
@@ -42,12 +43,14 @@ class SimulatedDatabase:
 
     deferrables: tuple[bool, ...] = ()
     shortages = 0
+    # Until this time, this process alone cannot connect.
+    cut_until_ms = 0
 
     def __init__(
         self, process: SimulatedProcess, operations: Mapping[str, Operation], lock_timeout_ms: int
     ) -> None:
         self.name, self._process, self._cluster = process.role, process, process.cluster
-        self._server = process.cluster.databases[process.role]
+        self._server = process.cluster.databases[service_of_worker(process.role) or process.role]
         self._operations, self._lock_timeout_ms = operations, lock_timeout_ms
         self._queues: dict[int, deque[tuple[jobs.Job, Done]]] = {}
         self._open: dict[int, OpenTransaction] = {}
@@ -119,9 +122,8 @@ class SimulatedDatabase:
         if isinstance(job, jobs.Run | jobs.Undo | jobs.Seal):
             self._continue(self._open.get(lane), job, done)
         else:
-            done(
-                _DOWN if self._cluster.now_ms < self._server.down_until_ms else self._do(lane, job)
-            )
+            until_ms = max(self._server.down_until_ms, self.cut_until_ms * (lane not in self._open))
+            done(_DOWN if self._cluster.now_ms < until_ms else self._do(lane, job))
 
     def _continue(
         self, db: OpenTransaction | None, job: jobs.Run | jobs.Undo | jobs.Seal, done: Done

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from copy import copy
 from typing import Any
 
+from msgspec.structs import replace
+
 from raytx.actors.runtime.databases.actor import DatabaseActor
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.jobs import Database, Vote
@@ -24,23 +26,38 @@ from raytx.orchestrator.wire.messages import (
     Status,
 )
 from raytx.testing.simulation.databases.lanes import SimulatedDatabase
+from raytx.testing.simulation.databases.workers import SimulatedWorker
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.place import SimulatedPlace
+from raytx.testing.simulation.process import Network, SimulatedProcess
 from raytx.testing.simulation.service import SimulatedService
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.situations import Situation
+
+
+def database_process(cluster: Network, role: str, number: int) -> SimulatedProcess:
+    kind = SimulatedDatabaseService if role in cluster.databases else SimulatedWorker
+    return kind(cluster, role, number)
 
 
 class SimulatedDatabaseService(SimulatedService):
     """Its handlers must use the methods of `OpenTransaction` instead of SQL."""
 
     actor_class = DatabaseActor
-    _database: SimulatedDatabase | None = None
+    database: SimulatedDatabase | None = None
 
     @property
     def core(self) -> DatabaseCore:
         core: DatabaseCore = self.actor._core  # noqa: SLF001 - only read
         return core
+
+    def boot(self) -> None:
+        super().boot()
+        actor = self.actor
+        actor._spec = replace(actor._spec, workers=self.cluster.options.workers)  # noqa: SLF001
+
+    def stretched(self, limit_s: float) -> float:
+        return limit_s
 
     def load_service(self, spec: ParticipantSpec) -> Any:
         service: Any = copy(super().load_service(spec))
@@ -58,16 +75,16 @@ class SimulatedDatabaseService(SimulatedService):
         _watchdog: object,
         _failed: object,
     ) -> Database:
-        self._database = SimulatedDatabase(self, operations, service.lock_timeout_ms)
-        return self._database
+        self.database = SimulatedDatabase(self, operations, service.lock_timeout_ms)
+        return self.database
 
     def log_losses(self, _spec: ParticipantSpec) -> list[Loss]:
         stores = self.cluster.stores
         return SimulatedPlace(stores).open_losses() if stores.notes else []
 
     def died(self) -> None:
-        if self._database is not None:
-            self._database.close()
+        if self.database is not None:
+            self.database.close()
 
     def _check_begun(self, prepare: Command) -> None:
         if prepare.operation != RECEIPT:
@@ -80,6 +97,11 @@ class SimulatedDatabaseService(SimulatedService):
         super()._check_lets_sleep(
             [one for one in inquiries if Vote(one.transaction, one.execution) not in lost]
         )
+
+    def _note_error(self, reply: Reply) -> None:
+        """A lost worker is not the app's mistake."""
+        if not reply.message.startswith(f"service-{self.role}-worker-"):
+            super()._note_error(reply)
 
     def _check_fence(self, shard: SimulatedShard, partition: int) -> None:
         """Every message names its execution, so this service may answer a replaced shard."""

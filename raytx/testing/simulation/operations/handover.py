@@ -53,7 +53,7 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         super().__init__(SimulatedPlace(cluster.stores), supervisor)
         self._old, self._new = SimulatedRelease(cluster.app, cluster.bad_release), release
         self._old_run, self._new_run = cluster.run, of_reload(cluster.run, str(len(cluster.trace)))
-        self._roles = [*cluster.app.by_service, *cluster.shard_roles]
+        self._roles = [*cluster.app.by_service, *cluster.worker_roles, *cluster.shard_roles]
         self._standbys: dict[str, SimulatedProcess] = {}
 
     def attempt(self) -> str:

@@ -1,0 +1,90 @@
+"""The process of a `DatabaseService`'s worker: the production actor, with checks on its jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from typing import Any
+
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.jobs import Vote
+from raytx.actors.runtime.databases.worker_actor import DatabaseWorker, WorkerSpec
+from raytx.actors.runtime.databases.worker_messages import MESSAGES, Assignment
+from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.process import ServiceProcess
+from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
+from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
+from raytx.testing.simulation.databases.lanes import Done, SimulatedDatabase
+from raytx.testing.simulation.guarantees import Guarantee
+from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
+
+
+class SimulatedWorker(SimulatedProcess, ServiceProcess):
+    database: SimulatedDatabase | None = None
+
+    def boot(self) -> None:
+        self._calls: dict[object, SimulatedCall] = {}
+        service = ParticipantSpec(
+            service_of_worker(self.role), "", "", "", self.run, self.settings()
+        )
+        self.actor = DatabaseWorker(WorkerSpec(service_actor(self.role), service), self)
+
+    def load_service(self, spec: ParticipantSpec) -> Participant:
+        return self.app.by_service[spec.name]
+
+    def stretched(self, limit_s: float) -> float:
+        return limit_s
+
+    def open_database(
+        self,
+        service: Any,
+        _store: str,
+        operations: Mapping[str, Operation],
+        _watchdog: object,
+        _failed: object,
+    ) -> jobs.Database:
+        self.database = _CheckedLanes(self, operations, service.lock_timeout_ms)
+        return self.database
+
+    def died(self) -> None:
+        if self.database is not None:
+            self.database.close()
+
+    def arrived(self, request: NetworkMessage) -> None:
+        """The network may double a call, but the service must not make a second one."""
+        message = MESSAGES.decode(request.body)
+        if isinstance(message, Assignment) and message.job is not None:
+            first = self._calls.setdefault((message.generation, message.number), request.call)
+            if first is not request.call:
+                self.cluster.violation(Guarantee.EXACTLY_ONCE, f"{self} is sent a job twice")
+
+
+class _CheckedLanes(SimulatedDatabase):
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        # For each lane, the execution that uses its transaction, and the steps that have answers.
+        self._owners: dict[int, Vote] = {}
+        self._answered: dict[int, set[int]] = {}
+
+    def run(self, lane: int, job: jobs.Job, done: Done) -> None:
+        if isinstance(job, jobs.Begin):
+            self._owners.pop(lane, None)
+            self._answered[lane] = set()
+        elif isinstance(job, jobs.Run | jobs.Seal):
+            named = job.command if isinstance(job, jobs.Run) else job.receipt
+            vote = Vote(named.transaction, named.execution)
+            if self._owners.setdefault(lane, vote) != vote:
+                self._violation(f"runs a job of {vote} in the transaction of {self._owners[lane]}")
+        if isinstance(job, jobs.Run):
+            done = partial(self._note_answer, lane, job.command.position, done)
+        super().run(lane, job, done)
+
+    def _note_answer(self, lane: int, position: int, done: Done, result: object) -> None:
+        if position in self._answered[lane]:
+            self._violation(f"runs step {position} of {self._owners[lane]} twice")
+        if isinstance(result, jobs.Answer):
+            self._answered[lane].add(position)
+        done(result)
+
+    def _violation(self, text: str) -> None:
+        self._cluster.violation(Guarantee.EXACTLY_ONCE, f"{self._process} {text}")

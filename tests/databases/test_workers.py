@@ -1,0 +1,96 @@
+"""Workers on Ray and PostgreSQL. `simulation/test_workers.py` has their failures."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from databases.banks import PATIENCE_S, sql, transfer
+from databases.stacks import Plain
+from integration.user_programs import run
+from polling import until
+from raytx import DefiniteError
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.attributes import workers_of
+from raytx.actors.runtime.databases.loan import LOAN
+from raytx.orchestrator.deploy.attachment import attach
+
+SOURCE = Path(__file__).with_name("workers_app.py").read_text()
+
+
+@pytest.mark.parametrize(
+    ("workers", "lanes"), [(0, 8), (True, 8), (2.0, 8), ("2", 8), (9, 8), (65, 99)]
+)
+def test_an_unsuitable_number_is_refused(workers, lanes):
+    with pytest.raises(DefiniteError, match=r"E_SERVICE_DEFINITION.*workers"):
+        type("Shop", (Plain,), {"workers": workers, "connections_max": lanes})()
+
+
+@pytest.mark.parametrize("own", [None, ["ann"], ThreadPoolExecutor, lambda self: 3])
+def test_an_attribute_with_another_purpose_is_left_alone(own):
+    assert workers_of(type("Released", (Plain,), {"workers": own})()) == 1
+
+
+def test_the_in_process_mode_starts_no_workers(rig):
+    rig.east.workers = 4
+    assert rig.run(transfer, 1).committed
+    assert not any("worker" in name for name in rig.client.deployment.actor_names)
+
+
+@pytest.mark.parametrize(("decision", "expected"), [("COMMIT", ["called"]), ("ROLLBACK", [])])
+def test_callbacks_follow_a_decision_of_another_process(url, steps_of, decision, expected):
+    steps, calls = steps_of(Plain(url)), []
+    steps.run(lambda _: LOAN.get().callbacks.append(lambda: calls.append("called")))
+    assert steps.seal() is None
+    job = jobs.CallBack(tuple(steps.shared.sealed))
+    assert (steps._lane.do(job), calls) == (list(job.votes), [])
+    gid = sql(url, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
+    sql(url, f"{decision} PREPARED '{gid}'")
+    assert (steps._lane.do(job), steps._lane.do(job), calls) == ([], [], expected)
+
+
+def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch):
+    def raytx(*words):
+        return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))
+
+    def has_callbacks():
+        return deployment.ask([("service-site", "has_callbacks", b"")], PATIENCE_S) == [b"1"]
+
+    def post_runs_in_workers():
+        posts.append(f"news {len(posts)}")
+        refusal, pids = run(code, "-c", POST, posts[-1])
+        assert refusal == "UNWANTED"
+        workers = {status["pid"] for status in deployment.statuses() if "worker" in status["name"]}
+        return workers.issuperset(json.loads(pids))
+
+    monkeypatch.setenv("RAYTX_SITE_URL", url)
+    monkeypatch.setenv("CALLBACKS", str(tmp_path))
+    code, posts = tmp_path / "code", []
+    code.mkdir()
+    (code / "posts.py").write_text(SOURCE)
+    with ExitStack() as stack:
+        stack.callback(raytx, "down")
+        raytx("up", "--app", "posts:app", "--no-dashboard")
+        (code / "posts.py").write_text(SOURCE.replace("ENGINE_WORKERS = 1", "ENGINE_WORKERS = 2"))
+        raytx("reload")
+        stack.callback((deployment := attach(tmp_path / "data")).stop)
+        # A service runs the handlers itself until it has reached a worker.
+        until(post_runs_in_workers)
+        until(has_callbacks)
+        (tmp_path / "go").touch()
+    assert {path.stem for path in tmp_path.glob("*.done")} == set(posts)
+    assert sql(url, "SELECT array_agg(name ORDER BY name) FROM notes") == sorted(posts)
+
+
+POST = """
+import sys
+from posts import flow
+from raytx import connect
+
+with connect("../data") as client:
+    for name in ("spam", sys.argv[1]):
+        outcome = client.submit(flow, flow.input(name), deadline_ms=120_000).outcome()
+        print(outcome.code or outcome.value)
+"""
