@@ -18,8 +18,8 @@ ON CONFLICT (key) DO UPDATE SET items = lists.items || excluded.items RETURNING 
 
 
 class SqlLists(DatabaseService):
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, workers: int = 1) -> None:
+        self.name, self.workers = name, workers
         super().__init__()
 
     def transact_run(self, db: Any, request: Operations) -> Reads | Refused:
@@ -34,7 +34,11 @@ class SqlLists(DatabaseService):
         return Reads(lists=lists)
 
 
-_services = [SqlLists(side) for side in list_append.SIDES]
-_flow = list_append.app.saga(list_append.FLOW)
-assert isinstance(_flow, Flow)
-app = App(services=_services, sagas=[replace(_flow, services=_services)])
+def _app(workers: int) -> App:
+    services = [SqlLists(side, workers) for side in list_append.SIDES]
+    flow = list_append.app.saga(list_append.FLOW)
+    assert isinstance(flow, Flow)
+    return App(services=services, sagas=[replace(flow, services=services)])
+
+
+app, app_with_workers = _app(workers=1), _app(workers=2)

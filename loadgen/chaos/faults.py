@@ -50,6 +50,7 @@ from raytx.loadgen.chaos.ray_cluster import (
 )
 from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, is_waited_for
 from raytx.loadgen.chaos.report import RequiredFaults
+from raytx.loadgen.chaos.worker_faults import WorkerFaults
 from raytx.loadgen.checker.check import Limits
 from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import History
@@ -73,16 +74,17 @@ def choose_fault(options: ChaosOptions) -> Fault:
     """Return the kind of run that the options select; raise E_INVALID_INPUT if options conflict."""
     if conflict := _conflict(options):
         raise invalid_input(conflict)
-    is_separate = options.failovers or options.nodes or options.zombies or options.partitions
+    is_separate = options.failovers or options.zombies or options.partitions
     if options.workload == DATABASES and (is_separate or options.app):
         raise invalid_input(
-            "--workload databases has its own app and servers: drop --app, --nodes, --failovers, "
+            "--workload databases has its own app and servers: drop --app, --failovers, "
             "--zombies and --partitions"
         )
     if options.failovers:
         return Failovers(options, options.failovers)
     if options.nodes:
-        return KilledNodes(options, max(round(options.minutes * 60 / ROUND_S), 1))
+        kind = KilledWorkers if options.workload == DATABASES else KilledNodes
+        return kind(options, max(round(options.minutes * 60 / ROUND_S), 1))
     if options.zombies:
         return Zombies(options, options.zombies)
     if options.partitions:
@@ -476,6 +478,32 @@ def _temporary_location(
         # Callbacks run in reverse, so the server stops before its files are copied.
         stack.callback(server.stop)
     return path
+
+
+class KilledWorkers(KilledNodes):
+    """`--nodes` with `--workload databases`: each round first kills and freezes workers."""
+
+    def describe(self) -> str:
+        return f"{super().describe()}, each after one worker is killed and another is frozen"
+
+    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:
+        self._databases = OwnDatabases(stack, self.evidence)
+        deployed = super().deploy(data, stack)
+        self._workers = WorkerFaults(self, self._cluster, self._deployment)
+        kinds = (FaultKind.NODE, FaultKind.KILL, FaultKind.STOP)
+        self.required = RequiredFaults(others=dict.fromkeys(kinds, self.rounds))
+        return deployed
+
+    def inject(self, number: int) -> None:
+        self.campaign.view.begin(number, "one worker is killed, and another is frozen")
+        self._workers.inject(number)
+        super().inject(number)
+
+    def verify(self) -> Iterator[str]:
+        yield from super().verify()
+        yield from self._workers.problems()
+        with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
+            yield from self._databases.problems(entry.record for entry in log.records())
 
 
 class _LostNodes(Fault):

@@ -39,7 +39,8 @@ class ChaosOptions:
         Option(
             min=3,
             max=16,
-            help="Separate run: start this many nodes on PostgreSQL, and kill one every 30 s.",
+            help="Separate run: start this many nodes on PostgreSQL, and kill one every 30 s. "
+            "With --workload databases, also kill and freeze workers.",
         ),
     ] = None
     zombies: Annotated[
@@ -109,6 +110,8 @@ class ChaosOptions:
 
     @property
     def app_path(self) -> str:
+        if self.nodes and self.workload == DATABASES:
+            return "raytx.loadgen.chaos.databases_app:app_with_workers"
         return example_app(self.workload, self.app, serializable=self.serializable, flow=self.flow)
 
     @property
