@@ -18,7 +18,7 @@ from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
 from raytx.loadgen.checker.check import RECOVERED, Limits, check
 from raytx.loadgen.checker.replay import read_state_before
 from raytx.loadgen.checker.report import CheckReport, verdict
-from raytx.loadgen.clients.cpu_usage import Meter, Statuses
+from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Statuses
 from raytx.loadgen.clients.history import HistoryWriter, RecordedClient, histories, read_history
 from raytx.loadgen.clients.measurements import Progress, Tally, Watch
 from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
@@ -30,6 +30,7 @@ from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.workloads.custom_saga import take_samples
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.admin.audit import AuditReport, audit
+from raytx.orchestrator.admin.bottleneck import find_bottleneck
 from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError, config_error
@@ -145,6 +146,7 @@ class LoadSession:
             unmatched_return_lines=prepared.unmatched_return_lines,
             rows=None if prepared.trace is None else prepared.trace.account(),
             notes=notes,
+            limit=self._limit,
             chaos=self._chaos,
             begin_ns=placed.begin_ns,
             began_at=_local_time(placed.begin_ns).isoformat(timespec="seconds"),
@@ -160,13 +162,17 @@ class LoadSession:
         meter = Meter(lambda: [*self._actor_statuses(), *drivers])
         total = None if plan.is_timed else self._prepared.workload.orders
         watcher = SnapshotWatcher(plan.data, self.deployment.app, history)
+        before, began_s = self.deployment.statuses(), time.monotonic()
         with _shown(self._console, total, meter) as show, watcher if plan.watch else nullcontext():
             self._placed = place_all(progress=show)
         # Stop measuring only the clients, which are idle by now. The actors' work after the last
         # outcome is still part of an order's cost.
         meter.end_clients()
+        took_s, after = time.monotonic() - began_s, self.deployment.statuses()
         self._all_ended = self._wait_until_ended(stretched(END_WAIT_S_MAX), began_ms)
         self._usage = meter.stop()
+        generator_cores = self._usage.cpu_s.get(CLIENT, 0) / took_s / plan.processes
+        self._limit = find_bottleneck(before, after, generator_cores)
         for _ in range(self._usage.restarts):
             history.note(RECOVERED)
         return self._placed

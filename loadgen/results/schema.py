@@ -130,6 +130,8 @@ class LoadResult(_Part):
     # Both are empty in older results.
     began_at: str = ""
     machine: str = ""
+    # The fields of a `Bottleneck`; None in older results.
+    limit: dict[str, Any] | None = None
 
     @classmethod
     def read(cls, path: Path) -> Self:

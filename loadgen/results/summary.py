@@ -22,6 +22,7 @@ from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
 from raytx.loadgen.clients.measurements import NS, RunCounts, Second, Tally
 from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
+from raytx.orchestrator.admin.bottleneck import Bottleneck
 from raytx.orchestrator.errors import ErrorCode
 
 # Invariants whose violation means that a client got a wrong outcome.
@@ -77,6 +78,7 @@ class Summary:
     capacity: CapacityResult | None = None
     begin_ns: int = 0
     began_at: str = ""
+    limit: Bottleneck | None = None
 
     @property
     def ok(self) -> bool:
@@ -114,6 +116,7 @@ class Summary:
             "latency_censored": self.tally.censored,
             "latency_histogram": self.tally.latencies.encode().decode(),
             "cpu_us_per_order": self.cpu_us_per_order(),
+            "limit": self.limit and self.limit._asdict(),
             "processors": os.cpu_count() or 1,
             "restarts": self.usage.restarts,
             "repeats": self.tally.repeats,
@@ -231,6 +234,8 @@ class Summary:
         if lateness := self.tally.lateness_ms():
             rows["lateness ms"] = _listed(lateness, 1)
         rows["CPU µs/order"] = _listed(self.cpu_us_per_order(), 0) or "none"
+        if self.limit is not None:
+            rows["limit"] = self.limit.advice
         rows["restarts"] = f"{self.usage.restarts}"
         if self.rows is not None:
             skipped = ", ".join(f"{n:,} {why}" for why, n in self.rows["skipped"].items())
