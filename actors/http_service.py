@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic import BaseModel, RootModel, ValidationError
 
 from raytx.actors.runtime.operation import NAME, Call, NotYet, Operation, Refused, call_ms_max_of
+from raytx.actors.runtime.rate_limits import RateLimit
 from raytx.actors.service import Service
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.rpc.http_connections import (
@@ -66,6 +67,7 @@ class HttpService(Service):
         transport: an httpx2 transport, such as a fake for tests or a transport with a client
             certificate. If a transport is given, the proxy in the environment variable RAYTX_PROXY
             is not used.
+        rate_limit: how many requests the service accepts, as in `RateLimit(calls_per_s=20)`.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION, naming the invalid argument; E_CONFIG if the secret or
@@ -82,8 +84,11 @@ class HttpService(Service):
         secret: str | None = None,
         call_ms_max: int | None = None,
         transport: httpx2.AsyncBaseTransport | None = None,
+        rate_limit: RateLimit | None = None,
     ) -> None:
         self.name = name
+        if not isinstance(rate_limit, RateLimit | None):
+            raise _argument_error(name, "rate_limit", "must be like RateLimit(calls_per_s=20)")
         if call_ms_max is not None:
             self.call_ms_max = call_ms_max
         super().__init__()
@@ -108,6 +113,8 @@ class HttpService(Service):
             )
         if not prepared and not performed:
             raise _argument_error(name, "operations", "must name at least one operation")
+        if rate_limit is not None:
+            self.rate_limit = rate_limit
         # Only the bound operations refer to the participant. If the participant were stored in an
         # attribute, this service would appear to keep data outside its state.
         self._bound = {

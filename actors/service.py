@@ -84,6 +84,9 @@ class Service:
 
     `query_x(state, request)` reads committed and held state without a transaction.
 
+    To stay within a provider's limit, set `rate_limit = RateLimit(calls_per_s=20)`. It applies to
+    the `async def` methods only.
+
     To change stored data, append a function `migrate(key, value)` to `state_migrations`. It returns
     the entries that replace the given one, and runs once for every entry at the next deploy.
 

@@ -16,14 +16,15 @@ BUDGET_PER_S = 100
 BUDGET_PERCENT = 10
 BUDGET_PER_ANSWER_MILLI = 2_000
 # A command that the service is working on is resent after this time or after the attempt timeout,
-# whichever is longer. The service then makes another external call.
-CALL_AGAIN_MS = 10_000
+# whichever is longer. This recovers a lost reply, and starts no second external call.
+REMIND_MS = 10_000
 # A service gives up on an external call after this time.
 CALL_MS_MAX = 60_000
 # The longest retry delay that a `NotYet` may request.
 RETRY_AFTER_MS_MAX = 3_600_000
-# How many external calls may be under way for one step.
-CALLS_MAX = 2
+# Why a step waits while a rate limit holds back its call. The log stores this text as the reason
+# for the wait, and recovery recognises it, so it must not change.
+AWAITS_TURN = "waiting for its turn under the provider's rate limit"
 
 
 @dataclass(frozen=True, slots=True)

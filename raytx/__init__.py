@@ -7,6 +7,7 @@ from raytx import old_names
 if TYPE_CHECKING:
     from raytx.actors.database_service import DatabaseService, DjangoService
     from raytx.actors.http_service import HttpService
+    from raytx.actors.runtime.rate_limits import RateLimit, RateLimited
     from raytx.actors.runtime.state_migrations import backward_compatible
     from raytx.actors.service import (
         Call,
@@ -93,6 +94,8 @@ __all__ = [
     "OutcomeKind",
     "OverloadedError",
     "QueryHandle",
+    "RateLimit",
+    "RateLimited",
     "RaytxError",
     "ReceivedEvent",
     "Refused",
@@ -140,6 +143,7 @@ _LATER = {
         "raytx.actors.service",
     ),
     **dict.fromkeys(("DatabaseService", "DjangoService"), "raytx.actors.database_service"),
+    **dict.fromkeys(("RateLimit", "RateLimited"), "raytx.actors.runtime.rate_limits"),
     "HttpService": "raytx.actors.http_service",
     "SqlService": "raytx.actors.sql_service",
     "backward_compatible": "raytx.actors.runtime.state_migrations",

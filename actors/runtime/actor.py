@@ -233,6 +233,7 @@ class ServiceActor(Actor):
             **self._locks_in_memory(),
             is_migrating=self._is_migrating,
             breakers={name: one._asdict() for name, one in self._provider.report().items()},
+            rate_limit=self._async_calls.rate_report() if opened else {},
         )
 
     def _metrics(self) -> dict[str, Any]:
@@ -294,6 +295,7 @@ class ServiceActor(Actor):
             provider=self._provider,
             at_once_max=self._settings.outside_calls_max,
             confirm=self._confirm if self._store.tables.is_remote else None,
+            rate_limit=self._process.load_rate_limit(self._service),
         )
         self._in_doubt.add_recovered(held, _in_ms(self._monotonic_s()))
         self._make_background_jobs()

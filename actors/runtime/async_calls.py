@@ -1,13 +1,14 @@
 """Runs a service's external calls: its `ask_x` methods and `async def` handlers.
 
 `AsyncCalls` makes the calls on a `CallThread`. `OutsideCalls` does no I/O. It tracks the messages
-that wait for each call, and decides when another call starts.
+that wait for each call.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
@@ -17,11 +18,20 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from raytx.actors.runtime import ledger
-from raytx.actors.runtime.batch import UNASKED, Handled, RefusedRequest, Work, call_outside
+from raytx.actors.runtime.batch import (
+    NOT_CALLED,
+    UNASKED,
+    Handled,
+    RefusedRequest,
+    Work,
+    call_outside,
+)
+from raytx.actors.runtime.cache import LruCache
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.operation import Operation
-from raytx.actors.runtime.provider import Provider
+from raytx.actors.runtime.provider import Provider, requested_delay
 from raytx.actors.runtime.quarantine import CALLING
+from raytx.actors.runtime.rate_limits import RateLimit, Turns
 from raytx.orchestrator.app_code.threads import stack_of
 from raytx.orchestrator.app_code.user_code import (
     describe_failure,
@@ -31,8 +41,7 @@ from raytx.orchestrator.app_code.user_code import (
 )
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.retry import CALL_AGAIN_MS, CALLS_MAX
-from raytx.orchestrator.rpc.http_connections import UnknownEffectError
+from raytx.orchestrator.retry import AWAITS_TURN
 from raytx.orchestrator.runtime.app_loop import take_app_loop
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
@@ -46,10 +55,17 @@ CALLS_AT_ONCE_MAX = 256
 # processed.
 REPORT_AFTER_MS = 250
 
+# A commit or rollback that has caused this many pauses no longer goes first. If the provider
+# rejects only this request, it would otherwise renew the pause before any other call could start.
+URGENT_PAUSES_MAX = 3
+# The number of steps whose pauses are counted.
+PAUSING_STEPS_MAX = 4_096
+
 # An event loop that does not respond within this time counts as blocked.
 RESPONSE_S_MAX = 0.2
 # How long `close` waits for the thread.
 CLOSE_S_MAX = 2.0
+_FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
 
 
 class AsyncCalls:
@@ -65,6 +81,7 @@ class AsyncCalls:
             get at most three quarters of them.
         confirm: a function that returns only if this process still owns the store. Pass None if a
             successor process can never run at the same time as this one.
+        rate_limit: the limit that the service declares.
     """
 
     def __init__(
@@ -79,6 +96,7 @@ class AsyncCalls:
         provider: Provider,
         at_once_max: int = CALLS_AT_ONCE_MAX,
         confirm: Callable[[], Awaitable[None]] | None = None,
+        rate_limit: RateLimit | None = None,
     ) -> None:
         self._service, self._operations = service, operations
         self._resume, self._reply, self._crashed = resume, reply, failed
@@ -88,7 +106,10 @@ class AsyncCalls:
         # run when all new calls hang at the provider.
         self._new_slots = asyncio.Semaphore(max(1, at_once_max * 3 // 4))
         self._calls = OutsideCalls()
-        self._running: dict[Key, set[asyncio.Task[None]]] = {}
+        self._running: dict[Key, asyncio.Task[None]] = {}
+        # Without a declared limit, this stays None until the provider asks for a pause.
+        self._turns = Turns(rate_limit) if rate_limit else None
+        self._pauses: LruCache[Key, int] = LruCache(PAUSING_STEPS_MAX)
         # For each prepare, the loop time by which its last request must have reached the provider.
         self._settled_s: dict[Key, float] = {}
 
@@ -100,24 +121,25 @@ class AsyncCalls:
 
     def start(self, work: Work) -> None:
         """Start a message's call, or queue the message behind its step's running call."""
-        if self._calls.is_superseded(work):
-            self._cancel((work.command.transaction, work.command.step))
+        key = (work.command.transaction, work.command.step)
+        is_needless = self._calls.has_nothing_to_undo(work)
+        if is_needless or self._calls.is_superseded(work):
+            self._cancel(key)
         command = self._calls.join(work, _now_ms())
+        if is_needless:
+            self._spawn(key, work, self._skip(key))
+            return
         if command is None:
             return
         if command.kind is Kind.PREPARE:
             # A delayed copy of the prepare has arrived after a failed rollback. The copy sends a
             # new request to the provider, so the time recorded for the last request no longer
             # applies.
-            self._settled_s.pop((command.transaction, command.step), None)
-        context = fresh_context()
-        context.run(CALLING.set, work.command)
-        task = asyncio.create_task(self._call(command, work.result), context=context)
-        self._running.setdefault((command.transaction, command.step), set()).add(task)
-        task.add_done_callback(self._ended)
+            self._settled_s.pop(key, None)
+        self._spawn(key, work, self._call(command, work.result))
 
     def finished(self, key: Key) -> None:
-        """Cancel the calls of a step that has been committed or rolled back.
+        """Cancel the call of a step that has been committed or rolled back.
 
         Messages that are still waiting are handled again, against the step's final row.
         """
@@ -129,24 +151,48 @@ class AsyncCalls:
                 self._resume(waiting)
 
     def reports(self) -> list[Report]:
-        return self._calls.reports(_now_ms())
+        is_limited = self._turns is not None and self._turns.has_queue
+        return self._calls.reports(_now_ms(), is_limited=is_limited)
+
+    def rate_report(self) -> dict[str, Any]:
+        """Describe the rate limit and its queue for operators; empty if nothing limits calls."""
+        if self._turns is None:
+            return {}
+        calls = self._calls.pending.values() if self._turns.has_queue else ()
+        queued_ms = [call.since_ms[0] for call in calls if not call.has_begun]
+        waited_ms = _now_ms() - min(queued_ms) if queued_ms else 0
+        return self._turns.report() | {"waiting": len(queued_ms), "waited_ms": waited_ms}
 
     async def close(self) -> None:
-        tasks = [task for running in self._running.values() for task in running]
+        tasks = list(self._running.values())
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await asyncio.to_thread(self._thread.close)
+
+    def _spawn(self, key: Key, work: Work, call: Coroutine[Any, Any, None]) -> None:
+        context = fresh_context()
+        context.run(CALLING.set, work.command)
+        task = self._running[key] = asyncio.create_task(call, context=context)
+        task.add_done_callback(self._ended)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._crashed(error)
 
     def _cancel(self, key: Key) -> None:
-        """Cancel a step's calls, except the current task."""
-        for task in self._running.pop(key, ()):
-            if task is not asyncio.current_task():
-                task.cancel()
+        """Cancel a step's call, unless it is the current task."""
+        task = self._running.pop(key, None)
+        if task is not None and task is not asyncio.current_task():
+            task.cancel()
+
+    async def _skip(self, key: Key) -> None:
+        """Finish a rollback without a call.
+
+        This is a task, so that a copy of the prepare in the same batch waits instead of calling.
+        """
+        self._cancel(key)
+        self._resume(self._calls.answered(key, NOT_CALLED))
 
     async def _call(self, command: Command, result: bytes | None) -> None:
         key = (command.transaction, command.step)
@@ -162,7 +208,7 @@ class AsyncCalls:
             if isinstance(error, asyncio.CancelledError):
                 task = asyncio.current_task()
                 if task is not None and task.cancelling():
-                    # The task was cancelled because of another answer, a rollback or `close`.
+                    # The task was cancelled because of a rollback or `close`.
                     raise
             elif not is_app_error(error):
                 raise
@@ -180,17 +226,31 @@ class AsyncCalls:
         begins = operation.is_async and command.kind in (Kind.PREPARE, Kind.PERFORM)
         waits = self._slots.locked() or (begins and self._new_slots.locked())
         async with self._new_slots if begins else nullcontext(), self._slots:
-            # While this call waited for a slot, a successor process may have undone the step. The
+            waits |= await self._take_turn(command)
+            # While this call waited to start, a successor process may have undone the step. The
             # successor would not undo the step a second time, so confirm that this process still
             # owns the store.
             if waits and self._confirm and operation.calls_outside and command.kind is Kind.PREPARE:
                 await self._confirm()
             return await self._run(operation, command, run)
 
+    async def _take_turn(self, command: Command) -> bool:
+        """Wait for the rate limit, and return whether the call had to wait.
+
+        A call takes its turn after its slot, or many calls could start as slots become free.
+        """
+        if self._turns is None:
+            return False
+        key = (command.transaction, command.step)
+        finishes = any(work.command.kind in _FINISHERS for work in self._calls.waiting(key))
+        is_urgent = finishes and self._pauses.get(key, 0) < URGENT_PAUSES_MAX
+        return await self._turns.take(is_urgent=is_urgent)
+
     async def _run(
         self, operation: Operation, command: Command, run: Callable[[], Coroutine[Any, Any, Any]]
     ) -> Any:
-        """Make a call that has a slot. The call's timeout excludes the wait for the slot."""
+        """Make a call that has its slot and its turn. Its timeout excludes the wait for them."""
+        self._calls.note_begun((command.transaction, command.step))
         try:
             async with asyncio.timeout(operation.call_ms_max / 1_000) as limit:
                 return await self._thread.run(run)
@@ -220,6 +280,7 @@ class AsyncCalls:
         time_s = asyncio.get_running_loop().time
         settled_s = self._settled_s.setdefault(key, time_s() + operation.call_ms_max / 1_000)
         async with self._slots:
+            await self._take_turn(command)
             is_final = time_s() >= settled_s
             found = await self._run(operation, command, run)
         if is_final:
@@ -227,12 +288,20 @@ class AsyncCalls:
         self._calls.note_undone(key)
         await asyncio.sleep(settled_s - time_s())
         async with self._slots:
+            await self._take_turn(command)
             return await self._run(operation, command, run)
 
     def _failed(self, key: Key, command: Command, error: BaseException) -> None:
         known = _expected_message(error)
         code = error.code if isinstance(error, RaytxError) else str(ErrorCode.SERVICE_ERROR)
         message = known or describe_failure(error)
+        delay = requested_delay(error)
+        if delay.is_rate_limit:
+            code = str(ErrorCode.OVERLOADED)
+        if delay.pauses:
+            self._turns = self._turns or Turns(None)
+            self._turns.pause(delay.ms)
+            self._pauses.put(key, self._pauses.get(key, 0) + 1)
         # An invalid request is never sent, so this failure does not show whether the provider is
         # available.
         if self._operations[command.operation].is_async and not isinstance(error, RefusedRequest):
@@ -248,11 +317,12 @@ class AsyncCalls:
             attempt=command.attempt,
             code=code,
             message=message,
-            traceback="" if known else traceback_end(error),
+            traceback="" if known or delay.is_rate_limit else traceback_end(error),
         )
-        if waiting := self._calls.failed(key):
+        if waiting := self._calls.dropped(key):
             self._cancel(key)
-            wait_ms = error.retry_after_ms if isinstance(error, UnknownEffectError) else 0
+            # During a pause, the retry waits here like any other call, so its shard knows why.
+            wait_ms = 0 if delay.pauses else delay.ms
             self._reply(
                 [Handled(w, call_failed(w.command, code, message, wait_ms)) for w in waiting]
             )
@@ -283,10 +353,10 @@ class Report(NamedTuple):
     reply: Reply
 
 
-def working(works: Iterable[Work], calls: int = 0, code: str = "") -> list[Report]:
+def working(works: Iterable[Work], calls: int = 0, code: str = "", why: str = "") -> list[Report]:
     """Report that messages are still being processed, with the number of calls made for them."""
     return [
-        Report(work.peer, ledger.answer(work.command, Status.WORKING, code, calls=calls))
+        Report(work.peer, ledger.answer(work.command, Status.WORKING, code, why, calls=calls))
         for work in works
         if work.peer
     ]
@@ -299,10 +369,8 @@ class _Pending:
     command: Command
     # The result of the prepare, if this is a commit or rollback call.
     result: bytes | None
-    # How many calls were made, how many are running, and when the latest one started.
-    made: int = 0
-    running: int = 0
-    newest_ms: int = 0
+    # False while the call waits for a slot or for its turn.
+    has_begun: bool = False
     # The waiting messages, their arrival times, and the number of them that have been reported as
     # in progress.
     waiting: list[Work] = field(default_factory=list)
@@ -315,10 +383,8 @@ class _Pending:
 class OutsideCalls:
     """The calls that are running, and the messages that wait for them.
 
-    A retried message waits for the call that is already running for its (transaction, step). If
-    that call has taken longer than `CALL_AGAIN_MS`, the retry starts a second call with the same
-    request, and the first successful answer is used. No second call starts while an unknown effect
-    is being undone, because the undo includes a deliberate wait. All times are monotonic, in ms.
+    A retried message waits for the call that is already running for its (transaction, step), so a
+    step has one call at a time. All times are monotonic, in ms.
     """
 
     def __init__(self) -> None:
@@ -330,6 +396,15 @@ class OutsideCalls:
         pending = self.pending.get((command.transaction, command.step))
         return pending is not None and _is_later(command, pending.command)
 
+    def has_nothing_to_undo(self, work: Work) -> bool:
+        """Whether this is the rollback of a prepare whose very first call has yet to begin."""
+        if work.command.kind is not Kind.ROLLBACK:
+            return False
+        pending = self.pending.get((work.command.transaction, work.command.step))
+        if pending is None or pending.command.kind is not Kind.PREPARE:
+            return False
+        return not pending.has_begun and pending.waiting[0].is_only
+
     def waiting(self, key: Key) -> list[Work]:
         return self.pending[key].waiting if key in self.pending else []
 
@@ -338,9 +413,10 @@ class OutsideCalls:
         command = work.call or work.command
         key = (command.transaction, command.step)
         pending = self.pending.get(key)
+        is_new = pending is None or _is_later(command, pending.command)
         if pending is None:
             pending = self.pending[key] = _Pending(command, work.result)
-        elif _is_later(command, pending.command):
+        elif is_new:
             # Keep the messages that waited for the prepare. After the rollback, they are answered
             # from the step's ledger row.
             before, pending = pending, _Pending(command, work.result)
@@ -349,21 +425,10 @@ class OutsideCalls:
             self.pending[key] = pending
         pending.waiting.append(work)
         pending.since_ms.append(now_ms)
-        if _is_later(pending.command, command):
-            return None
-        if pending.running and (
-            pending.running >= CALLS_MAX
-            or now_ms - pending.newest_ms < CALL_AGAIN_MS
-            or undoes_unknown(command, work.result)
-        ):
-            return None
-        pending.made += 1
-        pending.running += 1
-        pending.newest_ms = now_ms
-        return pending.command
+        return command if is_new else None
 
     def answered(self, key: Key, answer: Any) -> list[Work]:
-        """Accept the first successful answer, and return the messages that waited for it.
+        """Accept a call's answer, and return the messages that waited for it.
 
         Rollbacks are returned first. The latest attempt comes next, because the ledger row records
         the attempt number.
@@ -372,15 +437,14 @@ class OutsideCalls:
         if pending is None:
             return []
         asked = pending.command.request
-        is_only = pending.made == 1 and any(work.is_only for work in pending.waiting)
+        is_only = any(work.is_only for work in pending.waiting)
         # The answer applies only to messages whose request is the one that `ask_x` received. Other
         # messages are handled again without the answer.
         works = [
-            replace(
-                work,
-                answer=answer if (work.call or work.command).request == asked else UNASKED,
-                is_only=is_only,
-            )
+            replace(work, answer=answer, is_only=is_only)
+            if (work.call or work.command).request == asked
+            and (answer is not NOT_CALLED or work.command.kind is Kind.ROLLBACK)
+            else replace(work, answer=UNASKED, is_only=False)
             for work in pending.waiting
         ]
         works.sort(key=lambda work: (work.command.kind is not Kind.ROLLBACK, -work.command.attempt))
@@ -391,27 +455,29 @@ class OutsideCalls:
         if pending := self.pending.get(key):
             pending.is_undone, pending.reported = True, 0
 
-    def failed(self, key: Key) -> list[Work]:
-        """Record a failed call; return the waiting messages unless another call is running."""
-        pending = self.pending.get(key)
-        if pending is None:
-            return []
-        pending.running -= 1
-        return [] if pending.running else self.dropped(key)
+    def note_begun(self, key: Key) -> None:
+        if pending := self.pending.get(key):
+            pending.has_begun = True
 
     def dropped(self, key: Key) -> list[Work]:
-        """Abandon a step's calls, and return the messages that waited for them."""
+        """Forget a failed or abandoned call, and return the messages that waited for it."""
         waiting = self.waiting(key)
         self.pending.pop(key, None)
         return waiting
 
-    def reports(self, now_ms: int) -> list[Report]:
-        """Return one progress report for each message that has waited `REPORT_AFTER_MS`."""
+    def reports(self, now_ms: int, *, is_limited: bool = False) -> list[Report]:
+        """Return one progress report for each message that has waited `REPORT_AFTER_MS`.
+
+        `is_limited` says that a rate limit is holding back the calls that have not begun.
+        """
         reports = []
         for pending in self.pending.values():
-            due = sum(now_ms - since_ms >= REPORT_AFTER_MS for since_ms in pending.since_ms)
+            due = bisect_right(pending.since_ms, now_ms - REPORT_AFTER_MS)
             new, pending.reported = pending.waiting[pending.reported : due], due
-            reports += working(new, pending.made, ErrorCode.ABANDONED if pending.is_undone else "")
+            if is_limited and not pending.has_begun:
+                reports += working(new, 1, ErrorCode.OVERLOADED, AWAITS_TURN)
+            else:
+                reports += working(new, 1, ErrorCode.ABANDONED if pending.is_undone else "")
         return reports
 
 
@@ -422,7 +488,7 @@ def undoes_unknown(command: Command, result: object) -> bool:
 
 def _is_later(command: Command, other: Command) -> bool:
     """Whether `other` is a prepare, and `command` is the commit or rollback that follows it."""
-    return other.kind is Kind.PREPARE and command.kind in (Kind.COMMIT, Kind.ROLLBACK)
+    return other.kind is Kind.PREPARE and command.kind in _FINISHERS
 
 
 def call_failed(command: Command, code: str, message: str, retry_after_ms: int = 0) -> Reply:

@@ -56,6 +56,8 @@ from raytx.orchestrator.wire.records import RedoReply
 PREPARED_STEPS_MAX = 4_096
 # A placeholder for the answer until `ask_x` has been called and has returned.
 UNASKED: Final = object()
+# The answer for the rollback of a prepare whose external call never began.
+NOT_CALLED: Final = object()
 # These members are cached, because looking up an enum member costs as much as a function call.
 _PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
 _NOTHING, _COMMITS = Ending.NOTHING, (Ending.COMMIT_UNSYNCED, Ending.COMMIT_SYNCED)
@@ -504,7 +506,7 @@ class BatchRunner:
         """
         assert row is not None
         command = work.command
-        if command.resolved:
+        if command.resolved or work.answer is NOT_CALLED:
             return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
         operation = self._calling_operation_of(row)
         if operation.is_async:

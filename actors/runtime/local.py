@@ -141,7 +141,7 @@ class LocalService:
             # An exception from the app's code counts as a transient failure of this attempt.
             if not is_app_error(error):
                 raise
-            for work in self._calls.failed(key):
+            for work in self._calls.dropped(key):
                 reply = call_failed(work.command, ErrorCode.SERVICE_ERROR, describe_failure(error))
                 self._failed.append(Handled(work, reply))
         else:

@@ -6,7 +6,9 @@ from typing import Any
 from raytx.actors.runtime.async_calls import CallThread
 from raytx.actors.runtime.databases.jobs import Database
 from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.provider import rate_limit_of
 from raytx.actors.runtime.quarantine import Quarantine
+from raytx.actors.runtime.rate_limits import RateLimit
 from raytx.actors.runtime.service_kinds import operations_of, tables_of
 from raytx.actors.runtime.store import Store
 from raytx.orchestrator.errors import config_error
@@ -30,6 +32,9 @@ class ServiceProcess(Process):
 
     def load_operations(self, service: Participant) -> Mapping[str, Operation]:
         return operations_of(service)
+
+    def load_rate_limit(self, service: Participant) -> RateLimit | None:
+        return rate_limit_of(service)
 
     def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
         """Open the service's database as its new owner.

@@ -5,13 +5,16 @@ import socket
 import time
 from collections.abc import Callable, Mapping
 from email.message import Message
-from typing import Final
+from http import HTTPStatus
+from typing import Final, NamedTuple
 from urllib.error import URLError
 
 from raytx.actors.runtime.cache import LruCache
+from raytx.actors.runtime.rate_limits import PAUSE_MS_DEFAULT, RateLimit, RateLimited
 from raytx.orchestrator.core.circuit_breaker import QUIET_PROBES, Breaker, BreakerState
 from raytx.orchestrator.core.service_limits import BreakerReport
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.rpc.http_connections import HttpAnswer
 from raytx.orchestrator.telemetry.event_log import log_event
 
 # The maximum number of failing transactions to remember.
@@ -141,6 +144,36 @@ class Provider:
         )
 
 
+class Delay(NamedTuple):
+    """The delay that a provider has asked for in its answer to a failed call."""
+
+    ms: int = 0
+    # Whether the delay applies to all calls of the service, instead of only to the failed step.
+    pauses: bool = False
+    # Whether the provider is healthy, and has only received too many calls.
+    is_rate_limit: bool = False
+
+
+def requested_delay(error: BaseException) -> Delay:
+    """Read the delay from an error, its cause, or the errors of a task group."""
+    if isinstance(error, BaseExceptionGroup):
+        return max(map(requested_delay, error.exceptions))
+    return max(_delay_in(error), _delay_in(error.__cause__))
+
+
+def rate_limit_of(service: object) -> RateLimit | None:
+    """Return a service's declared limit. An attribute of another type is the app's own."""
+    declared = _attribute(service, "rate_limit")
+    if isinstance(declared, int | float):
+        log_event(
+            "rate_limit_ignored",
+            level="WARNING",
+            service=str(_attribute(service, "name")),
+            message="for raytx to limit the calls, write `rate_limit = RateLimit(calls_per_s=...)`",
+        )
+    return declared if isinstance(declared, RateLimit) else None
+
+
 def is_unreachable(error: BaseException) -> bool:
     """Whether an error or its cause shows that a provider is unreachable, slow or broken.
 
@@ -157,25 +190,45 @@ def _is_unreachable(error: BaseException | None) -> bool:
     names = {f"{kind.__module__.partition('.')[0]}.{kind.__name__}" for kind in type(error).__mro__}
     if names & _UNREACHABLE_NAMES:
         return not names & _REQUEST_ERROR_NAMES
-    response = _attribute(error, "response")
-    statuses = [
-        _attribute(one, name)
-        for one in (error, response)
-        for name in ("status_code", "status", "code", "http_status")
-    ]
-    return any(type(status) is int and status in _SERVER_ERRORS for status in statuses)
+    return bool(_statuses(error) & _SERVER_ERRORS)
+
+
+def _delay_in(error: BaseException | None) -> Delay:
+    if isinstance(error, RateLimited):
+        return Delay(error.retry_after_ms, pauses=True, is_rate_limit=True)
+    statuses, delay_ms = _statuses(error), HttpAnswer(0, _headers(error), b"").retry_after_ms
+    if _is_replay(error):
+        return Delay(delay_ms)
+    # Some providers, such as GitHub, report a rate limit with 403.
+    if HTTPStatus.TOO_MANY_REQUESTS in statuses or (delay_ms and HTTPStatus.FORBIDDEN in statuses):
+        return Delay(delay_ms or PAUSE_MS_DEFAULT, pauses=True, is_rate_limit=True)
+    return Delay(delay_ms, pauses=bool(delay_ms and statuses & _SERVER_ERRORS))
 
 
 def _is_replay(error: BaseException | None) -> bool:
     """Whether the provider has marked its answer as a replay for a known idempotency key."""
-    for one in (error, _attribute(error, "response")):
-        headers = _attribute(one, "headers")
-        if isinstance(headers, Mapping | Message) and any(
-            f"{name}: {value}".lower() == "idempotent-replayed: true"
-            for name, value in headers.items()
-        ):
-            return True
-    return False
+    return HttpAnswer(0, _headers(error), b"").is_replay
+
+
+def _statuses(error: BaseException | None) -> set[int]:
+    """Return the numbers in the attributes where HTTP clients keep a response's status."""
+    found = (
+        _attribute(holder, name)
+        for holder in (error, _attribute(error, "response"))
+        for name in ("status_code", "status", "code", "http_status")
+    )
+    return {status for status in found if isinstance(status, int)}
+
+
+def _headers(error: BaseException | None) -> dict[str, str]:
+    """Return the headers of an error's response, with names such as `Retry-After`."""
+    found = (_attribute(holder, "headers") for holder in (error, _attribute(error, "response")))
+    return {
+        str(name).title(): str(value)
+        for headers in found
+        if isinstance(headers, Mapping | Message)
+        for name, value in headers.items()
+    }
 
 
 def _attribute(of: object, name: str) -> object:

@@ -42,6 +42,8 @@ RESTARTS_MAX = 5
 REFUSAL_SHOWN_MS = 60_000
 CRASH_SHOWN_MS = 24 * 3_600_000
 LOCK_WAIT_MS_MAX = 10_000
+# A shorter wait for a rate limit is the ordinary smoothing of a burst.
+TURN_WAIT_MS_MAX = 5_000
 MESSAGE_CHARS_SHOWN = 500
 SERVICE_ACTOR_PREFIX = "service-"
 
@@ -268,6 +270,24 @@ def breakers(observed: Observed) -> Iterator[Advice]:
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
             "automatically, and open transactions continue",
             since_ms,
+        )
+
+
+def rate_limits(observed: Observed) -> Iterator[Advice]:
+    for actor in observed.actors:
+        report = actor.get("rate_limit")
+        if not report or report["waited_ms"] + report["paused_ms"] < TURN_WAIT_MS_MAX:
+            continue
+        rate, paused_s = report["calls_per_s"], -(-report["paused_ms"] // 1_000)
+        what = f"{actor['role']} has {plural(report['waiting'], 'call')} waiting for a rate limit"
+        what += f" of {rate:g} per second" if rate else ""
+        what += f"; its provider has asked for a pause of another {paused_s} s" if paused_s else ""
+        yield warning(
+            what,
+            "the calls continue automatically; if orders time out, raise their deadline_ms"
+            if rate and not paused_s
+            else "the calls continue automatically; to avoid pauses, give the service a "
+            "`rate_limit = RateLimit(calls_per_s=...)` within its provider's limit",
         )
 
 
@@ -543,6 +563,7 @@ RULES = (
     refused,
     full_disk,
     breakers,
+    rate_limits,
     own_databases,
     overdue,
     deploying,

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.not_yet import note_wait, review_waits
+from raytx.orchestrator.core.not_yet import note_turn, note_wait, polls_since_ms, review_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
-from raytx.orchestrator.definitions.saga import BuilderError
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.retry import CALL_AGAIN_MS, CALL_MS_MAX, CALLS_MAX
+from raytx.orchestrator.retry import REMIND_MS
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
 
 
@@ -36,20 +36,29 @@ class Attempts:
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
         if reply.status is Status.NOT_YET and may_wait:
             note_wait(txn, progress, reply, self._call.wall_ms)
+        elif reply.calls and _is_limited_prepare(reply):
+            self._extend_deadline(txn, progress, progress.step.prepare_retry.backoff_ms_max)
         self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
 
     def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Record that the service is working on the step.
 
-        The message is resent later only in case the service's external call hangs.
+        The message is resent later only in case the reply gets lost.
         """
         progress.note_working(reply.calls)
         self._service_limits.on_working(progress, self._call.now_ms)
         step = progress.step
         policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
-        # Limit each step to two calls, so that calls do not pile up at a slow external system.
-        again_ms = CALL_MS_MAX if reply.calls >= CALLS_MAX else CALL_AGAIN_MS
-        self._delivery.retry_at(txn, progress, max(policy.attempt_timeout_ms, again_ms))
+        remind_ms = max(policy.attempt_timeout_ms, REMIND_MS)
+        # A slow call uses up no further attempts, but the last attempt does time out.
+        is_spared = reply.calls and not policy.exhausted(progress.failures)
+        if is_spared or reply.code == ErrorCode.OVERLOADED:
+            progress.excuse_attempt()
+        # A step that polls on `NotYet` keeps the reason and the time limit of that wait.
+        if _is_limited_prepare(reply) and polls_since_ms(txn, progress) is None:
+            note_turn(txn, progress, self._call.wall_ms)
+            self._extend_deadline(txn, progress, remind_ms)
+        self._delivery.retry_at(txn, progress, remind_ms)
 
     def review_waits(self, txn: Transaction) -> None:
         """Bring the log up to date with the steps that wait on `NotYet`."""
@@ -65,3 +74,13 @@ class Attempts:
         where = {"service": progress.step.service, "step": progress.step.name}
         self._delivery.log(txn, "builder_failed", "ERROR", **where, **why)
         return message
+
+    def _extend_deadline(self, txn: Transaction, progress: StepProgress, wait_ms: int) -> None:
+        """Let a transaction that has slept, or has no caller, wait up to a day for a rate limit."""
+        now_ms = self._call.now_ms
+        if txn.parks_on_fault and now_ms - progress.first_sent_ms < DEADLINE_MS_MAX:
+            txn.renew_deadline(max(txn.deadline_ms - txn.duration_ms, now_ms + wait_ms))
+
+
+def _is_limited_prepare(reply: Reply) -> bool:
+    return reply.code == ErrorCode.OVERLOADED and reply.kind is Kind.PREPARE

@@ -334,7 +334,7 @@ def _is_stalled(progress: StepProgress) -> bool:
         return False
     if progress.execution:
         return bool(progress.error_code) and progress.answered_attempt == progress.attempt
-    return progress.waits or bool(progress.error_code) or progress.attempt > 2  # noqa: PLR2004 - two timeouts
+    return progress.waits or bool(progress.error_code) or progress.tries > 2  # noqa: PLR2004 - two timeouts
 
 
 def execution_of(txn: Transaction) -> Execution:

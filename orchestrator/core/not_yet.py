@@ -3,6 +3,7 @@
 Waiting is not a failure. The step is polled on a separate retry budget and does not count towards
 its service's bulkhead, and its transaction takes an eighth of a slot. A long wait is recorded in
 the log, so that operators can see it and so that the transaction is not blamed for a shard crash.
+A prepare that waits for its turn under a rate limit is recorded in the same way.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction, Wait
+from raytx.orchestrator.retry import AWAITS_TURN
 from raytx.orchestrator.wire.messages import Reply
 from raytx.orchestrator.wire.records import Parked, StoredTransaction
 
@@ -30,10 +32,21 @@ def note_wait(txn: Transaction, progress: StepProgress, reply: Reply, wall_ms: i
     wait.reason, wait.is_outage = reply.message or NO_REASON, bool(reply.code)
 
 
+def note_turn(txn: Transaction, progress: StepProgress, wall_ms: int) -> None:
+    """Record that a rate limit holds back a prepare's call. The wait lasts until the call ends."""
+    progress.set_waiting(waits=True)
+    txn.waits.setdefault(progress.step.name, Wait(wall_ms)).reason = AWAITS_TURN
+
+
+def awaits_turn(txn: Transaction, progress: StepProgress) -> bool:
+    wait = txn.waits.get(progress.step.name) if progress.waits else None
+    return wait is not None and wait.reason == AWAITS_TURN
+
+
 def polls_since_ms(txn: Transaction, progress: StepProgress) -> int | None:
     """Return since when (Unix ms) the app's handler has answered `NotYet`; None if it has not."""
     wait = txn.waits.get(progress.step.name) if progress.waits else None
-    return None if wait is None or wait.is_outage else wait.since_ms
+    return None if wait is None or wait.is_outage or wait.reason == AWAITS_TURN else wait.since_ms
 
 
 def restore_waits(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> None:

@@ -264,5 +264,5 @@ def is_parked_by(txn: Transaction, progress: StepProgress, code: str) -> bool:
     if txn.has_no_caller and code in OUTAGES:
         return True
     polls_before = txn.fault.attempts.get(progress.step.name, 0) if txn.fault else -1
-    is_raising = progress.error_code == ErrorCode.SERVICE_ERROR
+    is_raising = progress.error_code in (ErrorCode.SERVICE_ERROR, ErrorCode.OVERLOADED)
     return code in STEP_TIMEOUTS and (is_raising or progress.polls <= polls_before)

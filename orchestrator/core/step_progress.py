@@ -69,6 +69,8 @@ class StepProgress(msgspec.Struct, eq=False):
     answered_attempt: int = 0
     # The attempts that do not count towards `attempts_max`, such as those answered with `NotYet`.
     polls: int = 0
+    # The attempt that is among the `polls` only for as long as its external call has not failed.
+    excused_attempt: int = 0
     first_sent_ms: int = 0
     # When to retry the current attempt.
     due_ms: int = NEVER_MS
@@ -83,7 +85,7 @@ class StepProgress(msgspec.Struct, eq=False):
     outside_calls: int = 0
     # The number of tries that were made before the current external calls began.
     earlier_tries: int = 0
-    # Whether the service's latest reply was `NotYet`.
+    # Whether the service's latest reply was `NotYet`, or said that a prepare awaits its turn.
     waits: bool = False
     # Whether the service has applied the commit or rollback without making it durable.
     is_applied: bool = False
@@ -139,7 +141,7 @@ class StepProgress(msgspec.Struct, eq=False):
     def begin_finish(self, kind: Kind, request: bytes = b"", execution: int = 0) -> None:
         """Begin the commit, rollback or perform, whose attempts are counted from the start."""
         self.kind, self.request, self.execution = kind, request, execution
-        self.attempt = self.answered_attempt = self.polls = 0
+        self.attempt = self.answered_attempt = self.polls = self.excused_attempt = 0
         self.outside_calls = self.earlier_tries = 0
 
     def note_applied(self) -> None:
@@ -183,7 +185,14 @@ class StepProgress(msgspec.Struct, eq=False):
     def note_working(self, outside_calls: int) -> None:
         self.answered_attempt, self.working, self.outside_calls = self.attempt, True, outside_calls
 
+    def excuse_attempt(self) -> None:
+        """Do not count the current attempt, because the next one will wait for the same call."""
+        if self.excused_attempt != self.attempt and self.failures:
+            self.excused_attempt, self.polls = self.attempt, self.polls + 1
+
     def note_transient(self) -> None:
+        if self.excused_attempt == self.attempt > 0:
+            self.excused_attempt, self.polls = 0, self.polls - 1
         self.answered_attempt, self.earlier_tries, self.outside_calls = self.attempt, self.tries, 0
 
     def note_error(self, code: str, message: str = "") -> None:

@@ -14,7 +14,7 @@ from raytx.orchestrator.core.executions import (
     describe_wait,
     execution_of,
 )
-from raytx.orchestrator.core.not_yet import polls_since_ms
+from raytx.orchestrator.core.not_yet import awaits_turn, polls_since_ms
 from raytx.orchestrator.core.parking import Parking, may_be_parked_by
 from raytx.orchestrator.core.prepares import Prepares
 from raytx.orchestrator.core.states import Phase, StepEvent
@@ -63,6 +63,8 @@ class Votes:
     def on_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         if reply.status is Status.WORKING:
             self._attempts.on_working(txn, progress, reply)
+            if awaits_turn(txn, progress):
+                self._executions.give_way_if_stalled(txn)
         elif reply.attempt == progress.attempt:
             self._attempts.note_transient(txn, progress, reply)
             self._retry(txn, progress, reply)
@@ -96,6 +98,8 @@ class Votes:
             # These keys were reserved anyway, and the flow gives way if others wait for them.
             execution_of(txn).limit_locks(self._call.now_ms)
             return
+        if self._call.now_ms < txn.deadline_ms and self._outlasts_lock_limit(txn):
+            return
         # Find the steps that were sent or are delayed.
         pending = [p for p in txn.steps.values() if p.due_ms < NEVER_MS]
         # Blame the timeout on an abandoned step's rollback only if a prepare was waiting for that
@@ -114,6 +118,22 @@ class Votes:
             txn.renew_deadline(now_ms)
             if txn.execution is not None and txn.execution.expires_ms <= now_ms:
                 txn.execution.limit_locks(now_ms)
+
+    def _outlasts_lock_limit(self, txn: Transaction) -> bool:
+        """Spare a transaction whose locks expire while it awaits its turn; return True if so."""
+        limited = next((step for step in txn.steps.values() if awaits_turn(txn, step)), None)
+        if limited is None:
+            return False
+        execution = execution_of(txn)
+        # raytx cannot see who waits for the rows of a service's own database.
+        if not (execution.is_contested or txn.databases):
+            execution.limit_locks(self._call.now_ms)
+        elif may_be_parked_by(txn, limited):
+            _, message, _ = _timeout_of(txn, [limited], self._call.now_ms)
+            self._parking.park_for_outage(txn, limited, message)
+        else:
+            return False
+        return True
 
     def _is_stuck(self, txn: Transaction, pending: list[StepProgress]) -> bool:
         """Whether a late transaction should give up its slot and its locks by being parked.
@@ -196,6 +216,8 @@ def _waited_for(txn: Transaction, progress: StepProgress) -> str:
     text = f"step {progress.step.name!r} waited for {progress.step.service}"
     if (lock := txn.lock_wait_of(progress)) is not None:
         return f"{text}: {describe_wait(lock)}"
+    if awaits_turn(txn, progress):
+        return f"{text}, whose provider has a rate limit: allow more time, or submit less at once"
     if calls := progress.outside_calls:
         return f"{text}, which was waiting for an external system (calls: {calls})"
     return f"{text}: {txn.waits[progress.step.name].reason}" if progress.waits else text

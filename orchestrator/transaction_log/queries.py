@@ -19,6 +19,7 @@ import msgspec
 
 from raytx.orchestrator.errors import invalid_input, wrong_type
 from raytx.orchestrator.limits import is_encodable
+from raytx.orchestrator.retry import AWAITS_TURN
 from raytx.orchestrator.storage.log_rows import (
     ABORTED,
     AFTER_HEX,
@@ -312,7 +313,9 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
     overdue, unfinished_ms = 0, []
     for txn, deadline_ms, decided_ms, is_parked in rows:
         if not is_parked and not decided_ms:
-            overdue += deadline_ms < now_ms - OVERDUE_MS
+            # A shard may extend the deadline during a wait for a rate limit.
+            is_limited = any(wait.message == AWAITS_TURN for wait in waits.get(txn, ()))
+            overdue += deadline_ms < now_ms - OVERDUE_MS and not is_limited
         elif not is_parked and decided_ms < now_ms - UNFINISHED_MS and not waits.get(txn):
             unfinished_ms.append(now_ms - decided_ms)
     parked = find(sql, TransactionQuery(parked=True, limit=PARKED_MAX + 1))

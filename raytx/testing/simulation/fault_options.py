@@ -47,7 +47,8 @@ class Options:
         slow_disk_ms: the longest time that a commit takes.
         decline: the probability that a service refuses a step.
         transient: the probability that a handler fails temporarily.
-        hang: the probability that an external call hangs, or is late, lost or duplicated.
+        hang: the probability that an external call hangs, or is late, lost or duplicated. Two
+            copies of a call overlap with the same probability.
         interrupt: the probability that a flow or a request builder is interrupted as too slow.
         kills: the number of processes that are killed.
         freezes: the number of processes that are stopped for a while.
@@ -112,6 +113,8 @@ class Options:
             connection breaks. A PREPARE may then still run later.
         database_restores: how often such a database may go back to an earlier state.
         call_outage_ms: for how long from the start half of the compensating prepares raise.
+        calls_per_s: the rate limit of each service that declares none, unless it is 0.
+        rate_limited: the probability that a provider rejects a call, and asks for a pause.
     """
 
     shards: int = 1
@@ -187,6 +190,8 @@ class Options:
     database_restores: int = 0
     call_outage_ms: int = 0
     workers: int = 1
+    calls_per_s: float = 0.0
+    rate_limited: float = 0.0
 
     def __str__(self) -> str:
         base = asdict(Options())
@@ -271,6 +276,8 @@ def draw(rng: SeededRandom) -> Options:
         decline=maybe("decline", 0.3, 0.1, 0.4),
         transient=maybe("transient", 0.3, 0.1, 0.5),
         hang=maybe("hang", 0.3, 0.1, 0.5),
+        calls_per_s=maybe("calls_per_s", 0.08, 1.0, 5.0),
+        rate_limited=maybe("rate_limited", 0.08, 0.1, 0.5),
         interrupt=maybe("interrupt", 0.15, 0.05, 0.3),
         kills=number("kills", 0, 0, 0, 1, 1, 2),
         freezes=number("freezes", 0, 0, 0, 0, 1, 2),

@@ -51,7 +51,8 @@ RESTART_MS = (60, 900)
 # The breaker's timeout is short, because a schedule lasts only seconds.
 BREAKER_SILENT_MS = 500
 RETENTION_MS_MIN = 1_000
-PROVIDER_FAULTS = ("late", "twice", "never", "lost")
+_TRANSPORT_FAULTS = ("late", "twice", "never", "lost")
+PROVIDER_FAULTS = (*_TRANSPORT_FAULTS, "overlap", "limited")
 # Who loses unsynced writes; see `Options.losses`.
 LOSS_SCOPES = ("service", "service", "machine", "server")
 _CALL_MS_MAX = round(CALL_S_MAX * 1_000)
@@ -399,10 +400,14 @@ class Network(World):
         return self.faulty and self.rng.hits("crash", self.options.crash)
 
     def provider_fault(self, service: str, call_ms_max: int) -> tuple[str, int]:  # noqa: ARG002 - for scripts
-        """Return the fault of a provider request ("" for none), and the delay if it is late."""
-        if not self.faulty or not self.rng.hits("hang", self.options.hang):
+        """Return the fault of a provider request ("" for none), and its delay or pause."""
+        if not self.faulty:
             return "", 0
-        return self.rng.pick("provider", PROVIDER_FAULTS), self.rng.between("ask", 1, call_ms_max)
+        if self.rng.hits("limited", self.options.rate_limited):
+            return "limited", self.rng.pick("pause", (100, 1_000, 12_000))
+        if not self.rng.hits("hang", self.options.hang):
+            return "overlap" if self.rng.hits("overlap", self.options.hang) else "", 0
+        return self.rng.pick("provider", _TRANSPORT_FAULTS), self.rng.between("ask", 1, call_ms_max)
 
     def check_applied(self, transaction: str) -> None:
         """Check that a transaction reported as applied is present in every ledger."""

@@ -19,6 +19,7 @@ from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, C
 from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
 from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.process import ServiceProcess
+from raytx.actors.runtime.rate_limits import RateLimit, RateLimited
 from raytx.actors.runtime.state import State
 from raytx.actors.runtime.store import Store
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
@@ -32,6 +33,7 @@ from raytx.orchestrator.storage.vote_rows import read_votes
 from raytx.orchestrator.wire.ids import began_ms_of, partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
 from raytx.orchestrator.wire.records import Decided, Decision, Staged, StoredTransaction
+from raytx.testing.simulation.call_rates import CallRates
 from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import Network, NetworkMessage, SimulatedProcess
@@ -53,6 +55,7 @@ _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition.
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
+_NO_MISTAKES = (ErrorCode.DISK_FULL, ErrorCode.OVERLOADED)
 _ASKING = ("owner", "inquire")
 
 
@@ -78,6 +81,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         # then without looking up its owner.
         self._blind_inquiries: dict[int, int] = {}
         self.step_checks: StepChecks
+        self.call_rates = CallRates(None)
         # The `async def` handlers that have run for the request that is currently reaching the
         # provider.
         self.handled: list[tuple[Kind, Call]] = []
@@ -99,6 +103,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
                 real = self._with_observed_handlers(inner) if inner.is_async else inner
                 operations[name] = _SimulatedOperation(**inner.parts(), inner=real, service=self)
         return operations
+
+    def load_rate_limit(self, service: Participant) -> RateLimit | None:
+        rate = self.cluster.options.calls_per_s
+        limit = super().load_rate_limit(service) or (RateLimit(rate) if rate else None)
+        self.call_rates = CallRates(limit)
+        return limit
 
     def _with_observed_handlers(self, operation: Operation) -> Operation:
         """Wrap the handlers, so that the provider sees which handler ran and which keys it used."""
@@ -490,7 +500,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             cluster.violation(Guarantee.KEPT, text)
 
     def _note_error(self, reply: Reply) -> None:
-        if reply.code != ErrorCode.DISK_FULL and reply.message != SIMULATED_FAILURE:
+        if reply.code not in _NO_MISTAKES and reply.message != SIMULATED_FAILURE:
             what = f"{reply.kind.name.lower()} of step {reply.step!r}"
             self.cluster.note_mistake(
                 f"service {self.role!r} failed in the {what}: {reply.message}"
@@ -533,6 +543,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self.loop.call_soon(cluster.calm.calls_provider, key)
         if wrong := cluster.outside.called(self.role, command):
             self.loop.call_soon(cluster.violation, Guarantee.EXACTLY_ONCE, wrong)
+        if wrong := self.call_rates.note_call(cluster.now_ms):
+            self._report(Guarantee.EFFICIENT, wrong)
         self.loop.blocks_connections = True
         try:
             yield
@@ -622,7 +634,8 @@ class _Request:
     """A request of an `async def` handler to its provider.
 
     The request takes effect when it arrives, even if the sending process has died. Faults can make
-    the request arrive late, twice or never, or can lose the answer.
+    the request arrive late, twice or never, or can lose the answer. The provider may also reject
+    the request as one too many.
     """
 
     def __init__(
@@ -644,7 +657,10 @@ class _Request:
         fault, again_ms = cluster.provider_fault(service.role, operation.call_ms_max)
         self._is_answered = fault not in ("late", "lost")
         soon_ms = cluster.rng.between("ask", 1, min(900, operation.call_ms_max))
-        if fault != "never":
+        self._copies = 2 if fault == "overlap" else 1
+        if fault == "limited":
+            service.after(soon_ms, partial(service.loop.run, self._reject, again_ms))
+        elif fault != "never":
             cluster.after(again_ms if fault == "late" else soon_ms, None, self._arrive)
         if fault == "twice":
             cluster.after(soon_ms + again_ms, None, self._arrive)
@@ -655,12 +671,12 @@ class _Request:
         service.handled = []
         try:
             with books.opened_for(self._command.transaction, self._command.step):
-                returned = _loop().finish(self._call())
+                returned = _loop().finish(self._overlap() if self._copies > 1 else self._call())
         except Exception as raised:  # noqa: BLE001 - the handler's caller gets it
             error = raised
         self._handled = self._handled or service.handled
         ran = [kind.name for kind, _ in service.handled]
-        if error is None and ran != [self._command.kind.name]:
+        if error is None and ran != [self._command.kind.name] * self._copies:
             what = f"{self._command.kind.name} of {self._command.transaction} {self._command.step}"
             service.cluster.violation(
                 Guarantee.EXACTLY_ONCE, f"{service.role} ran the handlers {ran} for {what}"
@@ -671,6 +687,19 @@ class _Request:
                 service.cluster.violation(Guarantee.EXACTLY_ONCE, wrong)
         if self._is_answered:
             service.after(0, partial(service.loop.run, self._settle, returned, error))
+
+    async def _overlap(self) -> Any:
+        """Run the handler twice at once, as a replaced process and its successor can."""
+        first, _ = await asyncio.gather(self._call(), self._call(), return_exceptions=True)
+        if isinstance(first, BaseException):
+            raise first
+        return first
+
+    def _reject(self, pause_ms: int) -> None:
+        if not self.answer.done():
+            error = RateLimited(pause_ms)
+            self._service.call_rates.note_pause(self._service.cluster.now_ms, error.retry_after_ms)
+            self.answer.set_exception(error)
 
     def _settle(self, returned: Any, error: Exception | None) -> None:
         if self.answer.done():

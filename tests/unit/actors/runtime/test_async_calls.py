@@ -19,7 +19,7 @@ from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
-from raytx.orchestrator.retry import CALL_AGAIN_MS
+from raytx.orchestrator.retry import REMIND_MS
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status
 
@@ -38,34 +38,23 @@ def rollback(peer: str = "shard-0") -> Work:
 
 @pytest.mark.parametrize("first", [prepare(), rollback()])
 @pytest.mark.parametrize("again", [prepare(2), rollback(), rollback(peer="")])
-def test_a_retry_starts_a_second_call_only_if_the_first_call_hangs(
-    first: Work, again: Work
-) -> None:
+def test_a_retry_waits_for_the_running_call(first: Work, again: Work) -> None:
     calls = OutsideCalls()
     assert calls.join(first, 0) == prepare().command
-    assert calls.join(again, CALL_AGAIN_MS - 1) is None
-    second = calls.join(again, CALL_AGAIN_MS)
-    assert second is not None
-    assert (second.kind, second.request) == (Kind.PREPARE, TEN)
-    # At most two calls run at once.
-    assert calls.join(again, 10 * CALL_AGAIN_MS) is None
+    assert [calls.join(again, at_ms) for at_ms in (1, REMIND_MS, 5 * REMIND_MS)] == [None] * 3
     works = calls.answered(KEY, "yes")
     assert [work.answer for work in works] == ["yes"] * 4
     assert calls.answered(KEY, "no") == []
     assert calls.pending == {}
 
 
-def test_a_failure_is_reported_only_once_no_other_call_is_running() -> None:
+def test_a_failure_answers_every_attempt_and_allows_a_new_call() -> None:
     calls = OutsideCalls()
     calls.join(prepare(), 0)
-    calls.join(prepare(2), CALL_AGAIN_MS)
-    assert calls.failed(KEY) == []
-    # A new call replaces the failed call.
-    assert calls.join(prepare(3), 2 * CALL_AGAIN_MS) is not None
-    assert calls.failed(KEY) == []
-    assert [work.command.attempt for work in calls.failed(KEY)] == [1, 2, 3]
-    assert calls.failed(KEY) == []
-    assert calls.join(prepare(4), 0) is not None
+    calls.join(prepare(2), REMIND_MS)
+    assert [work.command.attempt for work in calls.dropped(KEY)] == [1, 2]
+    assert calls.dropped(KEY) == []
+    assert calls.join(prepare(3), 2 * REMIND_MS) is not None
 
 
 def test_a_rollback_takes_priority_followed_by_the_newest_attempt() -> None:
@@ -99,10 +88,10 @@ def test_each_waiting_sender_is_notified_once_that_the_call_is_running() -> None
         1,
         1,
     )
-    assert calls.reports(CALL_AGAIN_MS) == []
-    calls.join(prepare(2), CALL_AGAIN_MS)
-    (report,) = calls.reports(CALL_AGAIN_MS + REPORT_AFTER_MS)
-    assert (report.reply.attempt, report.reply.calls) == (2, 2)
+    assert calls.reports(REMIND_MS) == []
+    calls.join(prepare(2), REMIND_MS)
+    (report,) = calls.reports(REMIND_MS + REPORT_AFTER_MS)
+    assert (report.reply.attempt, report.reply.calls) == (2, 1)
 
 
 HOUR_S = 3_600
@@ -179,8 +168,7 @@ ENDS = {
     "hangs": (Bank(HOUR_S), {0: prepare()}, [60], GIVEN_UP),
     "answers in time": (Bank(59), {0: prepare()}, [59], "yes"),
     "answers late": (Bank(61), {0: prepare()}, [60], GIVEN_UP),
-    "both hang": (Bank(HOUR_S, HOUR_S), {0: prepare(), 15: prepare(2)}, [60, 75], GIVEN_UP),
-    "second answers": (Bank(HOUR_S, 50), {0: prepare(), 15: prepare(2)}, [60, 65], "yes"),
+    "a retry joins": (Bank(HOUR_S), {0: prepare(), 15: prepare(2)}, [60], GIVEN_UP),
     "of a rollback": (Bank(HOUR_S), {0: rollback()}, [60], GIVEN_UP),
     "a rollback joins": (Bank(HOUR_S), {0: prepare(), 5: rollback()}, [60], GIVEN_UP),
     "of a perform": (Bank(HOUR_S), {0: PERFORM}, [60], "ask_tell had not returned after 60 s"),

@@ -62,7 +62,7 @@ def drain(kind: Kind, result: bytes | None) -> list[list[float]]:
         for number in range(STEPS):
             command = Command(f"t{number}", "step", kind, 1, 1, "hold", encode_plain({}))
             calls.start(Work(command, "shard", result=result))
-        await asyncio.gather(*set().union(*calls._running.values()))
+        await asyncio.gather(*calls._running.values())
 
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(run())

@@ -54,6 +54,7 @@ def shard(**reports: str) -> dict[str, Any]:
 HELD = {"name": "payouts", "rule": "", "tick_ms": 0, "transaction": "", "outcome": ""}
 HELD |= {"code": "E_SCHEDULE_HELD"}
 UNDONE = {"name": "pay", "code": "E_TIMEOUT", "count": 2, "at_ms": 1, "example": "0" * 32}
+PAUSE = {"calls_per_s": 0, "paused_ms": 8_200, "waiting": 3, "waited_ms": 10}
 TYPO = FailingSaga("pay", 54, 100, ["E_FLOW_FAILED"], "01ab", "amout")
 WELL = Observed(
     actors=[actor("log"), shard(payment="closed", inventory="closed"), actor()],
@@ -76,6 +77,12 @@ def test_without_problems_there_is_no_advice() -> None:
 @pytest.mark.parametrize(
     ("changed", "severity", "what", "do"),
     [
+        (
+            {"actors": [actor(rate_limit=PAUSE)]},
+            "warn",
+            "3 calls waiting for a rate limit; its provider has asked for a pause of another 9 s",
+            "RateLimit(calls_per_s=",
+        ),
         (
             {"actors": [actor("log"), actor(state="unreachable")]},
             "bad",

@@ -1,0 +1,208 @@
+"""Rate limits, pauses and overlapping calls in whole deployments, on the simulated clock."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from datetime import timedelta
+from unittest.mock import patch
+
+import pytest
+from pydantic import BaseModel
+
+from raytx import App, Call, Flow, RateLimit, RetryPolicy, SerializableService, Service, State, Tx
+from raytx.actors.runtime.async_calls import OutsideCalls
+from raytx.actors.runtime.rate_limits import Turns
+from raytx.orchestrator.core.parking import Parking
+from raytx.orchestrator.wire.messages import Kind
+from raytx.testing import Simulator, Workload, explore, given, provider_books
+from raytx.testing.simulation.scripted_cluster import ScriptedCluster
+
+HOUR_MS = 3_600_000
+
+
+class Ticket(BaseModel):
+    number: int
+
+
+class Gateway(Service):
+    name = "cards"
+
+    def __init__(self, rate_limit: object = None) -> None:
+        self.rate_limit, self.calls = rate_limit, Counter()
+        super().__init__()
+
+    async def prepare_charge(self, call: Call, number: int) -> str:
+        self.calls["prepare"] += 1
+        await asyncio.sleep(0)
+        provider_books().hold(call.key, call.request_key)
+        return call.key
+
+    async def commit_charge(self, call: Call, number: int, result: str) -> None:
+        self.calls["commit"] += 1
+        provider_books().capture(result, call.request_key)
+
+    async def rollback_charge(self, call: Call, number: int, result: str | None) -> None:
+        self.calls["rollback"] += 1
+        for name in (call.key, f"{call.key}/again"):
+            provider_books().release(name)
+
+
+class CarelessGateway(Gateway):
+    """Looks for the charge and then creates it, which is safe only if no calls overlap."""
+
+    async def prepare_charge(self, call: Call, number: int) -> str:
+        books = provider_books()
+        if call.key not in books.holds:
+            await asyncio.sleep(0)
+            books.hold(f"{call.key}/again" if call.key in books.holds else call.key)
+        return call.key
+
+
+class Numbers(SerializableService):
+    name = "numbers"
+
+    def transact_next(self, state: State, key: str) -> int:
+        state[key] = state.get(key, 0) + 1
+        return state[key]
+
+
+def app_of(cards: Gateway) -> App:
+    numbers = Numbers()
+
+    async def buy(tx: Tx, ticket: Ticket) -> None:
+        await tx.step(cards.prepare_charge, ticket.number)
+
+    async def once(tx: Tx, ticket: Ticket) -> None:
+        await tx.step(
+            cards.prepare_charge, ticket.number, prepare_retry=RetryPolicy(attempts_max=1)
+        )
+
+    async def woken(tx: Tx, ticket: Ticket) -> None:
+        await tx.sleep(timedelta(seconds=20))
+        await buy(tx, ticket)
+
+    async def locking(tx: Tx, ticket: Ticket) -> None:
+        await tx.step(numbers.transact_next, str(ticket.number))
+        await buy(tx, ticket)
+
+    async def contending(tx: Tx, ticket: Ticket) -> None:
+        await tx.step(cards.prepare_charge, await tx.step(numbers.transact_next, "invoice"))
+
+    async def woken_contending(tx: Tx, ticket: Ticket) -> None:
+        await tx.sleep(timedelta(seconds=20))
+        await contending(tx, ticket)
+
+    services = [cards, numbers]
+    common = {"input": Ticket, "services": services, "example": lambda number: {"number": number}}
+    runs = (buy, once, woken, locking, contending, woken_contending)
+    flows = [Flow(name=run.__name__, run=run, **common) for run in runs]
+    return App(services=services, sagas=flows)
+
+
+def burst(cards: Gateway, flow: str, count: int, **options):
+    scenario = given(app_of(cards))
+    for number in range(count):
+        scenario = scenario.submitted(flow, {"number": number}, key=str(number), **options)
+    return scenario
+
+
+def outcomes(scenario) -> Counter[str]:
+    with patch.object(Parking, "_append", side_effect=AssertionError("something was parked")):
+        ended = scenario.run()
+    return Counter(ended.outcome(submission.key) for submission in scenario.submissions)
+
+
+@pytest.mark.parametrize("flow", ["buy", "once", "woken", "locking"])
+def test_a_long_queue_costs_no_attempts_and_no_extra_calls(flow: str) -> None:
+    cards = Gateway(RateLimit(0.3))
+    deadline_ms = 0 if flow == "woken" else HOUR_MS
+    assert outcomes(burst(cards, flow, 12, deadline_ms=deadline_ms)) == {"COMMITTED": 12}
+    assert cards.calls == {"prepare": 12, "commit": 12}
+
+
+def test_orders_that_share_a_counter_do_not_keep_replacing_their_calls() -> None:
+    cards = Gateway(RateLimit(1))
+    assert outcomes(burst(cards, "contending", 6)) == {"COMMITTED": 6}
+    assert cards.calls == {"prepare": 6, "commit": 6}
+
+
+def test_an_order_that_times_out_in_the_queue_never_reaches_the_provider() -> None:
+    cards = Gateway(RateLimit(0.1))
+    assert outcomes(burst(cards, "buy", 8, deadline_ms=5_000)) == {"COMMITTED": 1, "ABORTED": 7}
+    assert cards.calls == {"prepare": 1, "commit": 1}
+
+
+def test_lasting_overload_does_not_waste_the_turns_on_orders_about_to_time_out() -> None:
+    scenario = given(app_of(Gateway(RateLimit(4))))
+    for number in range(120):
+        options = {"after": timedelta(seconds=number / 4), "deadline_ms": 3_000}
+        scenario = scenario.submitted("buy", {"number": number}, key=str(number), **options)
+    # The limit allows about 60 orders in these 30 s.
+    assert outcomes(scenario)["COMMITTED"] >= 45
+
+
+@pytest.mark.parametrize("nth", [1, 2], ids=["prepare", "commit"])
+def test_a_woken_flow_outlasts_a_pause_longer_than_its_deadline_and_attempts(nth: int) -> None:
+    cards = Gateway()
+    scenario = burst(cards, "woken", 1).provider("cards", "limited", nth=nth, after_ms=240_000)
+    assert outcomes(scenario) == {"COMMITTED": 1}
+    assert cards.calls == {"prepare": 1, "commit": 1}
+
+
+@pytest.mark.parametrize(
+    ("flow", "outcome"), [("contending", "ABORTED"), ("woken_contending", "COMMITTED")]
+)
+def test_a_pause_does_not_extend_locks_that_others_need(flow: str, outcome: str) -> None:
+    scenario = burst(Gateway(), flow, 1, deadline_ms=HOUR_MS)
+    later = {"after": timedelta(seconds=40), "deadline_ms": HOUR_MS}
+    scenario = scenario.submitted("contending", {"number": 1}, key="1", **later)
+    ended = scenario.provider("cards", "limited", after_ms=100_000).run()
+    assert (ended.outcome("0"), ended.outcome("1")) == (outcome, "COMMITTED")
+
+
+@pytest.mark.parametrize("role", ["shard-0", "cards"])
+def test_woken_flows_survive_a_restart_late_in_the_queue(role: str) -> None:
+    def boot(cluster) -> None:
+        real_boot(cluster)
+        cluster.after(70_000, None, lambda: cluster.kill(role, power=False))
+
+    real_boot, scenario = ScriptedCluster.boot, burst(Gateway(RateLimit(0.1)), "woken", 6)
+    with patch.object(ScriptedCluster, "boot", boot):
+        assert outcomes(scenario) == {"COMMITTED": 6}
+
+
+@pytest.mark.parametrize("own", [0, 0.001, "10/m", print])
+def test_an_attribute_of_the_apps_own_limits_nothing(own: object) -> None:
+    assert outcomes(burst(Gateway(own), "buy", 3, deadline_ms=2_000)) == {"COMMITTED": 3}
+
+
+def test_overlapping_calls_expose_a_lookup_before_the_charge() -> None:
+    burst(Gateway(), "buy", 1).provider("cards", "overlap").expect("COMMITTED")
+    careless = burst(CarelessGateway(), "buy", 1)
+    careless.provider("cards", "twice").expect("COMMITTED")
+    with pytest.raises(AssertionError, match="/again' held, not captured"):
+        careless.provider("cards", "overlap").run()
+    found = explore(Simulator(Workload(careless.app, "buy")), range(300))
+    assert "/again' held" in found.violation.violation[1]
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "wrong", "text"),
+    [
+        (Turns, "_gap_s", lambda *_: 0.0, "exceeded its rate limit"),
+        (Turns, "pause", lambda *_: None, "during a pause"),
+        (
+            OutsideCalls,
+            "has_nothing_to_undo",
+            lambda _, work: work.command.kind is Kind.ROLLBACK,
+            "the provider of cards has",
+        ),
+    ],
+)
+def test_the_simulator_finds_a_broken_limiter(owner: type, name: str, wrong, text: str) -> None:
+    scenario = burst(Gateway(RateLimit(1)), "buy", 3, deadline_ms=5_000).provider("cards", "lost")
+    scenario = scenario.provider("cards", "limited", nth=2, after_ms=9_000)
+    scenario.run()
+    with patch.object(owner, name, wrong), pytest.raises(AssertionError, match=text):
+        scenario.run()
