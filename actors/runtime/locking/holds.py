@@ -28,6 +28,8 @@ class Holds:
         self.taken: dict[str, int] = {}
         # The keys of `writers` in order. Most services never scan, so it is built on demand.
         self._sorted: list[str] | None = None
+        # The same for the keys of `changers`.
+        self._sorted_changed: list[str] | None = None
 
     def add(
         self, transaction: str, execution: int, written: Iterable[str], taken: Mapping[str, int]
@@ -38,6 +40,8 @@ class Holds:
                 insort(self._sorted, key)
             self.writers[key] = transaction
         for key, amount in taken.items():
+            if self._sorted_changed is not None and key not in self.changers:
+                insort(self._sorted_changed, key)
             self.changers.setdefault(key, {})[transaction] = amount
             self.taken[key] = self.taken.get(key, 0) + amount
 
@@ -54,6 +58,8 @@ class Holds:
             self.taken[key] -= self.changers[key].pop(transaction)
             if not self.changers[key]:
                 del self.changers[key], self.taken[key]
+                if self._sorted_changed is not None:
+                    del self._sorted_changed[bisect_left(self._sorted_changed, key)]
 
     def amount(self, key: str, but: str = "") -> int:
         """Return the value of `State.held`, without the hold of the flow `but`."""
@@ -63,21 +69,32 @@ class Holds:
 
     def listed(self, prefix: str) -> list[Hold]:
         """Return the holds on the keys with a prefix, including those with the amount 0."""
-        writes = (Hold(key, 1, one) for key, one in self.writers.items() if key.startswith(prefix))
+        if self._sorted_changed is None:
+            self._sorted_changed = sorted(self.changers)
+        written = _with_prefix(self._written_keys(), prefix)
+        writes = (Hold(key, 1, self.writers[key]) for key in written)
         takes = (
             Hold(key, amount, transaction)
-            for key, holders in self.changers.items()
-            if key.startswith(prefix)
-            for transaction, amount in holders.items()
+            for key in _with_prefix(self._sorted_changed, prefix)
+            for transaction, amount in self.changers[key].items()
         )
         return sorted((*writes, *takes), key=lambda hold: (hold.key, hold.transaction))
 
     def written_in(self, start: str, end: str | None, *, reverse: bool) -> Iterator[str]:
         """Return the keys with a held write in a range, in the order of a scan."""
-        if self._sorted is None:
-            self._sorted = sorted(self.writers)
-        keys = self._sorted
+        keys = self._written_keys()
         found = range(
             bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end)
         )
         return map(keys.__getitem__, found[::-1] if reverse else found)
+
+    def _written_keys(self) -> list[str]:
+        if self._sorted is None:
+            self._sorted = sorted(self.writers)
+        return self._sorted
+
+
+def _with_prefix(keys: list[str], prefix: str) -> list[str]:
+    """Return the part of a sorted list whose keys begin with the prefix."""
+    first = bisect_left(keys, prefix)
+    return keys[first : bisect_left(keys, 1, first, key=lambda key: not key.startswith(prefix))]

@@ -5,6 +5,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from raytx.actors.runtime.batch import Handled, Work
+from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.reports import HeldRefusals
 from raytx.orchestrator.wire.messages import Caution, Status
 from unit.actors.runtime.locking.locking_stories import (
@@ -156,3 +157,27 @@ def test_an_undo_is_refused_if_a_step_that_stays_has_read_the_change(rig, line):
     rig.send(prepare(1, "put a 1", "give q 5"), prepare(1, line, step="t", position=1))
     (reply,) = rig.replies(undo(1, "s", position=2))
     assert (reply.code, "step 't' has read key" in reply.message) == ("E_FLOW_FAILED", True)
+
+
+def test_listing_a_prefix_looks_at_few_other_keys() -> None:
+    looked_at = []
+
+    class CountedKey(str):
+        __slots__ = ()
+
+        def startswith(self, prefix) -> bool:
+            looked_at.append(self)
+            return super().startswith(prefix)
+
+    holds = Holds()
+    assert holds.listed("") == []
+    for number in range(1_000):
+        holds.add(f"t{number}", 1, [CountedKey(f"{number}/seat")], {CountedKey(f"{number}/tea"): 2})
+    holds.add("u", 1, [], {"50/tea": 3})
+    found = [(hold.key, hold.amount) for hold in holds.listed("50/")]
+    assert found == [("50/seat", 1), ("50/tea", 2), ("50/tea", 3)]
+    assert len(looked_at) < 30
+    holds.remove("t50", ["50/seat"], ["50/tea"])
+    assert [hold.transaction for hold in holds.listed("50/")] == ["u"]
+    holds.remove("u", [], ["50/tea"])
+    assert (holds.listed("50/"), len(holds.listed(""))) == ([], 1_998)
