@@ -18,6 +18,20 @@ PHONE = {"width": 390, "height": 844}
 DESK = {"width": 1280, "height": 900}
 
 
+def expect(locator):
+    """Playwright's assertions, which wait. Reading a page directly would race with its loading."""
+    from playwright import sync_api  # noqa: PLC0415 - optional
+
+    sync_api.expect.set_options(timeout=WAIT_MS)
+    return sync_api.expect(locator)
+
+
+def follow(locator):
+    """Click a link or a button, and wait until the next page has loaded with its styles."""
+    with locator.page.expect_navigation():
+        locator.click()
+
+
 @contextmanager
 def running_console(data):
     """Run the command `raytx console`; yields its address."""
@@ -64,6 +78,8 @@ def running_browser():
 @contextmanager
 def opened_page(browser, url, **options):
     """Open a page with its own cookies; it must not log errors or contact other servers."""
+    # In any other zone, the first page would reload itself while the test reads it.
+    options.setdefault("timezone_id", "UTC")
     with browser.new_context(base_url=url, viewport=DESK, **options) as context:
         page = context.new_page()
         page.set_default_timeout(WAIT_MS)

@@ -10,6 +10,8 @@ from integration.console_browser import (
     CHROMIUM,
     DESK,
     PHONE,
+    expect,
+    follow,
     opened_page,
     running_browser,
     running_console,
@@ -57,12 +59,12 @@ def find_and_open(page, letters):
     page.goto("/transactions")
     page.get_by_text("Filters").click()
     page.get_by_label("Key", exact=True).fill("to-nobody")
-    page.get_by_role("button", name="Filter").click()
-    assert page.locator("tbody tr").count() == 1
-    page.get_by_role("link", name=letters["nobody"]).click()
-    assert page.locator(".lane").count() == 3
+    follow(page.get_by_role("button", name="Filter"))
+    expect(page.locator("tbody tr")).to_have_count(1)
+    follow(page.get_by_role("link", name=letters["nobody"]))
+    expect(page.locator(".lane")).to_have_count(3)
     page.get_by_text("office.write").click()
-    assert "[redacted]" in page.locator("#step-1").inner_text()
+    expect(page.locator("#step-1")).to_contain_text("[redacted]", use_inner_text=True)
     narrow_pages_do_not_scroll_sideways(
         page,
         [
@@ -82,9 +84,9 @@ def find_and_open(page, letters):
 def retry_both(page, client, letters):
     page.goto("/login?next=/parked")
     page.get_by_label("Name").fill("ann")
-    page.get_by_role("button", name="Use this name").click()
+    follow(page.get_by_role("button", name="Use this name"))
     page.get_by_label(f"Select {letters['nobody']}, step post").check()
-    page.get_by_role("button", name="Retry…").click()
+    follow(page.get_by_role("button", name="Retry…"))
     assert "by ann" in confirm(page, "somebody may have moved in")
     client.submit("open_office", {"office": "main"}).outcome(60)
     # The step may have been retried in the meantime
@@ -96,7 +98,7 @@ def retry_both(page, client, letters):
 
 def resolve_the_other(page, letters):
     page.goto(f"/transactions/{letters['nobody']}")
-    page.get_by_role("link", name="Resolve post…").click()
+    follow(page.get_by_role("link", name="Resolve post…"))
     assert "by ann" in confirm(page, "posted by hand")
     page.goto("/acts")
     actions = [row.split("\t") for row in page.locator("tbody tr").all_inner_texts()]
@@ -137,8 +139,8 @@ def test_an_operator_can_list_filter_open_retry_and_resolve(head, tmp_path):
             deployment.close()
             page.goto("/")
             page.locator(".connection-down").wait_for()
-            page.get_by_role("link", name="Transactions", exact=True).click()
-            assert page.locator("tbody tr").count() == 3
+            follow(page.get_by_role("link", name="Transactions", exact=True))
+            expect(page.locator("tbody tr")).to_have_count(3)
             with running(data, APP):
                 page.goto("/")
                 page.locator(".connection-attached").wait_for()

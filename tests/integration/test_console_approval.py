@@ -9,6 +9,7 @@ import pytest
 from integration.console_browser import (
     CHROMIUM,
     PHONE,
+    follow,
     opened_page,
     running_browser,
     running_console,
@@ -56,10 +57,10 @@ def test_a_flow_is_approved_in_the_console_and_another_is_cancelled(head, tmp_pa
         ):
             page.set_viewport_size(PHONE)
             page.goto("/waiting")
-            page.locator("tr", has_text=approved).get_by_role("link", name="Send event").click()
+            follow(page.locator("tr", has_text=approved).get_by_role("link", name="Send event"))
             page.get_by_label("Yes").check()
             assert page.evaluate("document.documentElement.scrollWidth") == PHONE["width"]
-            page.get_by_role("button", name="Send approval").click()
+            follow(page.get_by_role("button", name="Send approval"))
             page.locator("h1 .state-committed").wait_for()
         assert first.outcome(WAIT_S).value == market.Label(tracking="VAN-a")
         (event,) = command("show", approved)["flow"]["events"]

@@ -8,7 +8,15 @@ import time
 
 import pytest
 
-from integration.console_browser import CHROMIUM, PHONE, WAIT_MS, opened_page, running_browser
+from integration.console_browser import (
+    CHROMIUM,
+    PHONE,
+    WAIT_MS,
+    expect,
+    follow,
+    opened_page,
+    running_browser,
+)
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.security import Access
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -69,7 +77,9 @@ def test_pages_update_themselves_without_disturbing_the_reader(site, address, br
         page.on(
             "request", lambda request: fetched.append(request.url) if is_fragment(request) else None
         )
-        page.clock.install()
+        # Stop the clock, or a slow machine would refresh the page between two steps of this test.
+        page.clock.install(time=0)
+        page.clock.pause_at(3_600)
         page.goto("/")
         page.get_by_role("link", name="Open", exact=True).focus()
         attach(site, state="unreachable")
@@ -100,13 +110,13 @@ def test_a_link_from_another_site_keeps_the_session(site, address, browser):
     with opened_page(browser, address) as page:
         page.goto("/login?next=/acts")
         page.get_by_label("Name").fill("ann")
-        page.get_by_role("button", name="Use this name").click()
+        follow(page.get_by_role("button", name="Use this name"))
         page.wait_for_url("**/acts")
         page.goto("about:blank")
         page.set_content(f'<a href="{address}parked">from elsewhere</a>')
         page.get_by_text("from elsewhere").click()
         page.get_by_role("heading", name="Parked").wait_for(timeout=WAIT_MS)
-        assert page.locator(".user a").inner_text() == "ann"
+        expect(page.locator(".user a")).to_have_text("ann")
 
 
 @pytest.mark.slow
@@ -122,8 +132,8 @@ def test_the_console_works_without_javascript(site, address, browser):
     }
     with opened_page(browser, address, java_script_enabled=False) as page:
         page.goto("/parked")
-        assert not page.locator("#pause").is_visible()
-        page.get_by_role("link", name="Resolve…").click()
+        expect(page.locator("#pause")).to_be_hidden()
+        follow(page.get_by_role("link", name="Resolve…"))
         page.get_by_label("Reason").fill("by hand")
         page.keyboard.press("Tab")
         page.keyboard.press("Tab")
@@ -137,10 +147,11 @@ def test_times_are_shown_in_the_browsers_zone(site, address, browser):
     with opened_page(browser, address, timezone_id="Africa/Nairobi") as page:
         page.goto(f"/transactions/{transaction_id(0)}")
         page.get_by_text("2025-11-22 21:40:00 EAT").first.wait_for()
+        page.wait_for_load_state()
         loaded = []
         page.on("load", lambda _: loaded.append(page.url))
         page.goto("/transactions")
-        assert page.get_by_text("Time zone: Africa/Nairobi (EAT)").is_visible()
+        expect(page.get_by_text("Time zone: Africa/Nairobi (EAT)")).to_be_visible()
         assert len(loaded) == 1
 
 

@@ -23,6 +23,7 @@ from integration.console_browser import (
     CHROMIUM,
     DESK,
     PHONE,
+    follow,
     opened_page,
     running_browser,
     running_console,
@@ -115,10 +116,10 @@ def approve_in_console(data, transaction):
     ):
         page.goto("/waiting")
         look_at(page, "marketplace-waiting")
-        page.locator("tr", has_text=transaction).get_by_role("link", name="Send event").click()
+        follow(page.locator("tr", has_text=transaction).get_by_role("link", name="Send event"))
         page.get_by_label("Yes").check()
         look_at(page, "marketplace-review")
-        page.get_by_role("button", name="Send review").click()
+        follow(page.get_by_role("button", name="Send review"))
         page.locator("h1 .state-committed").wait_for()
         look_at(page, "marketplace-committed")
 
