@@ -14,6 +14,8 @@ KEPT = (
     # Where Ray's dashboard finds Grafana and Prometheus.
     "RAY_GRAFANA_",
     "RAY_PROMETHEUS_",
+    # Whether the dashboard may take stack traces and profiles.
+    "RAY_DASHBOARD_ENABLE_PROFILING",
     # How often Ray exports metrics.
     "RAY_metrics_report_interval_ms",
     # Ray's simulated failures.

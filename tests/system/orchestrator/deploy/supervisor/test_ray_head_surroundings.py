@@ -37,6 +37,7 @@ FOREIGN = {
 }
 MEANT = {
     "RAY_PROMETHEUS_HOST": "http://127.0.0.1:9090",
+    "RAY_DASHBOARD_ENABLE_PROFILING": "1",
     "RAY_GRAFANA_HOST": "http://127.0.0.1:3000",
     "RAY_metrics_report_interval_ms": "1000",
     "PATH": "/bin",
