@@ -94,8 +94,9 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
         ready_ms = max(votes, default=step.started_ms or view.began_ms)
     if ready_ms > view.began_ms:
         yield Span(LanePhase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms)
-    if could_start and not step.is_tombstone:
-        voted_ms = 0 if step.state == "ASKED" else step.prepared_ms
+    # A prepare that kept failing has left only a tombstone, but the decision counts its attempts.
+    if could_start and (not step.is_tombstone or (step.step == view.step and view.attempts)):
+        voted_ms = 0 if step.state == "ASKED" or step.is_tombstone else step.prepared_ms
         yield _span(
             LanePhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
         )

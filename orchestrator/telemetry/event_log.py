@@ -98,6 +98,7 @@ EVENTS: Final = {
         "unpinned": "an operator has ended a pin",
         "loss_closed": "an operator has ended the doubt after a restore or failover",
         "breaker_opened": "a service is unresponsive, so transactions that need it are rejected",
+        "rate_limit_ignored": "a service's `rate_limit` is a number instead of a `RateLimit`",
         "provider_breaker_opened": "a service's provider is unresponsive, so transactions that "
         "need it abort",
         "no_quarantine": "a service cannot create the file in which it notes the running handler",
@@ -395,28 +396,34 @@ class _Event(msgspec.Struct):
     step: str
     attempt: int
     traceback: str = ""
+    event: str = ""
+    message: str = ""
 
 
 def newest_tracebacks(logs: Path, transaction: str, began_ms: int) -> list[Traceback]:
     newest: dict[str, Traceback] = {}
-    for one in _tracebacks(logs, transaction, began_ms):
+    for one in failed_attempts(logs, transaction, began_ms, needs_traceback=True):
         newest[one.step] = max(one, newest.get(one.step, one), key=lambda found: found.at_ms)
     return sorted(newest.values(), key=lambda one: one.at_ms, reverse=True)
 
 
-def _tracebacks(logs: Path, transaction: str, began_ms: int) -> Iterator[Traceback]:
+def failed_attempts(
+    logs: Path, transaction: str, began_ms: int, *, needs_traceback: bool = False
+) -> Iterator[Traceback]:
+    """Yield a transaction's logged failures. An external call may have only a message as text."""
     for text in _file_ends(logs, began_ms):
         for line in _lines_with(text, transaction.encode()):
-            if b'"traceback"' not in line:
+            if b'"traceback"' not in line and b'"ask_failed"' not in line:
                 continue
             try:
                 event = msgspec.json.decode(line, type=_Event)
             except msgspec.DecodeError:
                 # The first line may be incomplete, because only the end of the file was read.
                 continue
-            if event.transaction == transaction and event.traceback:
+            is_wanted = event.traceback or (event.event == "ask_failed" and not needs_traceback)
+            if event.transaction == transaction and is_wanted:
                 at_ms = round(event.time.timestamp() * 1_000)
-                yield Traceback(event.step, event.attempt, at_ms, event.traceback)
+                yield Traceback(event.step, event.attempt, at_ms, event.traceback or event.message)
 
 
 def _lines_with(text: bytes, word: bytes) -> Iterator[bytes]:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import math
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from raytx.orchestrator.admin.number_text import format_duration, plain_number, short_number
+from raytx.orchestrator.admin.number_text import format_duration, plain_number, plural, short_number
 from raytx.orchestrator.admin.timeline import Timeline
 from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
+from raytx.orchestrator.telemetry.event_log import Traceback
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
 # Rates and percentiles are computed over a window of this length.
@@ -40,6 +41,8 @@ _VALUE_TICKS = 4
 _TIME_TICKS = 5
 # This minimum width keeps a bar visible even if its duration is zero.
 _BAR_MIN = 4
+# A lane marks only this many of its latest failed attempts.
+_FAILED_MARKS_MAX = 100
 
 
 class ChartSample(NamedTuple):
@@ -165,6 +168,8 @@ class DrawnLane(NamedTuple):
     detail: str
     bars: list[Bar]
     marks: list[Bar]
+    # The durations of the phases, and the number of failed attempts.
+    summary: str
 
 
 class Picture(NamedTuple):
@@ -189,20 +194,31 @@ def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_
     return Plot(title, unit, lines, _time_ticks(begin_ms, end_ms), y_ticks, summary)
 
 
-def picture(found: Timeline, now_ms: int) -> Picture:
+def picture(found: Timeline, now_ms: int, failed: Sequence[Traceback]) -> Picture:
+    """Draw a transaction. `failed` has the attempts that raised, according to the log files."""
     drawn = lanes(found, now_ms)
     until_ms = found.ended_ms or max(now_ms, found.began_ms)
     decided_ms = found.decided_ms or until_ms
+    by_step: defaultdict[str, list[Traceback]] = defaultdict(list)
+    for attempt in sorted(failed, key=lambda attempt: attempt.at_ms):
+        at_ms = min(max(attempt.at_ms, found.began_ms), until_ms)
+        by_step[attempt.step].append(attempt._replace(at_ms=at_ms))
     times = times_of(found, drawn) | {until_ms}
+    times.update(last.at_ms for own in by_step.values() for last in own[-_FAILED_MARKS_MAX:])
     scale = Scale(times, TIMELINE_WIDTH - _BAR_MIN)
     whole = [_bar(scale, found.began_ms, decided_ms, "decide", going=not found.decided_ms)]
     if found.decided_ms:
-        whole.append(_bar(scale, decided_ms, until_ms, "end", going=not found.ended_ms))
-    steps = [_drawn_lane(scale, lane, found.began_ms) for lane in drawn]
-    present = {span.phase for lane in drawn for span in lane.spans}
+        ending = LanePhase.COMMIT if found.decision == "COMMIT" else LanePhase.ROLLBACK
+        whole.append(_bar(scale, decided_ms, until_ms, ending, going=not found.ended_ms))
+    own = DrawnLane("transaction", "log", whole, [], ", ".join(bar.title for bar in whole))
+    rows = [_with_failures(own, scale, by_step[""], found.began_ms)]
+    for lane in drawn:
+        row, attempts = _drawn_lane(scale, lane, found.began_ms), by_step[lane.step]
+        rows.append(row if lane.wait else _with_failures(row, scale, attempts, found.began_ms))
+    present = {bar.kind.split()[0] for row in rows for bar in (*row.bars, *row.marks)}
     return Picture(
-        [DrawnLane("transaction", "log", whole, []), *steps],
-        [phase.value for phase in LanePhase if phase in present],
+        rows,
+        [str(kind) for kind in ("decide", *LanePhase, "failed", "parked") if kind in present],
         format_duration(max(times) - found.began_ms),
         scale.compressed,
     )
@@ -214,7 +230,21 @@ def _drawn_lane(scale: Scale, lane: TimelineLane, began_ms: int) -> DrawnLane:
         Bar(scale.column(at), _BAR_MIN, "parked", f"parked after {format_duration(at - began_ms)}")
         for at in lane.parked_ms
     ]
-    return DrawnLane(lane.step, lane.service, bars, marks)
+    summary = ", ".join(bar.title for bar in bars if not bar.kind.startswith(LanePhase.WAIT))
+    return DrawnLane(lane.step, lane.service, bars, marks, summary)
+
+
+def _with_failures(
+    lane: DrawnLane, scale: Scale, failed: Sequence[Traceback], began_ms: int
+) -> DrawnLane:
+    if not failed:
+        return lane
+    marks = []
+    for attempt in failed[-_FAILED_MARKS_MAX:]:
+        title = f"failed after {format_duration(attempt.at_ms - began_ms)}: {attempt.error}"
+        marks.append(Bar(scale.column(attempt.at_ms), _BAR_MIN, "failed", title))
+    summary = ", ".join(filter(None, (plural(len(failed), "failed attempt"), lane.summary)))
+    return lane._replace(marks=marks + lane.marks, summary=summary)
 
 
 def _bar(scale: Scale, from_ms: int, to_ms: int, kind: str, *, going: bool) -> Bar:

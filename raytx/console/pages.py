@@ -15,9 +15,11 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from raytx.console.charts import picture, plots
 from raytx.console.connection import ConnectionState, ConnectionStatus, ConsoleConnection
+from raytx.console.failures import fresh_bugs, raised_in
 from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
 from raytx.console.security import NAME_DEFAULT, Access
 from raytx.orchestrator.admin import health, number_text
+from raytx.orchestrator.admin.abort_kinds import abort_kind
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.health import Observed
 from raytx.orchestrator.admin.number_text import UNKNOWN, number, plural, size, zone_of
@@ -27,7 +29,7 @@ from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters,
 from raytx.orchestrator.deploy.open_votes import database_reports
 from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
 from raytx.orchestrator.rpc.transport import service_of_worker
-from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.telemetry.event_log import failed_attempts, iso
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
@@ -37,7 +39,8 @@ from raytx.web.pages import templates_of
 # The browser's time zone, stored by the pages' script.
 ZONE_COOKIE = "raytx_zone"
 STATES = ("open", "preparing", "committing", "committed", "aborting", "aborted")
-FAILURES_MAX = 5
+# The overview folds away any further causes of failures.
+CAUSES_SHOWN_MAX = 8
 _SEVERITIES = ("bad", "warn", "info")
 # The page that shows the details for each health rule.
 _PAGES = {
@@ -122,18 +125,24 @@ def overview(site: Site, request: Request) -> Response:
     observed, since_start = site.queries.observed(statuses), MetricsWindow.between([], statuses)
     found = alerts_of(site.connection.status, observed, site.queries.place.data)
     alerts = site.first_seen.dated(found, site.now_ms())
+    failures = [] if observed.unreadable else site.queries.failures()
+    headline, verdict = _headline(alerts), alerts[0].severity if alerts else "ok"
+    if verdict in ("ok", "info") and (bugs := fresh_bugs(failures, site.now_ms())):
+        headline, verdict = number_text.plural(bugs, "recent bug"), "warn"
     return site.render(
         request,
         "overview.html",
         alerts=alerts,
-        headline=_headline(alerts),
+        headline=headline,
+        verdict=verdict,
         backlog=observed.backlog,
         lock_waits=len(lock_waiters(statuses)),
         schedules=schedule_reports(statuses),
         databases=database_reports(statuses),
         metrics=_overview_metrics(window) if statuses else {},
         is_readable=not observed.unreadable,
-        failures=[] if observed.unreadable else site.queries.failures(FAILURES_MAX),
+        failures=failures,
+        causes_max=CAUSES_SHOWN_MAX,
         sagas=saga_metrics(window, since_start, site.queries.deployed().sagas) if statuses else {},
         plots=plots(site.connection.metrics.points(), site.now_ms()),
     )
@@ -181,13 +190,17 @@ def transactions(site: Site, request: Request) -> Response:
 def transaction(site: Site, request: Request) -> Response:
     found = timeline(site.queries.place.path, site.queries.app, request.path_params["transaction"])
     flow = site.queries.flow_of(found.saga, found.version) if found.flow else None
+    logs = site.queries.place.path / "logs"
+    failed = list(failed_attempts(logs, found.transaction, found.began_ms))
     return site.render(
         request,
         "transaction.html",
         found=with_live_state(found, site.statuses),
         event_names=list(flow.by_event) if flow else [],
-        tracebacks=tracebacks_of(found, site.queries.place.path / "logs"),
-        picture=picture(found, site.now_ms()),
+        tracebacks=tracebacks_of(found, logs) if failed else [],
+        kind=abort_kind(found.code, found.message),
+        raised=raised_in(found.code, found.message),
+        picture=picture(found, site.now_ms(), failed),
     )
 
 

@@ -11,6 +11,7 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from raytx.console.failures import FailureGroup, failure_groups
 from raytx.orchestrator.admin.deployed import app_or_outline, open_log
 from raytx.orchestrator.admin.health import Observed, observe
 from raytx.orchestrator.admin.number_text import zone_of
@@ -95,14 +96,9 @@ class Queries:
         query = self.with_known_names(filters._replace(after="").query(limit))
         return [one.transaction for one in self.find(query)]
 
-    def failures(self, limit: int) -> list[TransactionSummary]:
-        queries = (
-            TransactionQuery(state="aborted", limit=limit),
-            TransactionQuery(state="aborting", limit=limit),
-            TransactionQuery(parked=True, limit=limit),
-        )
-        found = {one.transaction: one for query in queries for one in self.find(query)}
-        return [found[transaction] for transaction in sorted(found, reverse=True)[:limit]]
+    def failures(self) -> list[FailureGroup]:
+        with open_log(self.place) as log:
+            return failure_groups(log)
 
     def stored(self, transaction: str) -> StoredTransaction:
         """Return a transaction without redacting it, or raise E_UNKNOWN."""

@@ -1,0 +1,122 @@
+"""Groups the recent failures by cause, so that refusals cannot push a bug out of sight."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from raytx.orchestrator.admin.abort_kinds import AbortKind, abort_kind
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.transaction_log.undone_work import is_failure
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.records import Parked
+
+# The number of transactions that each search reads.
+READ_MAX: Final = 200
+# An abort is recent if it happened at most this long before the newest failure.
+RECENT_MS: Final = 24 * 3_600_000
+# For this long after a bug, the overview's headline does not say that all is well.
+FRESH_MS: Final = 15 * 60_000
+# The log has an exception only as text: the words that introduce it, then `describe_failure`.
+_EXCEPTION: Final = re.compile(
+    r"(?:^|raised |E_SERVICE_ERROR: |failed at \w+: )(?!E_)(?P<text>(?P<type>_?[A-Z]\w*)(?:: .*?)?)"
+    r"(?: \((?P<place>[^()]*, line \d+, in [^:)]+).*)?$",
+    re.DOTALL,
+)
+
+
+class Raised(NamedTuple):
+    """An exception's type, its type with its message, and the app's line that raised it."""
+
+    type: str = ""
+    text: str = ""
+    place: str = ""
+
+
+class Cause(NamedTuple):
+    """What a group of failures has in common. It omits messages, which quote each order's data."""
+
+    kind: AbortKind
+    is_parked: bool
+    saga: str
+    code: str
+    service: str
+    exception: str
+    place: str
+
+
+class Failure(NamedTuple):
+    at_ms: int
+    transaction: str
+    key: str
+    step: str
+    message: str
+
+
+class FailureGroup(NamedTuple):
+    cause: Cause
+    newest: Failure
+    transactions: int
+    # Whether older transactions, which were not read, may have the same cause.
+    may_have_more: bool
+
+
+def failure_groups(log: LogReader) -> list[FailureGroup]:
+    """Return redacted groups: bugs, then parked work, outages and business, each newest first."""
+    # Each of raytx's own codes has a search to itself, in which no refusals compete.
+    codes = filter(is_failure, log.names("code"))
+    by_code = {code: log.find(TransactionQuery(code=code, limit=READ_MAX)) for code in codes}
+    others = [
+        log.find(TransactionQuery(state="aborted", limit=READ_MAX)),
+        log.find(TransactionQuery(state="aborting", limit=READ_MAX)),
+        log.find(TransactionQuery(parked=True, limit=READ_MAX)),
+    ]
+    found = {txn.transaction: txn for page in (*by_code.values(), *others) for txn in page}
+    failures = [pair for txn in found.values() for pair in _failures_of(txn)]
+    since_ms = max((failure.at_ms for _, failure in failures), default=0) - RECENT_MS
+    by_cause: defaultdict[Cause, dict[str, Failure]] = defaultdict(dict)
+    for cause, failure in failures:
+        if cause.is_parked or failure.at_ms >= since_ms:
+            by_cause[cause][failure.transaction] = failure
+    groups = []
+    for cause, members in by_cause.items():
+        newest = max(members.values())
+        newest = newest._replace(key=redact(newest.key), message=redact(newest.message))
+        pages = [by_code[cause.code]] if cause.code in by_code else others
+        is_cut = any(len(page) == READ_MAX for page in pages)
+        shown = cause._replace(place=redact(cause.place))
+        groups.append(FailureGroup(shown, newest, len(members), is_cut))
+    return sorted(groups, key=_urgency)
+
+
+def fresh_bugs(groups: list[FailureGroup], now_ms: int) -> int:
+    """Count the bugs that have occurred within `FRESH_MS`."""
+    bugs = (group for group in groups if group.cause.kind is AbortKind.BUG)
+    return sum(now_ms - bug.newest.at_ms < FRESH_MS for bug in bugs)
+
+
+def raised_in(code: str, message: str) -> Raised:
+    """Return the exception that a failure's message describes; empty if there is none."""
+    found = _EXCEPTION.search(message) if is_failure(code) else None
+    return Raised(**found.groupdict("")) if found else Raised()
+
+
+def _failures_of(txn: TransactionSummary) -> Iterator[tuple[Cause, Failure]]:
+    reasons: list[tuple[Parked | TransactionSummary, int, bool]] = [(txn, txn.decided_ms, False)]
+    reasons += [(step, step.at_ms, True) for step in txn.parked_steps]
+    for reason, at_ms, is_parked in reasons:
+        if code := reason.code:
+            kind, raised = abort_kind(code, reason.message), raised_in(code, reason.message)
+            key, message = txn.business_key or txn.key, raised.text or reason.message
+            yield (
+                Cause(kind, is_parked, txn.saga, code, reason.service, raised.type, raised.place),
+                Failure(at_ms, txn.transaction, key, reason.step, message),
+            )
+
+
+def _urgency(group: FailureGroup) -> tuple[bool, bool, bool, int]:
+    kind, is_parked = group.cause.kind, group.cause.is_parked
+    return kind is not AbortKind.BUG, not is_parked, kind is AbortKind.BUSINESS, -group.newest.at_ms
