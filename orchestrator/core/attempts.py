@@ -76,9 +76,9 @@ class Attempts:
         return message
 
     def _extend_deadline(self, txn: Transaction, progress: StepProgress, wait_ms: int) -> None:
-        """Let a transaction that has slept, or has no caller, wait up to a day for a rate limit."""
+        """Let a transaction without a caller wait up to a day for a rate limit."""
         now_ms = self._call.now_ms
-        if txn.parks_on_fault and now_ms - progress.first_sent_ms < DEADLINE_MS_MAX:
+        if txn.outlasts_trouble and now_ms - progress.first_sent_ms < DEADLINE_MS_MAX:
             txn.renew_deadline(max(txn.deadline_ms - txn.duration_ms, now_ms + wait_ms))
 
 

@@ -37,7 +37,6 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.retry import AWAITS_TURN
 from raytx.orchestrator.values.added_fields import is_same_value
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import members_of
@@ -453,14 +452,13 @@ def _time_left_ms(txn: Transaction, stored: StoredTransaction, wall_ms: int) -> 
     """Return how much time a restored transaction has for its decision.
 
     The time counts from the latest wake. It starts afresh for a transaction that has slept and is
-    parked or waits for a rate limit, and for one that an operator has retried after a loss.
+    parked, and for one that an operator has retried after a loss.
     """
     if stored.served is not None:
         return txn.duration_ms
     deadline_ms = txn.woken_ms + txn.duration_ms if txn.woken_ms else stored.begun.deadline_ms
     left_ms = min(max(deadline_ms - wall_ms, 0), txn.duration_ms)
-    is_held_up = parked_code(stored) or any(wait.message == AWAITS_TURN for wait in stored.waits)
-    return txn.duration_ms if txn.woken_ms and is_held_up else left_ms
+    return txn.duration_ms if txn.woken_ms and parked_code(stored) else left_ms
 
 
 def _order(pending: PendingRecovery) -> tuple[bool, int]:

@@ -314,7 +314,10 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
     for txn, deadline_ms, decided_ms, is_parked in rows:
         if not is_parked and not decided_ms:
             # A shard may extend the deadline during a wait for a rate limit.
-            is_limited = any(wait.message == AWAITS_TURN for wait in waits.get(txn, ()))
+            is_limited = any(
+                isinstance(record, Parked) and record.message == AWAITS_TURN
+                for record in parkings.get(txn, ())
+            )
             overdue += deadline_ms < now_ms - OVERDUE_MS and not is_limited
         elif not is_parked and decided_ms < now_ms - UNFINISHED_MS and not waits.get(txn):
             unfinished_ms.append(now_ms - decided_ms)

@@ -21,6 +21,12 @@ from raytx.testing.simulation.scripted_cluster import ScriptedCluster
 HOUR_MS = 3_600_000
 
 
+@pytest.fixture
+def low_rates(monkeypatch) -> None:
+    """Simulate low limits as declared, so that a few orders make a long queue."""
+    monkeypatch.setattr("raytx.testing.simulation.service.CALLS_PER_S_MIN", 0)
+
+
 class Ticket(BaseModel):
     number: int
 
@@ -93,9 +99,12 @@ def app_of(cards: Gateway) -> App:
         await tx.sleep(timedelta(seconds=20))
         await contending(tx, ticket)
 
+    async def parent(tx: Tx, ticket: Ticket) -> None:
+        tx.start(flows[0], ticket, key=f"child/{ticket.number}")
+
     services = [cards, numbers]
     common = {"input": Ticket, "services": services, "example": lambda number: {"number": number}}
-    runs = (buy, once, woken, locking, contending, woken_contending)
+    runs = (buy, once, parent, woken, locking, contending, woken_contending)
     flows = [Flow(name=run.__name__, run=run, **common) for run in runs]
     return App(services=services, sagas=flows)
 
@@ -107,6 +116,17 @@ def burst(cards: Gateway, flow: str, count: int, **options):
     return scenario
 
 
+def killed(role: str, at_ms: int):
+    """Kill a process at a fixed time in the scenarios that run within this block."""
+
+    def boot(cluster) -> None:
+        real_boot(cluster)
+        cluster.after(at_ms, None, lambda: cluster.kill(role, power=False))
+
+    real_boot = ScriptedCluster.boot
+    return patch.object(ScriptedCluster, "boot", boot)
+
+
 def outcomes(scenario) -> Counter[str]:
     with patch.object(Parking, "_append", side_effect=AssertionError("something was parked")):
         ended = scenario.run()
@@ -114,6 +134,7 @@ def outcomes(scenario) -> Counter[str]:
 
 
 @pytest.mark.parametrize("flow", ["buy", "once", "woken", "locking"])
+@pytest.mark.usefixtures("low_rates")
 def test_a_long_queue_costs_no_attempts_and_no_extra_calls(flow: str) -> None:
     cards = Gateway(RateLimit(0.3))
     deadline_ms = 0 if flow == "woken" else HOUR_MS
@@ -127,6 +148,7 @@ def test_orders_that_share_a_counter_do_not_keep_replacing_their_calls() -> None
     assert cards.calls == {"prepare": 6, "commit": 6}
 
 
+@pytest.mark.usefixtures("low_rates")
 def test_an_order_that_times_out_in_the_queue_never_reaches_the_provider() -> None:
     cards = Gateway(RateLimit(0.1))
     assert outcomes(burst(cards, "buy", 8, deadline_ms=5_000)) == {"COMMITTED": 1, "ABORTED": 7}
@@ -143,7 +165,7 @@ def test_lasting_overload_does_not_waste_the_turns_on_orders_about_to_time_out()
 
 
 @pytest.mark.parametrize("nth", [1, 2], ids=["prepare", "commit"])
-def test_a_woken_flow_outlasts_a_pause_longer_than_its_deadline_and_attempts(nth: int) -> None:
+def test_a_woken_flow_is_not_parked_by_a_long_pause(nth: int) -> None:
     cards = Gateway()
     scenario = burst(cards, "woken", 1).provider("cards", "limited", nth=nth, after_ms=240_000)
     assert outcomes(scenario) == {"COMMITTED": 1}
@@ -162,19 +184,33 @@ def test_a_pause_does_not_extend_locks_that_others_need(flow: str, outcome: str)
 
 
 @pytest.mark.parametrize("role", ["shard-0", "cards"])
+@pytest.mark.usefixtures("low_rates")
 def test_woken_flows_survive_a_restart_late_in_the_queue(role: str) -> None:
-    def boot(cluster) -> None:
-        real_boot(cluster)
-        cluster.after(70_000, None, lambda: cluster.kill(role, power=False))
+    with killed(role, 70_000):
+        assert outcomes(burst(Gateway(RateLimit(0.1)), "woken", 6)) == {"COMMITTED": 6}
 
-    real_boot, scenario = ScriptedCluster.boot, burst(Gateway(RateLimit(0.1)), "woken", 6)
-    with patch.object(ScriptedCluster, "boot", boot):
-        assert outcomes(scenario) == {"COMMITTED": 6}
+
+def test_a_started_flow_is_not_parked_by_a_pause_longer_than_its_deadline() -> None:
+    cards = Gateway()
+    outcomes(burst(cards, "parent", 1).provider("cards", "limited", after_ms=100_000))
+    assert cards.calls == {"prepare": 1, "commit": 1}
+
+
+@pytest.mark.usefixtures("low_rates")
+def test_a_call_that_fails_after_waiting_does_use_up_an_attempt() -> None:
+    cards = Gateway(RateLimit(0.05))
+    scenario = burst(cards, "once", 2, deadline_ms=HOUR_MS).provider("cards", "limited", nth=3)
+    assert outcomes(scenario) == {"COMMITTED": 1, "ABORTED": 1}
 
 
 @pytest.mark.parametrize("own", [0, 0.001, "10/m", print])
 def test_an_attribute_of_the_apps_own_limits_nothing(own: object) -> None:
     assert outcomes(burst(Gateway(own), "buy", 3, deadline_ms=2_000)) == {"COMMITTED": 3}
+
+
+def test_random_faults_raise_no_false_alarm_about_a_low_limit() -> None:
+    workload = Workload(app_of(Gateway(RateLimit(1 / 3_600))), "woken")
+    assert explore(Simulator(workload), range(8)).violation is None
 
 
 def test_overlapping_calls_expose_a_lookup_before_the_charge() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -51,6 +51,8 @@ DELAYS_MS = 50
 INQUIRIES_ASLEEP_MAX = 4
 # The delays between a reply and a loss of writes. The longer ones race with the repeated commit.
 LOSS_AFTER_MS = (0, 0, 3, 30, 150, 300)
+# A lower rate limit is raised to this, so that a schedule comes to rest within its time.
+CALLS_PER_S_MIN = 1.0
 _REPORTED = float("inf")
 # Replies that a service may give to a shard that has lost its partition.
 _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
@@ -105,8 +107,10 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         return operations
 
     def load_rate_limit(self, service: Participant) -> RateLimit | None:
-        rate = self.cluster.options.calls_per_s
-        limit = super().load_rate_limit(service) or (RateLimit(rate) if rate else None)
+        declared, rate = super().load_rate_limit(service), self.cluster.options.calls_per_s
+        if declared is not None:
+            rate = max(declared.calls_per_s, CALLS_PER_S_MIN)
+        limit = RateLimit(rate) if rate else None
         self.call_rates = CallRates(limit)
         return limit
 
@@ -200,6 +204,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self.step_checks = StepChecks(self.cluster, runner, self._report, footprints)
         runner._handle = partial(self.step_checks.handle, runner._handle)  # noqa: SLF001
         runner._handle_all = partial(self.step_checks.handle_all, runner._handle_all)  # noqa: SLF001
+        calls = self.actor._async_calls  # noqa: SLF001
+        calls._take_turn = partial(self._take_turn, calls._take_turn)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
             self.cluster.coverage.fire("service_rebuilt")
         self._check_redone()
@@ -532,15 +538,22 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self._held.pop(key, None)
         return True
 
+    async def _take_turn(
+        self, take: Callable[[Command], Awaitable[bool]], command: Command
+    ) -> bool:
+        """Note that a step now waits for its provider; the service makes no inquiry meanwhile."""
+        key = (command.transaction, command.step)
+        self._held.pop(key, None)
+        if self.cluster.calm is not None:
+            self.loop.call_soon(self.cluster.calm.calls_provider, key)
+        return await take(command)
+
     @contextmanager
     def external_call(self, command: Command) -> Iterator[None]:
-        """Observe an external call; the service makes no inquiry about its step meanwhile."""
+        """Observe an external call."""
         cluster, task = self.cluster, asyncio.current_task()
         assert task is not None
-        key = self._external_calls[task] = (command.transaction, command.step)
-        self._held.pop(key, None)
-        if cluster.calm is not None:
-            self.loop.call_soon(cluster.calm.calls_provider, key)
+        self._external_calls[task] = (command.transaction, command.step)
         if wrong := cluster.outside.called(self.role, command):
             self.loop.call_soon(cluster.violation, Guarantee.EXACTLY_ONCE, wrong)
         if wrong := self.call_rates.note_call(cluster.now_ms):
@@ -690,7 +703,7 @@ class _Request:
 
     async def _overlap(self) -> Any:
         """Run the handler twice at once, as a replaced process and its successor can."""
-        first, _ = await asyncio.gather(self._call(), self._call(), return_exceptions=True)
+        first = (await asyncio.gather(self._call(), self._call(), return_exceptions=True))[0]
         if isinstance(first, BaseException):
             raise first
         return first
