@@ -306,6 +306,7 @@ class Saga:
         # Compare by identity, because an explicit deadline may equal the default.
         self._set(has_own_deadline=self.deadline_ms is not DEADLINE_MS_DEFAULT)
         self._set(deadline_ms=in_ms(self.deadline_ms))
+        self._set(rollback_order=_rollback_order(self))
         _check_numbers(self)
         _check_parts(self)
         by_name = _index(self.name, self.steps)
@@ -571,6 +572,16 @@ def _check_numbers(saga: Saga) -> None:
             f"saga {saga.name!r}: `deadline_ms` must be a whole number from 1 to "
             f"{DEADLINE_MS_MAX}, or a timedelta of at most a day; got {saga.deadline_ms!r}"
         )
+
+
+def _rollback_order(saga: Saga) -> RollbackOrder:
+    try:
+        return RollbackOrder(saga.rollback_order)
+    except ValueError:
+        raise _definition(
+            f'saga {saga.name!r}: `rollback_order` must be "parallel", "reversed" or a '
+            f"RollbackOrder; got {saga.rollback_order!r}"
+        ) from None
 
 
 def _check_parts(saga: Saga) -> None:

@@ -16,7 +16,7 @@ from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
 from raytx.actors.runtime.operation import Refused
 from raytx.orchestrator.admin.audit_sends import sends_of
 from raytx.orchestrator.core.flows.progress import FlowProgress
-from raytx.orchestrator.definitions.event import Event, check_item
+from raytx.orchestrator.definitions.event import Event, check_item, encode_again
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
@@ -179,7 +179,9 @@ class Scenario:
         if problem := check_item(item):
             raise invalid_input(problem)
         known = flow.event_named(name)
-        added = SentEvent(key, known.name, item, known.encode(body), _delay_ms(after), early)
+        # The log keeps the body as the shard reads it, with its values in their declared types.
+        payload = encode_again(known, known.encode(body))
+        added = SentEvent(key, known.name, item, payload, _delay_ms(after), early)
         return replace(self, events=(*self.events, added))
 
     def lasting(self, duration: timedelta) -> Scenario:
