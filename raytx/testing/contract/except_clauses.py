@@ -1,4 +1,4 @@
-"""Finds an `except StepFailed` around a locking step, whose failure that clause does not catch."""
+"""Finds an `except` clause that seems to catch the failure of a locking step, but does not."""
 
 import ast
 import linecache
@@ -10,10 +10,11 @@ from raytx.orchestrator.app_code.coroutines import frames_of
 from raytx.orchestrator.definitions.asked import FlowStep
 
 _CATCHING = frozenset({"StepError", "BaseException"})
+_MISSING = frozenset({"StepFailed", "Exception"})
 
 
 def passed_clause(suspended: Sequence[Any], step: FlowStep) -> str:
-    """Return a note if a locking step's failure would pass an `except StepFailed`, or else "".
+    """Return a note if a locking step's failure would pass such a clause, or else "".
 
     `suspended` has the flow's function, followed by the branches of its gathers.
     """
@@ -25,10 +26,11 @@ def passed_clause(suspended: Sequence[Any], step: FlowStep) -> str:
             names = _names_in(clause)
             if names & _CATCHING:
                 return ""
-            if "StepFailed" in names and not passed:
-                passed = f"line {clause.lineno} of {frame.f_code.co_name}"
+            if names & _MISSING and not passed:
+                passed = f"`except {max(names & _MISSING)}` in line {clause.lineno}"
+                passed += f" of {frame.f_code.co_name}"
     return passed and (
-        f"`except StepFailed` in {passed} does not catch a failure of transact_{step.operation}, "
+        f"{passed} does not catch a failure of transact_{step.operation}, "
         "which aborts the flow: write `except StepError` to catch the failure of any step"
     )
 

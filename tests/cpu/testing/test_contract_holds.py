@@ -64,6 +64,13 @@ async def catches_too_little(tx: Tx, order: Order) -> None:
         await tx.step(hall.transact_sell, order)
 
 
+async def catches_exceptions(tx: Tx, order: Order) -> None:
+    try:
+        await book(tx, order)
+    except Exception:  # noqa: BLE001
+        await tx.step(hall.transact_sell, order)
+
+
 async def breaks_in_its_fallback(tx: Tx, order: Order) -> None:
     try:
         await tx.step(hall.transact_sell, order)
@@ -79,6 +86,7 @@ async def breaks_in_its_fallback(tx: Tx, order: Order) -> None:
         (forgets_take, "sale rewrites the int under key 'tea' in transact_count_down and then"),
         (reads_the_quantity, "transact_look reads the quantity 'tea', which many"),
         (catches_too_little, "`except StepFailed` in line"),
+        (catches_exceptions, "`except Exception` in line"),
     ],
 )
 def test_the_check_passes_with_a_note_for_each_trap(run, expected) -> None:
