@@ -19,7 +19,7 @@ from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.workloads.retail import make_baskets, parse_lines
 from raytx.loadgen.workloads.workload import ShopWorkload, new_run
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.client.client import connect
+from raytx.orchestrator.client.connecting import connect
 
 APPS = {"Saga": SHOP, "Flow": FLOW_SHOP}
 # The number of measured orders for each number of orders in flight.

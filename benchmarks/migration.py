@@ -36,7 +36,8 @@ from raytx.actors.runtime.state import encode_value
 from raytx.actors.runtime.store import value_crc
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.client.client import Client, connect_in_process
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.connecting import connect_in_process
 from raytx.orchestrator.deploy.record import poll
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import Columns

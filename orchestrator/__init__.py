@@ -28,7 +28,8 @@ from raytx.orchestrator.runtime.schedule import Schedule
 
 if TYPE_CHECKING:
     from raytx.orchestrator.client.changes import Change, Changes
-    from raytx.orchestrator.client.client import Client, connect
+    from raytx.orchestrator.client.client import Client
+    from raytx.orchestrator.client.connecting import connect
     from raytx.orchestrator.client.handle import (
         AnswerHandle,
         Handle,
@@ -84,7 +85,7 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import the client on first use, so that commands such as `raytx list` start quickly."""
-    for module in ("handle", "changes", "client") if name in __all__ else ():
+    for module in ("handle", "changes", "client", "connecting") if name in __all__ else ():
         if found := getattr(import_module(f"raytx.orchestrator.client.{module}"), name, None):
             return found
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -37,13 +37,16 @@ def raytx_connect(tmp_path: Path) -> Iterator[Callable[..., Client]]:
     To test a restart, close the client and call the function again. All clients are closed when
     the test ends.
     """
-    from raytx.orchestrator.client.client import connect_in_process  # noqa: PLC0415 - see above
+    from raytx.orchestrator.client.connecting import connect_in_process  # noqa: PLC0415 - see above
 
     data = tmp_path / "raytx-data"
     with ExitStack() as clients:
 
         def connect(app: App | str, settings: Settings | None = None) -> Client:
-            return clients.enter_context(connect_in_process(data, app, settings, copies_code=False))
+            client = connect_in_process(data, app, settings, copies_code=False)
+            # The data is thrown away, so there is nothing to hand over.
+            clients.callback(client.close, 0)
+            return client
 
         yield connect
     # pytest keeps the directories of recent runs, which need no space reserved for a full disk.

@@ -16,7 +16,8 @@ from benchmarks.stores import FLOW_SHOP, SERIALIZABLE_FLOW_SHOP, SHOP
 from raytx.cli.commands import parse_settings
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.measurements import Tally
-from raytx.orchestrator.client.client import Client, connect
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.connecting import connect
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at

@@ -1,7 +1,9 @@
 """Operator actions on transactions, sagas and services. Each action is logged before it runs."""
 
+import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import StrEnum
 from functools import partial
 
@@ -18,8 +20,11 @@ from raytx.orchestrator.admin.forget import (
 from raytx.orchestrator.admin.label_names import unknown_label
 from raytx.orchestrator.admin.reconcile import unfinished_work
 from raytx.orchestrator.admin.schedules import stuck_tick
+from raytx.orchestrator.client.arguments import plain_query
+from raytx.orchestrator.client.array_values import plain
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import Handle, OutcomeKind
+from raytx.orchestrator.client.series import POLL_S, successors
 from raytx.orchestrator.core.operator_actions import check_act, check_served
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -33,12 +38,9 @@ from raytx.orchestrator.limits import is_encodable
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import StoredAct
+from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
-from raytx.orchestrator.transaction_log.queries import (
-    TransactionQuery,
-    check_query,
-    refuse_empty_filters,
-)
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, refuse_empty_filters
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
 from raytx.orchestrator.wire.messages import ActKind
@@ -146,7 +148,7 @@ class Operator:
 
         Args:
             selection: a list of ids, or a query. No more transactions are selected than the query's
-                limit allows.
+                limit allows, and the `raytx` logger warns if more match.
             who: the operator's name, stored with the action.
             reason: stored with the action.
             dry_run: return the selected transactions without changing them.
@@ -174,17 +176,26 @@ class Operator:
         )
 
     def cancel(
-        self, selection: Selection, *, who: str, reason: str = "", dry_run: bool = False
+        self,
+        selection: Selection,
+        *,
+        who: str,
+        reason: str = "",
+        dry_run: bool = False,
+        series: bool = False,
     ) -> list[ActionResult]:
         """Abort transactions that are not decided yet.
 
         A query without a state selects undecided transactions. A query selects sleeping flows only
         if it has `sleeping=True` or a key, so that a search for old transactions does not cancel
         sleeping flows by accident. The arguments, results and errors are the same as for `retry`.
+
+        With `series`, a transaction that has committed is replaced by its successor, as in
+        `Client.cancel`.
         """
-        return self._act(
-            ActKind.CANCEL, with_defaults(selection, "preparing"), who, reason, dry_run=dry_run
-        )
+        cancel = partial(self._act, ActKind.CANCEL, who=who, reason=reason, dry_run=dry_run)
+        results = cancel(with_defaults(selection, "preparing"))
+        return list(self._to_series_ends(results, cancel)) if series else results
 
     def resolve(
         self, transaction: str, step: str | None = None, *, who: str, reason: str
@@ -285,7 +296,9 @@ class Operator:
         done, statuses = ActionStatus.DRY_RUN, list(map(_expected_status, selected))
         if not dry_run:
             erasure = Erasure(partial(self._call, LOG_ACTOR), self._timeout_s, progress)
-            request = ForgetRequest(ids, who, reason, time.time_ns() // 1_000_000, compact)
+            request = ForgetRequest(
+                ids, plain(who), plain(reason), time.time_ns() // 1_000_000, compact
+            )
             done, statuses = ActionStatus.DONE, erasure.store(request)
             erasure.wait()
         return [
@@ -352,7 +365,7 @@ class Operator:
         _check_author(who, reason)
         if not reason.strip():
             raise invalid_input("reason: a pin needs a reason", "reason")
-        if type(version) is not int:
+        if type(version := plain(version)) is not int:
             raise wrong_type("version", "a whole number", version)
         if version not in (deployed := self._versions_of(saga)):
             raise invalid_input(
@@ -409,7 +422,9 @@ class Operator:
         if skip_tick is not None:
             tick_ms = stuck_tick(self._client.deployment.statuses(), schedule, skip_tick)
             move = ScheduleMove(schedule, tick_ms, act=act)
-        answer = self._call(LOG_ACTOR, "move_schedule", msgspec.msgpack.encode(move))
+        answer = self._call(
+            LOG_ACTOR, "move_schedule", msgspec.msgpack.encode(move, enc_hook=plain)
+        )
         if msgspec.msgpack.decode(answer) is None:
             raise invalid_input(
                 f"schedule: there is no {schedule!r}; `raytx status` lists them",
@@ -447,7 +462,7 @@ class Operator:
 
     def _with_known_names(self, query: TransactionQuery, log: LogReader) -> TransactionQuery:
         deployment = self._client.deployment
-        query = correct_names(check_query(query), log, lambda: names_of(deployment.app))
+        query = correct_names(plain_query(query), log, lambda: names_of(deployment.app))
         if problem := unknown_label(query, log, lambda: deployment.app):
             raise invalid_input(f"labels: {problem}", "labels")
         return query
@@ -467,6 +482,7 @@ class Operator:
         if (problem := check_act(who, reason, step)) is not None:
             raise invalid_input(problem, "step")
         selected = self.select(selection)
+        self._warn_if_cut_off(kind, selection, selected)
         # After a loss of commits, the retry of a sleeper records that an operator has checked it.
         is_check = kind is ActKind.RETRY and bool(self._place.losses())
         refusal = partial(_refusal, kind, step, is_check=is_check)
@@ -479,6 +495,42 @@ class Operator:
             self._result(kind, step, one, handle, max(until_s - time.monotonic(), 0.001))
             for one, handle in zip(selected, handles, strict=True)
         ]
+
+    def _warn_if_cut_off(self, kind: ActKind, query: Selection, selected: list[Selected]) -> None:
+        if not isinstance(query, TransactionQuery) or len(selected) < query.limit:
+            return
+        if self.select(msgspec.structs.replace(query, after=selected[-1].transaction, limit=1)):
+            tell_program(
+                logging.WARNING,
+                "%s: more transactions match than the limit of %d, and the older ones are left "
+                "out: raise the limit, or narrow the filters",
+                kind.name.lower(),
+                query.limit,
+            )
+
+    def _to_series_ends(
+        self, results: list[ActionResult], cancel: Callable[[Selection], list[ActionResult]]
+    ) -> Iterator[ActionResult]:
+        """Replace the result of each committed transaction by those of its successors."""
+        waiting, seen = deque(results), {result.transaction for result in results}
+        until_s = time.monotonic() + self._timeout_s
+        while waiting:
+            result = waiting.popleft()
+            has_committed = result.code == ErrorCode.TOO_LATE or result.state.startswith("commit")
+            found = successors(self._place, result.transaction) if has_committed else []
+            if found:
+                waiting += cancel([successor for successor in found if successor not in seen])
+                seen.update(found)
+            elif found is not None:
+                yield result
+            elif time.monotonic() < until_s:
+                waiting.append(result)
+                time.sleep(POLL_S)
+            else:
+                message = "it has committed, and has not started its successor yet: cancel it again"
+                yield msgspec.structs.replace(
+                    result, done=ActionStatus.UNKNOWN, code=ErrorCode.PENDING, message=message
+                )
 
     def _result(
         self,
@@ -527,7 +579,7 @@ class Operator:
 
     def _apply(self, act: Act) -> bool:
         """Store a change of the pauses or pins, and have every shard read it."""
-        answer = self._call(LOG_ACTOR, "pause", msgspec.msgpack.encode(act))
+        answer = self._call(LOG_ACTOR, "pause", msgspec.msgpack.encode(act, enc_hook=plain))
         for index in range(self._client.deployment.settings.shards):
             self._reload_pauses(shard_actor(index))
         return bool(msgspec.msgpack.decode(answer))
@@ -584,7 +636,7 @@ def select(log: LogReader, selection: Selection) -> list[Selected]:
     for one in given:
         if not isinstance(one, str):
             raise wrong_type("selection", "a list in which each id or key is text", one)
-    texts = dict.fromkeys(given)
+    texts = dict.fromkeys(map(plain, given))
     if len(texts) > IDS_MAX:
         raise invalid_input(
             f"at most {IDS_MAX} ids can be given at once; got {len(texts)}", "selection"

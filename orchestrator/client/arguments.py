@@ -4,8 +4,10 @@ import time
 from datetime import datetime, timedelta
 from typing import Any
 
+import msgspec
+
 from raytx.orchestrator.app_code.user_code import fresh_context
-from raytx.orchestrator.client.array_values import as_python
+from raytx.orchestrator.client.array_values import as_python, plain
 from raytx.orchestrator.core.admission import check_deadline
 from raytx.orchestrator.definitions.asked import EPOCH, MS
 from raytx.orchestrator.definitions.event import Event
@@ -18,6 +20,7 @@ from raytx.orchestrator.limits import (
     FLOW_WAIT_MS_MAX,
     clipped,
 )
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, check_query
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.wire.ids import is_id
 
@@ -26,7 +29,7 @@ QUERY_S_MAX = 24 * 60 * 60
 
 
 def checked_deadline(deadline: int | timedelta) -> int:
-    deadline_ms = in_ms(deadline)
+    deadline_ms = in_ms(plain(deadline))
     # On the wire, 0 means the saga's own deadline.
     check_deadline(deadline_ms or -1)
     return deadline_ms
@@ -39,7 +42,7 @@ def checked_start(at: datetime) -> int:
             f"timedelta(days=1); got {clipped(repr(at), ECHO_CHARS_MAX)}",
             "at",
         )
-    start_ms = -((EPOCH - at) // MS)
+    start_ms = int(-((EPOCH - at) // MS))
     if start_ms - time.time_ns() // 1_000_000 > FLOW_WAIT_MS_MAX:
         raise invalid_input(f"at: {at} is more than {FLOW_WAIT_DAYS_MAX} days away", "at")
     # On the wire, 0 means no delay.
@@ -47,7 +50,7 @@ def checked_start(at: datetime) -> int:
 
 
 def checked_wait(wait: int | timedelta) -> int:
-    wait_ms = in_ms(wait)
+    wait_ms = in_ms(plain(wait))
     if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
         raise invalid_input(
             f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}", "wait_ms"
@@ -55,25 +58,34 @@ def checked_wait(wait: int | timedelta) -> int:
     return wait_ms
 
 
-def check_timeout(timeout_s: float) -> None:
+def checked_timeout(timeout_s: float) -> float:
+    timeout_s = plain(timeout_s)
     if type(timeout_s) not in (int, float) or not 0 < timeout_s <= QUERY_S_MAX:
         raise invalid_input(
             f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}",
             "timeout_s",
         )
+    return timeout_s
+
+
+def plain_query(query: TransactionQuery) -> TransactionQuery:
+    """Check a query, whose filters may have come from an array."""
+    if isinstance(query, TransactionQuery):
+        query = TransactionQuery(*map(plain, msgspec.structs.astuple(query)))
+    return check_query(query)
 
 
 def encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
     if isinstance(event, Event):
         is_empty = body is None and event.body_model is event.model
-        return event.name, event.encode({} if is_empty else as_python(body))
+        return plain(event.name), event.encode({} if is_empty else as_python(body))
     if not isinstance(event, str) or not NAME.fullmatch(event):
         raise DefiniteError(
             ErrorCode.UNKNOWN_EVENT,
             f"event: {clipped(repr(event), ECHO_CHARS_MAX)} is not an Event or the name of an "
             "event",
         )
-    return event, encoded_data(f"event {event}", body, EVENT_BYTES_MAX)
+    return plain(event), encoded_data(f"event {event}", body, EVENT_BYTES_MAX)
 
 
 def encoded_data(what: str, data: Any, bytes_max: int) -> bytes:
@@ -96,7 +108,7 @@ def check_size(what: str, size: int, bytes_max: int) -> None:
 def checked_key(key: str) -> str:
     if problem := check_key(key):
         raise DefiniteError(ErrorCode.INVALID_KEY, problem)
-    return key
+    return key if type(key) is str else plain(key)
 
 
 def checked_identity(key: str | None, transaction: str | None) -> tuple[str, str]:
@@ -111,4 +123,4 @@ def checked_identity(key: str | None, transaction: str | None) -> tuple[str, str
         raise invalid_input(
             "transaction: an id must be 32 lower-case hexadecimal digits", "transaction"
         )
-    return "", transaction
+    return "", plain(transaction)

@@ -1,7 +1,19 @@
 """Converts the values of numpy and pandas into the Python values that models accept."""
 
 import operator
-from typing import Any
+from typing import Any, TypeVar, cast
+
+T = TypeVar("T")
+
+
+def plain(argument: T) -> T:
+    """Return text or a number as its built-in type, which is the only one that can be sent."""
+    if isinstance(argument, str):
+        # `str()` of a `(str, Enum)` member would give its name instead of its value.
+        return cast("T", str.__str__(argument))
+    if isinstance(argument, int) and not isinstance(argument, bool):
+        return cast("T", int(argument))
+    return cast("T", as_python(argument))
 
 
 def as_python(value: Any) -> Any:
@@ -21,7 +33,9 @@ def _converted(value: Any, known: dict[int, Any]) -> Any:
         return known[id(value)]
     library = type(value).__module__.partition(".")[0]
     if library == "numpy":
-        return _from_numpy(value)
+        # An array of objects, such as a column of lists in Ray Data, may contain further arrays.
+        has_objects = getattr(getattr(value, "dtype", None), "hasobject", False)
+        return _converted(_from_numpy(value), {}) if has_objects else _from_numpy(value)
     return _from_pandas(value) if library == "pandas" else value
 
 

@@ -5,85 +5,62 @@ import atexit
 import decimal
 import logging
 import os
+import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable, Mapping
 from contextlib import closing
 from datetime import datetime, timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, overload
 
 from pydantic import BaseModel
 
 from raytx.actors.runtime.operation import Refused
 from raytx.actors.runtime.query import query_named_by
-from raytx.orchestrator.app_code.user_code import use_decimal_context, with_decimal_context
+from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.client.arguments import (
     check_size,
-    check_timeout,
     checked_deadline,
     checked_identity,
     checked_key,
     checked_start,
+    checked_timeout,
     checked_wait,
     encoded_data,
     encoded_event,
+    plain_query,
 )
-from raytx.orchestrator.client.array_values import as_python
+from raytx.orchestrator.client.array_values import as_python, plain
 from raytx.orchestrator.client.changes import Changes
 from raytx.orchestrator.client.connection import Connection, InheritedConnection, open_connection
 from raytx.orchestrator.client.green_threads import refuse_green_threads
 from raytx.orchestrator.client.handle import AnswerHandle, Handle, QueryHandle, Snapshot
-from raytx.orchestrator.client.locate import (
-    app_in_process,
-    in_process_by_default,
-    named_app,
-    named_directory,
-)
+from raytx.orchestrator.client.open_clients import CLIENTS
+from raytx.orchestrator.client.outbox import Outbox
 from raytx.orchestrator.client.query_sender import QUERY_S_DEFAULT, SnapshotQuery
+from raytx.orchestrator.client.series import cancel_series
 from raytx.orchestrator.client.standby import Standby
 from raytx.orchestrator.core.operator_actions import check_act, check_served
 from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
-from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy.attachment import (
-    END_S_MAX,
-    Deployment,
-    attach_or_start,
-    join_running,
-)
-from raytx.orchestrator.deploy.decimal_context import decimal_context_of
-from raytx.orchestrator.deploy.gateway_client import REJOIN_S
-from raytx.orchestrator.deploy.in_process.hosts import is_hosted, share_or_start
-from raytx.orchestrator.deploy.record import poll
-from raytx.orchestrator.deploy.successor import COPIED
+from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
-    IndefiniteError,
     OverloadedError,
-    config_error,
     invalid_input,
     unreachable_error,
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_encodable
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.rpc.connection import leave_sessions_to_parent
-from raytx.orchestrator.runtime.app import App, app_module_being_loaded, decimals_of
+from raytx.orchestrator.runtime.app import decimals_of
 from raytx.orchestrator.runtime.input_shape import FieldCheck, Shape
-from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
-from raytx.orchestrator.transaction_log.queries import (
-    TransactionQuery,
-    TransactionSummary,
-    check_query,
-)
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.values.boxes import Box, boxed
 from raytx.orchestrator.values.class_names import with_classes_of
@@ -137,20 +114,30 @@ class _Used(NamedTuple):
             return self.saga.encode_input(data)
         except DefiniteError:
             # Models reject numpy values, and copies of a script's classes.
-            plain = with_classes_of(self.saga.input.__module__, as_python(data))
-            if plain is data:
+            converted = with_classes_of(self.saga.input.__module__, as_python(data))
+            if converted is data:
                 raise
-        return self.saga.encode_input(plain)
+        return self.saga.encode_input(converted)
 
 
 class Client:
     """A connection to one deployment.
 
-    A client is thread-safe. When used as a context manager, it is closed on exit.
+    A client is thread-safe, and can be passed to Ray tasks and actors. When used as a context
+    manager, it is closed on exit. A block that ends normally raises E_UNREACHABLE if a request may
+    not have been accepted and the program has not asked its handle for the result.
     """
 
+    # False for raytx's own commands, which have their own time limits and reports.
+    _hands_over = False
+
     def __init__(
-        self, deployment: Deployment, *, standby: Standby | None = None, only_joins: bool = False
+        self,
+        deployment: Deployment,
+        *,
+        standby: Standby | None = None,
+        only_joins: bool = False,
+        hands_over: bool = False,
     ) -> None:
         self.deployment = deployment
         self._standby, self._only_joins = standby, only_joins
@@ -162,13 +149,23 @@ class Client:
         self._used: dict[str, _Used] = {}
         self._closed = threading.Event()
         self._connection: Connection | InheritedConnection = self._open()
-        _CLIENTS.add(self)
+        self._outbox, self._hands_over = Outbox(), hands_over
+        CLIENTS.add(self)
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _kind: object = None, error: object = None, *_: object) -> None:
+        if error is not None and not (isinstance(error, SystemExit) and not error.code):
+            self.close()
+            return
+        self._close(None)
+        if self._hands_over and (failure := self._outbox.take_error()):
+            raise failure
+
+    def __del__(self) -> None:
+        if self._hands_over and not self._closed.is_set() and (connection := self._opened()):
+            CLIENTS.drop(self, connection)
 
     def __repr__(self) -> str:
         return f"Client(data={str(self.deployment.data_dir)!r}, waiting={self._connection.waiting})"
@@ -251,7 +248,8 @@ class Client:
         trace = "" if untraced else self._place_in_trace(traceparent)
         value_type = saga.value_type if isinstance(saga, Flow) else Any
         start_ms = 0 if at is None else checked_start(at)
-        return self._begin(used, data, key, deadline, trace, wait, value_type, start_ms)
+        handle = self._begin(used, data, key, deadline, trace, wait, value_type, start_ms)
+        return self._outbox.add(handle, key)
 
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
         """Ask for the outcome of an earlier transaction, by key or by id.
@@ -261,20 +259,36 @@ class Client:
         """
         return self._request(LookupRequest, key, transaction)
 
-    def cancel(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
+    def cancel(
+        self, *, key: str | None = None, transaction: str | None = None, series: bool = False
+    ) -> Handle:
         """Ask to abort a transaction. If it is already durably decided, that decision stands.
 
         If the key is unknown, an aborted transaction is created for the key, so that a later submit
         with this key cannot commit.
 
+        Args:
+            key: the transaction's idempotency key.
+            transaction: the transaction's id, as an alternative to `key`.
+            series: if the transaction has committed and started another of the same flow, such as
+                the next renewal, cancel that one instead, and so on. The key must then be known.
+
         Returns:
-            A handle, whose outcome is the decision.
+            A handle, whose outcome is the decision; for a series, that of its last transaction.
 
         Raises:
             DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle raises E_UNKNOWN for an
                 unknown id.
         """
-        return self._request(CancelRequest, key, transaction)
+        if not series:
+            return self._request(CancelRequest, key, transaction)
+        refuse_green_threads(needs_workers=True)
+        key, transaction = checked_identity(key, transaction)
+        handle: Handle = Handle(key, 0, lambda same: same)
+        cancel = partial(self._request, CancelRequest, None)
+        work = partial(cancel_series, self.deployment.place, key, transaction, cancel)
+        self._connection.follower.complete(handle, work)
+        return self._outbox.add(handle, f"cancel of {key or transaction}")
 
     def signal(
         self,
@@ -321,17 +335,23 @@ class Client:
                 sent.
         """
         key, transaction = checked_identity(key, transaction)
+        item, sender = plain(item), plain(sender)
         if problem := check_item(item):
             raise invalid_input(problem, "item")
         if not isinstance(sender, str) or not is_encodable(sender):
             raise invalid_input("sender: must be text", "sender")
         if timeout_s is not None:
-            check_timeout(timeout_s)
+            timeout_s = checked_timeout(timeout_s)
         name, payload = with_decimal_context(self._decimals(), partial(encoded_event, event), body)
-        return self._connection.follower.signal(
+        handle = self._connection.follower.signal(
             lambda number: SignalRequest(number, key, transaction, name, item, payload, sender),
             checked_wait(wait_ms),
             timeout_s,
+        )
+        # A pending event keeps its client alive, so that the client can hand it over.
+        handle._source = self  # noqa: SLF001
+        return self._outbox.add(
+            handle, f"event {name}{item and f'/{item}'} for {key or transaction}"
         )
 
     def transactions(
@@ -354,7 +374,7 @@ class Client:
             DefiniteError: E_INVALID_INPUT, naming the field.
         """
         refuse_green_threads(needs_workers=True)
-        checked = check_query(TransactionQuery() if query is None else query)
+        checked = plain_query(TransactionQuery() if query is None else query)
         return self._connection.follower.start(partial(asyncio.to_thread, self._find, checked))
 
     def changes(self, after: str | int | None = None, *, follow: bool = True) -> Changes:
@@ -378,7 +398,7 @@ class Client:
             DefiniteError: E_INVALID_INPUT if `after` is not a position.
             IndefiniteError: E_UNREACHABLE if `after` is "now" and the log cannot be read.
         """
-        return Changes(self.deployment.place, after, follow=follow, closed=self._closed)
+        return Changes(self.deployment.place, plain(after), follow=follow, closed=self._closed)
 
     @overload
     def query(
@@ -445,7 +465,7 @@ class Client:
             IndefiniteError: E_UNREACHABLE: the client is closed.
         """
         query = self._checked_query(service, name, request)
-        check_timeout(timeout_s)
+        timeout_s = checked_timeout(timeout_s)
         return self._connection.queries.ask(query, timeout_s)
 
     def snapshot(
@@ -481,7 +501,7 @@ class Client:
             )
         checked = {label: self._in_snapshot(label, query) for label, query in queries.items()}
         check_size("queries", sum(len(one.request) for one in checked.values()), INPUT_BYTES_MAX)
-        check_timeout(timeout_s)
+        timeout_s = checked_timeout(timeout_s)
         return self._connection.snapshot(checked, timeout_s)
 
     def act(
@@ -514,9 +534,11 @@ class Client:
             DefiniteError: E_INVALID_INPUT. The handle may raise E_UNKNOWN or E_NOT_RESOLVABLE. In
                 all these cases nothing was done.
         """
-        checked_identity(None, transaction)
+        _, transaction = checked_identity(None, transaction)
         if (problem := check_act(who, reason, step) or check_served(served)) is not None:
             raise invalid_input(problem)
+        who, reason, step = plain(who), plain(reason), plain(step)
+        served = None if served is None else tuple(map(plain, served))
         at_ms = time.time_ns() // 1_000_000
         return self._connection.request(
             "",
@@ -530,6 +552,7 @@ class Client:
         The request may already have been executed, but it will not be executed later.
         """
         handle._demand = None  # noqa: SLF001 - a sleeper's handle stops polling
+        handle._mark_read()  # noqa: SLF001
         self._connection.abandon(handle.number)
 
     def cancel_handle(self, handle: Handle) -> Handle:
@@ -547,7 +570,10 @@ class Client:
     ) -> Handle:
         key, transaction = checked_identity(key, transaction)
         make = partial(kind, key=key, transaction=transaction)
-        return self._connection.request(key, make, self.cancel_handle, value_type=value_type)
+        handle = self._connection.request(key, make, self.cancel_handle, value_type=value_type)
+        if kind is CancelRequest:
+            self._outbox.add(handle, f"cancel of {key or transaction}")
+        return handle
 
     def _find(self, query: TransactionQuery) -> list[TransactionSummary]:
         try:
@@ -571,7 +597,7 @@ class Client:
         if not isinstance(name, str) or not is_encodable(name):
             raise invalid_input(f"name: {name!r} is not the name of a query", "name")
         payload = encoded_data(f"{service}.{name}", request, INPUT_BYTES_MAX)
-        return SnapshotQuery(service, name, payload, model)
+        return SnapshotQuery(plain(service), plain(name), payload, model)
 
     def _in_snapshot(self, label: str, query: QuerySpec) -> SnapshotQuery:
         parts: Any = (query,) if callable(query) else query
@@ -622,7 +648,7 @@ class Client:
         value_type: Any,
         start_ms: int,
     ) -> Handle:
-        name = used.saga.name
+        name = str.__str__(used.saga.name)
         # Check for a refusal before encoding the input, so that refusals stay cheap.
         refusal = self._connection.refusal(key, name)
         if refusal is not None and not (wait and isinstance(refusal, OverloadedError)):
@@ -647,14 +673,53 @@ class Client:
             raise invalid_input(problem, "traceparent")
         return str(parse(traceparent))
 
-    def close(self) -> None:
-        """Close the connection. Pending handles raise E_UNREACHABLE.
+    def close(self, timeout_s: float | None = None) -> None:
+        """Wait until all submits, cancels and events are stored, and close the connection.
+
+        Requests that may not have been accepted are logged as an error, unless the program has
+        asked their handles for the result. Handles that are still pending raise E_UNREACHABLE.
 
         If this is the last client of an embedded deployment, wait until the services have applied
         the decisions and the deployment has stopped.
+
+        Args:
+            timeout_s: how long to wait for the requests to be stored. By default, the client gives
+                up after 10 s without progress, or at once during a Ctrl-C.
         """
-        _CLIENTS.discard(self)
+        if timeout_s:
+            timeout_s = checked_timeout(timeout_s)
+        elif isinstance(sys.exception(), KeyboardInterrupt | asyncio.CancelledError):
+            timeout_s = 0
+        self._close(timeout_s)
+        self._report()
+
+    def _close(self, timeout_s: float | None) -> None:
+        try:
+            self._hand_over(timeout_s)
+        except KeyboardInterrupt:
+            self._report()
+            raise
+        finally:
+            self._end()
+
+    def _opened(self) -> Connection | None:
+        """Return the connection, unless this process has yet to open one."""
+        return self._connection if isinstance(self._connection, Connection) else None
+
+    def _hand_over(self, timeout_s: float | None) -> None:
+        if self._hands_over and (connection := self._opened()):
+            self._outbox.hand_over(connection, timeout_s)
+
+    def _report(self) -> None:
+        if self._hands_over and (failure := self._outbox.take_error()):
+            tell_program(logging.ERROR, "%s", failure.message)
+
+    def _end(self) -> None:
+        CLIENTS.discard(self)
         self._closed.set()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
         if self._connection.close():
             self.deployment.wait_for_end()
         self.deployment.detach()
@@ -668,7 +733,7 @@ class Client:
             before.leave_to_parent()
         self.deployment = self.deployment.for_child_process()
         # Another thread of the parent may have held the event's lock at the fork.
-        self._closed = threading.Event()
+        self._closed, self._outbox = threading.Event(), Outbox()
         self._standby = self._standby and self._standby.for_child_process()
         self._connection = InheritedConnection(before, self._reopen)
 
@@ -685,214 +750,11 @@ class Client:
         return connection
 
 
-def connect(
-    data: str | Path = "raytx-data",
-    *,
-    app: str | App | None = None,
-    settings: Settings | None = None,
-    address: str | None = None,
-    in_process: bool | None = None,
-    start: bool = True,
-) -> Client:
-    """Connect to the deployment on a data directory, or start an embedded one there.
-
-    By default, an embedded deployment runs on Ray, in separate processes. All programs that connect
-    share the deployment, which stops when the last program closes its client. The caller does not
-    need a Ray connection, but may have one of its own.
-
-    Args:
-        data: the data directory, or a PostgreSQL URL.
-        app: the app, or its import path (`package.module:attribute`); required on the first start.
-        settings: used only if this call starts the deployment. The default is the settings of the
-            last start, without simulated failures.
-        address: the Ray cluster on which to start the deployment; by default, a private local
-            cluster.
-        in_process: run the deployment in this process, without Ray, until this process closes its
-            last client. The default is false, unless `RAYTX_IN_PROCESS` is 1, no `address` is given
-            and no deployment is running.
-        start: whether to start the deployment if none is running. With False, the call only joins
-            a deployment, and `settings`, `address` and `in_process` must be omitted.
-
-    Raises:
-        DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
-        IndefiniteError: E_UNREACHABLE, also if `start` is False and no deployment is running.
-    """
-    if module := app_module_being_loaded():
-        raise config_error(
-            f"{module} calls connect() when it is imported, but every process of the deployment "
-            "imports that module to load the app: move the connect() call under "
-            '`if __name__ == "__main__":`'
-        )
-    _check_data(data)
-    _check_settings(settings)
-    _check_start(start, settings=settings, address=address, in_process=in_process)
-    refuse_green_threads()
-    # Connecting may import the app's module, whose decimal settings are not the program's.
-    with decimal.localcontext():
-        if not start:
-            return _join(named_directory(data), app)
-        client = _connect(named_directory(data), app, settings, address, in_process=in_process)
-    # An in-process deployment logs its warnings in this program anyway.
-    is_unheard = client.deployment.owned and not client.deployment.record.in_process
-    for warning in client.deployment.warnings if is_unheard else ():
-        if warning.startswith(COPIED):
-            tell_program(logging.WARNING, "%s: %s", client.deployment.place.data, warning)
-    return client
+def __getattr__(name: str) -> Any:
+    """Earlier releases defined `connect` in this module."""
+    if name not in ("connect", "connect_in_process"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(sys.modules[f"{__package__}.connecting"], name)
 
 
-def _join(directory: Path, app: str | App | None) -> Client:
-    if is_hosted(place := place_at(directory)):
-        return connect_in_process(directory, None, None)
-    deployment = join_running(place, app_in_process(app)[0] or None)
-    use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
-    return Client(deployment, only_joins=True)
-
-
-def _connect(
-    directory: Path,
-    app: str | App | None,
-    settings: Settings | None,
-    address: str | None,
-    *,
-    in_process: bool | None,
-) -> Client:
-    if not _runs_here(directory, address, in_process=in_process):
-        return _connect_to_other_process(directory, app, settings, address)
-    until_s = time.monotonic() + stretched(END_S_MAX)
-    while True:
-        try:
-            return connect_in_process(directory, app, settings)
-        except DefiniteError as error:
-            if error.code != ErrorCode.DATA_DIR_IN_USE or time.monotonic() > until_s:
-                raise
-            if in_process and place_at(directory).running():
-                advice = "To use that deployment, connect without in_process=True"
-                raise DefiniteError(error.code, f"{error.message}. {advice}") from None
-            if in_process:
-                raise
-            # Without an explicit choice, share the deployment that another program has started.
-            # Try again if that program is just leaving.
-            was_taken = place_at(directory).is_taken()
-            if _is_running(directory):
-                if (client := _join_as_standby(directory, app, settings)) is not None:
-                    return client
-            elif not was_taken:
-                return connect_in_process(directory, app, settings)
-
-
-def _join_as_standby(
-    directory: Path, app: str | App | None, settings: Settings | None
-) -> Client | None:
-    """Join another program's deployment; return None if it is an in-process one that has gone."""
-    record = place_at(directory).running()
-    if record is not None and not record.in_process:
-        return _connect_to_other_process(directory, app, settings, None)
-    try:
-        deployment = join_running(place_at(directory), named_app(app)[0])
-        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
-        # An app without an import path exists only in the program that runs it.
-        standby = Standby(deployment, settings) if deployment.app_path else None
-        return Client(deployment, standby=standby)
-    except IndefiniteError:
-        time.sleep(REJOIN_S)
-        return None
-
-
-def connect_in_process(
-    directory: Path, app: str | App | None, settings: Settings | None, *, copies_code: bool = True
-) -> Client:
-    _check_settings(settings)
-    refuse_green_threads(needs_workers=True)
-    place = place_at(directory)
-    deployment = share_or_start(place, *app_in_process(app), settings, copies_code=copies_code)
-    try:
-        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
-        return Client(deployment)
-    except BaseException:
-        deployment.detach()
-        raise
-
-
-def _check_data(data: object) -> None:
-    if not isinstance(data, str | os.PathLike):
-        advice = ". Pass the app as app=..." if isinstance(data, App) else ""
-        raise config_error(
-            f"data: must be a directory or a PostgreSQL URL; got {type(data).__name__}{advice}",
-            "data",
-        )
-
-
-def _check_start(start: object, **arguments_of_start: object) -> None:
-    if not isinstance(start, bool):
-        raise config_error(f"start: must be True or False, got {start!r}", "start")
-    for name, value in arguments_of_start.items():
-        if value and not start:
-            raise config_error(f"{name}: applies only to a start, so omit it or start=False", name)
-
-
-def _check_settings(settings: object) -> None:
-    if not isinstance(settings, Settings | None):
-        got = "the class" if settings is Settings else type(settings).__name__
-        raise config_error(
-            f"settings: must be a Settings object, such as Settings(shards=2); got {got}",
-            "settings",
-        )
-
-
-def _runs_here(directory: Path, address: str | None, *, in_process: bool | None) -> bool:
-    if in_process not in (None, True, False):
-        raise config_error(f"in_process: must be True or False, got {in_process!r}", "in_process")
-    if in_process and address:
-        raise config_error(
-            "address: an in-process deployment uses no Ray cluster: omit one of them", "address"
-        )
-    if in_process or is_hosted(place_at(directory)):
-        return True
-    return in_process is None and not address and in_process_by_default()
-
-
-def _is_running(directory: Path) -> bool:
-    """Wait until a lock's holder has published its deployment; return False if it never does."""
-    place = place_at(directory)
-    found = poll(place.running, lambda now: bool(now) or not place.is_taken(), END_S_MAX)
-    return found is not None
-
-
-def _connect_to_other_process(
-    directory: Path, app: str | App | None, settings: Settings | None, address: str | None
-) -> Client:
-    app_path, found = named_app(app)
-    until_s = time.monotonic() + stretched(END_S_MAX)
-    while True:
-        deployment = attach_or_start(directory, app_path, found, settings, address=address)
-        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
-        try:
-            return Client(deployment)
-        except IndefiniteError:
-            # An embedded deployment stops when its last user leaves, but a standalone deployment
-            # may restart.
-            is_standalone = deployment.record.keeper
-            # On a cluster another supervisor may be about to take over.
-            is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
-            if is_final or time.monotonic() > until_s:
-                raise
-        if not is_standalone and not deployment.record.in_process:
-            deployment.wait_for_end()
-        if deployment.place.is_shared:
-            time.sleep(REJOIN_S)
-
-
-def _close_all() -> None:
-    for client in list(_CLIENTS):
-        client.close()
-
-
-def _leave_all_to_parent() -> None:
-    leave_sessions_to_parent()
-    for client in list(_CLIENTS):
-        client.leave_to_parent()
-
-
-_CLIENTS: weakref.WeakSet[Client] = weakref.WeakSet()
-atexit.register(_close_all)
-os.register_at_fork(after_in_child=_leave_all_to_parent)
+atexit.register(CLIENTS.close_all)

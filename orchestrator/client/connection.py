@@ -22,7 +22,14 @@ import uvloop
 
 from raytx.orchestrator.client.follow import Follower, Question, Request
 from raytx.orchestrator.client.green_threads import refuse_green_threads
-from raytx.orchestrator.client.handle import AnswerHandle, Handle, Snapshot, error_of, from_message
+from raytx.orchestrator.client.handle import (
+    AnswerHandle,
+    Handle,
+    Pending,
+    Snapshot,
+    error_of,
+    from_message,
+)
 from raytx.orchestrator.client.query_sender import QuerySender, SnapshotQuery, SnapshotReader
 from raytx.orchestrator.definitions.settings import Settings, Transport
 from raytx.orchestrator.deploy.attachment import Deployment
@@ -32,6 +39,7 @@ from raytx.orchestrator.errors import (
     OverloadedError,
     RaytxError,
     RefusedForNowError,
+    invalid_input,
     unreachable_error,
 )
 from raytx.orchestrator.rpc.batching import BatchingClient, Channel
@@ -136,6 +144,7 @@ def open_connection(deployment: Deployment, host_left: HostLeft | None = None) -
         release=release,
         waiting_max=_open_max(deployment.settings),
     )
+    connection.is_deployment_absent = gateway.is_absent
     deployment.on_failure(connection.fail)
     try:
         connection.run(gateway.enter())
@@ -147,6 +156,14 @@ def open_connection(deployment: Deployment, host_left: HostLeft | None = None) -
 
 def _no_queries(service: str) -> ActorPort:
     raise NotImplementedError(f"this connection cannot reach service {service}")
+
+
+def _check_sendable(request: Request) -> None:
+    """Refuse a request that would make its whole batch unreadable."""
+    try:
+        msgspec.msgpack.decode(encode(request), type=type(request))
+    except (TypeError, ValueError, OverflowError, msgspec.MsgspecError) as error:
+        raise invalid_input(f"an argument has the wrong type or value: {error}") from None
 
 
 def _may_sleep(request: Request | None) -> bool:
@@ -190,6 +207,7 @@ class Connection:
         self._port = port
         self._waiting_max = waiting_max
         self._release = release
+        self.is_deployment_absent: Callable[[], bool] = lambda: False
         # For each shard and saga, the time until which the shard is full.
         self._full_until_s: dict[tuple[int, str], float] = {}
         # For each shard and saga, the time until which a service is down, and the shard's message.
@@ -233,6 +251,26 @@ class Connection:
     def waiting(self) -> int:
         return len(self._handles)
 
+    @property
+    def has_failed(self) -> bool:
+        return bool(self._failure)
+
+    def pending(self) -> list[Pending[Any]]:
+        """Return the handles of the unanswered requests, except those of queries."""
+        return [*self._handles.copy().values(), *self.follower.pending()]
+
+    def when_idle(self, callback: Callable[[], None]) -> None:
+        """Call back on the event loop once no request is waiting. This takes no lock."""
+
+        def look() -> None:
+            if self.queries.is_idle and not self.pending():
+                callback()
+            else:
+                self._loop.call_later(RETRY_S, look)
+
+        if not self._closed:
+            self._loop.call_soon_threadsafe(look)
+
     def refusal(self, key: str, saga: str) -> RefusedForNowError | None:
         """Return the reason why a submit should not be sent now, or None if it may be sent.
 
@@ -275,6 +313,9 @@ class Connection:
         number = next(self._numbers)
         handle: Handle = Handle(key, number, cancel, self.follower, value_type)
         request = make(number)
+        # Every field of a submit has been checked, and encoding each one twice would be slow.
+        if not isinstance(request, SubmitRequest):
+            _check_sendable(request)
         with self._lock:
             if self._closed or self._failure:
                 raise unreachable_error(self._failure or "this client is closed")
@@ -295,7 +336,7 @@ class Connection:
         return self.follower.start(partial(self._snapshots.read, queries, timeout_s))
 
     def send_question(self, make: Callable[[int], Question]) -> int:
-        request = make(next(self._numbers))
+        _check_sendable(request := make(next(self._numbers)))
         with self._lock:
             self._queue.append(request)
             wake, self._woken = not self._woken, True
@@ -743,6 +784,7 @@ class InheritedConnection:
     """
 
     waiting = 0
+    has_failed = False
 
     def __init__(
         self, parent: Connection | InheritedConnection, reopen: Callable[[], Connection]

@@ -151,8 +151,16 @@ class Follower:
     def start(self, work: Callable[[], Awaitable[T]]) -> AnswerHandle[T]:
         """Run a coroutine on the event loop, and return a handle for its result or error."""
         answer: AnswerHandle[T] = AnswerHandle()
-        self._register(answer, self._spawn, partial(self._settle, answer, work))
+        self.complete(answer, work)
         return answer
+
+    def complete(self, handle: Pending[T], work: Callable[[], Awaitable[T]]) -> None:
+        """Like `start`, but settle the given handle."""
+        self._register(handle, self._spawn, partial(self._settle, handle, work))
+
+    def pending(self) -> list[Pending[Any]]:
+        with self._lock:
+            return list(self._open)
 
     def accepted(self, handle: Handle) -> AnswerHandle[str]:
         return self.start(partial(self._accepted, handle))
@@ -224,11 +232,15 @@ class Follower:
             # Raise any unexpected exception, so that it reaches the event loop's exception handler.
             task.result()
 
-    async def _settle(self, answer: AnswerHandle[T], work: Callable[[], Awaitable[T]]) -> None:
+    async def _settle(self, answer: Pending[T], work: Callable[[], Awaitable[T]]) -> None:
         try:
             answer.settle(await work(), None)
         except RaytxError as error:
             answer.settle(None, error)
+        except Exception as error:  # noqa: BLE001 - one request must not fail the client
+            failure = unreachable_error(f"the request failed: {type(error).__name__}: {error}")
+            failure.__cause__ = error
+            answer.settle(None, failure)
         with self._lock:
             self._open.pop(answer, None)
 

@@ -213,10 +213,27 @@ class Snapshot(dict[str, Any]):
     _encoded: dict[str, bytes]
 
 
+class Failures(Protocol):
+    """Collects the errors of handles that the program has not asked for their results."""
+
+    def failed(self, name: str, error: RaytxError) -> None: ...
+
+    def forget(self, name: str) -> None: ...
+
+
 class Pending(Generic[T]):
     """A future value or error; thread-safe, and awaitable on any event loop."""
 
-    __slots__ = ("_asked", "_callbacks", "_demand", "_done", "_error", "_value")
+    __slots__ = (
+        "_asked",
+        "_callbacks",
+        "_demand",
+        "_done",
+        "_error",
+        "_outbox",
+        "_unread_as",
+        "_value",
+    )
 
     def __init__(self) -> None:
         self._value: T | None = None
@@ -226,6 +243,15 @@ class Pending(Generic[T]):
         # This callback is set if the value must be polled. The callback runs when a caller starts
         # to wait.
         self._demand: Callable[[Any], None] | None = None
+        self._outbox: Failures | None = None
+        # The request's name in the outbox, or "" once the program has asked for the result.
+        self._unread_as = ""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        raise TypeError(
+            "a handle cannot be copied or sent to another process: send its outcome, or send its "
+            "key and call `client.lookup` there"
+        )
 
     def done(self) -> bool:
         """Return whether there is a value or an error."""
@@ -238,6 +264,10 @@ class Pending(Generic[T]):
 
         The callback runs on the client's own thread, so it must return quickly.
         """
+        self._mark_read()
+        self._on_done(callback)
+
+    def _on_done(self, callback: Callable[[Self], object]) -> None:
         with _LOCK:
             if not (is_done := self._done):
                 if self._callbacks is None:
@@ -255,6 +285,9 @@ class Pending(Generic[T]):
                 return
             self._value, self._error, self._done, self._demand = value, error, True, None
             callbacks, self._callbacks = self._callbacks, None
+            name = error and not self._is_stored() and self._unread_as
+            if error and name and self._outbox is not None:
+                self._outbox.failed(name, error)
         for callback in callbacks or ():
             try:
                 callback(self)
@@ -269,6 +302,22 @@ class Pending(Generic[T]):
         """
         if not self._done:
             self._error, self._callbacks, self._done = error, None, True
+
+    def _report_to(self, outbox: Failures, name: str) -> None:
+        self._outbox, self._unread_as = outbox, name
+        if self._error is not None:
+            outbox.failed(name, self._error)
+
+    def _is_stored(self) -> bool:
+        """Whether the request has been accepted, even if its result never arrives."""
+        return False
+
+    def _mark_read(self) -> None:
+        name, self._unread_as = self._unread_as, ""
+        if name and self._error is not None and self._outbox is not None:
+            # `settle` may be about to report the error.
+            with _LOCK:
+                self._outbox.forget(name)
 
     def _ask(self) -> None:
         demand = self._demand
@@ -293,7 +342,9 @@ class Pending(Generic[T]):
             event = threading.Event()
             self.add_done_callback(wake := lambda _: event.set())
             try:
-                is_done = event.wait(timeout_s and min(timeout_s, threading.TIMEOUT_MAX / 2))
+                is_done = event.wait(
+                    None if timeout_s is None else float(min(timeout_s, threading.TIMEOUT_MAX / 2))
+                )
             finally:
                 self._remove_callback(wake)
             if not is_done:
@@ -314,6 +365,7 @@ class Pending(Generic[T]):
 
     def _get(self) -> T:
         if self._error is not None:
+            self._mark_read()
             raise self._error
         return self._value  # type: ignore[return-value]
 
@@ -325,7 +377,9 @@ class AnswerHandle(Pending[T]):
     method that made the handle.
     """
 
-    __slots__ = ()
+    # The client, or a handle of it, which must not be freed while this handle is in use.
+    __slots__ = ("_source",)
+    _source: object
 
     def answer(self, timeout_s: float | None = None) -> T:
         """Wait for the answer; on an event loop, use `await handle` instead.
@@ -416,6 +470,7 @@ class Handle(Pending[Outcome[ValueT]]):
             A handle for the transaction's id: await it, or call its `answer()`. If the submit is
             refused, the handle raises the same error as `outcome`.
         """
+        self._mark_read()
         if self.transaction is not None:
             known: AnswerHandle[str] = AnswerHandle()
             known.settle(self.transaction, None)
@@ -432,6 +487,7 @@ class Handle(Pending[Outcome[ValueT]]):
             `Waiting` has the results so far, such as the address of a payment page. The handle
             raises the same errors as `outcome`.
         """
+        self._mark_read()
         if self._progress is None or self._done:
             return self._then(lambda answer, _: answer.settle(None, None))
         return self._progress.waiting(self)
@@ -456,12 +512,16 @@ class Handle(Pending[Outcome[ValueT]]):
         """Ask to abort the transaction; the returned handle reports whichever decision won."""
         return self._cancel(self)
 
+    def _is_stored(self) -> bool:
+        return self._id is not None
+
     def _then(self, proceed: Callable[[AnswerHandle[T], Outcome[ValueT]], None]) -> AnswerHandle[T]:
         """Return a new handle that depends on this handle.
 
         If this handle fails, the new handle fails too. Otherwise `proceed` settles the new handle.
         """
         answer: AnswerHandle[T] = AnswerHandle()
+        answer._source = self  # noqa: SLF001 - a class of this module
 
         def finish(_: object) -> None:
             if self._value is None:

@@ -1,23 +1,17 @@
 """Resolves the arguments of `connect`: the app's import path and the data directory."""
 
-import inspect
 import os
 import sys
-from contextlib import suppress
 from pathlib import Path
-from types import ModuleType
 
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app import App, app_of_script
+from raytx.orchestrator.runtime.app_names import has_main_guard, importable, path_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.url import is_url
-from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, name_of_script
+from raytx.orchestrator.values.class_names import MAIN, name_of_script
 
 IN_PROCESS = "RAYTX_IN_PROCESS"
-_REMEDY = (
-    "put the services and sagas in a file of their own, such as shop.py (in a notebook with "
-    '%%writefile shop.py), and then call connect(..., app="shop:app"); or pass in_process=True'
-)
 
 
 def named_app(app: str | App | None) -> tuple[str | None, App | None]:
@@ -28,7 +22,7 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
     if app is None:
         return None, None
     if isinstance(app, App):
-        path = _path_of(app)
+        path = path_of(app)
         app_of_script(path)
         return path, app
     if not isinstance(app, str):
@@ -37,7 +31,7 @@ def named_app(app: str | App | None) -> tuple[str | None, App | None]:
             f"{type(app).__name__}"
         )
     module, _, attribute = app.partition(":")
-    path = f"{_importable(sys.modules[MAIN])}:{attribute}" if module == MAIN else app
+    path = f"{importable(sys.modules[MAIN])}:{attribute}" if module == MAIN else app
     if path.partition(":")[0] != name_of_script():
         return path, None
     # The script may not have defined the app yet. If the app is really missing, a later import
@@ -57,7 +51,7 @@ def app_in_process(app: str | App | None) -> tuple[str | None, App | None]:
             raise
         return "", app
     is_script = found is not None and (path or "").partition(":")[0] == name_of_script()
-    return "" if is_script and not _has_main_guard(main) else path, found
+    return "" if is_script and not has_main_guard(main) else path, found
 
 
 def in_process_by_default() -> bool:
@@ -73,13 +67,6 @@ def _defined_in_script(attribute: str) -> App | None:
     return found if isinstance(found, App) else None
 
 
-def _has_main_guard(main: ModuleType) -> bool:
-    """Return whether a script tests `__name__`. Importing any other script would run it again."""
-    with suppress(OSError, TypeError):
-        return "__name__ ==" in inspect.getsource(main).replace("__name__==", "__name__ ==")
-    return False
-
-
 def named_directory(data: str | Path) -> Path:
     """Return the absolute path of a data directory.
 
@@ -92,7 +79,7 @@ def named_directory(data: str | Path) -> Path:
     if is_url(data):
         return place_at(data).path
     path = Path(data).expanduser()
-    if path.is_absolute() or not _is_ray_worker():
+    if path.is_absolute() or not is_ray_worker():
         return path.absolute()
     directory = _drivers_directory()
     if directory is None or not directory.is_dir():
@@ -105,7 +92,7 @@ def named_directory(data: str | Path) -> Path:
     return directory / path
 
 
-def _is_ray_worker() -> bool:
+def is_ray_worker() -> bool:
     # In a Ray worker, Ray is always imported already, so there is no need to import Ray here.
     ray = sys.modules.get("ray")
     if ray is None or not getattr(ray, "is_initialized", lambda: False)():
@@ -127,46 +114,3 @@ def _drivers_directory() -> Path | None:
     ):
         return None
     return Path(config.py_driver_sys_path[-1])
-
-
-def _path_of(app: App) -> str:
-    """Return the app's import path, naming the module that defines the app.
-
-    Modules that merely import the app are not used.
-    """
-    candidates = [
-        (module, attribute)
-        for module in list(sys.modules.values())
-        for attribute, value in list(getattr(module, "__dict__", {}).items())
-        if value is app
-    ]
-    if not candidates:
-        raise config_error(
-            "app: actors import the app by name, but this app has no name: assign it to a "
-            "variable at the top level of a module"
-        )
-    parts = [
-        *(type(service).__module__ for service in app.services),
-        *(saga.input.__module__ for saga in app.sagas),
-    ]
-    packages = {name.partition(".")[0] for name in parts}
-
-    def likelihood(index: int) -> tuple[bool, bool, int]:
-        name = candidates[index][0].__name__
-        # A module is added to sys.modules before the modules that it imports, so prefer later
-        # entries.
-        return name not in SCRIPT_NAMES, name.partition(".")[0] in packages, index
-
-    module, attribute = candidates[max(range(len(candidates)), key=likelihood)]
-    return f"{_importable(module)}:{attribute}"
-
-
-def _importable(module: ModuleType) -> str:
-    if module.__name__ not in SCRIPT_NAMES:
-        return module.__name__
-    name = name_of_script()
-    if name is None:
-        raise config_error(
-            f"app: actors cannot import code that was typed or piped into Python: {_REMEDY}"
-        )
-    return name

@@ -97,6 +97,10 @@ class QuerySender:
         # For each service, the reason why the last call to that service got no answer.
         self._problems: dict[str, str] = {}
 
+    @property
+    def is_idle(self) -> bool:
+        return not self._waiting
+
     def ask(self, query: SnapshotQuery, timeout_s: float) -> QueryHandle:
         """Send an encoded query. The returned handle raises E_UNREACHABLE after `timeout_s`."""
         handle: QueryHandle = QueryHandle(query.model)

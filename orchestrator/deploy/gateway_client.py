@@ -92,6 +92,10 @@ class GatewayTransport:
     def __call__(self, actor: str, method: str) -> GatewayPort:
         return GatewayPort(self, actor, method)
 
+    def is_absent(self) -> bool:
+        """Whether the last attempt to connect found no deployment, not even a starting one."""
+        return bool(self._absent_since_s)
+
     async def session(self) -> Session:
         """Return an open connection. If this method raises E_UNREACHABLE, nothing was sent."""
         if self._session is not None and self._session.open:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, SupportsIndex
 
 from pydantic import BaseModel
 
@@ -31,6 +31,7 @@ from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
+from raytx.orchestrator.runtime.app_names import portable_path
 from raytx.orchestrator.runtime.input_shape import note_import_of
 from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.runtime.schedule import Schedule
@@ -95,6 +96,11 @@ class App:
             saga.other_inputs.update(one for one in versions if one is not saga.input)
             note_import_of(saga.input)
         self._check_schedules()
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Travel to a Ray task by name, as a class does. Services may hold sockets or passwords."""
+        path = portable_path(self)
+        return (load_app, (path,)) if path else object.__reduce_ex__(self, protocol)
 
     @property
     def serializable(self) -> frozenset[str]:

@@ -129,6 +129,9 @@ def cancel(
     dry_run: DryRun = False,
     yes: Yes = False,
     reason: Reason = "",
+    series: Annotated[
+        bool, typer.Option("--series", help="After a commit, cancel the flow's successor instead.")
+    ] = False,
     acting: Acting,
     as_json: Json = False,
 ) -> None:
@@ -140,7 +143,9 @@ def cancel(
     Example: raytx cancel --saga place_order --older-than 10s --dry-run
     """
     selection = _selection(ids, filters, limit)
-    results = _act_on("cancel", selection, acting, dry_run=dry_run, yes=yes, reason=reason)
+    results = _act_on(
+        "cancel", selection, acting, dry_run=dry_run, yes=yes, reason=reason, series=series
+    )
     _exit_with(results, as_json=as_json)
 
 

@@ -274,7 +274,7 @@ def serve(
     urls = _by_saga("--webhook", "URLs", webhook or [])
     secret = _webhook_secret(webhook_secret_file or [])
     # Import these lazily, because the extra's packages and Ray's client take a second to load.
-    from raytx.orchestrator.client.client import connect  # noqa: PLC0415
+    from raytx.orchestrator.client.connecting import connect  # noqa: PLC0415
     from raytx.serve.app import create_app  # noqa: PLC0415
     from raytx.serve.tokens import read_tokens  # noqa: PLC0415
 

@@ -23,7 +23,8 @@ from starlette.types import ASGIApp
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
 from raytx.orchestrator.client import json_forms
-from raytx.orchestrator.client.client import Client, connect
+from raytx.orchestrator.client.client import Client
+from raytx.orchestrator.client.connecting import connect
 from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
 from raytx.orchestrator.client.locate import named_directory
 from raytx.orchestrator.definitions.flow import Flow

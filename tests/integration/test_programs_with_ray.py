@@ -81,6 +81,12 @@ def in_a_task(data="data"):
         return str(error)
 
 @ray.remote(num_cpus=0)
+def with_the_drivers(client, app):
+    with client, connect("own", app=app) as second:
+        handles = [each.submit("visit", {"guest": "bob"}) for each in (client, second)]
+        return all(handle.outcome(60).committed for handle in handles)
+
+@ray.remote(num_cpus=0)
 def in_a_task_of_a_task():
     return ray.get(in_a_task.remote())
 
@@ -149,6 +155,7 @@ found |= {
     "thread": in_a_thread(), "notebook": in_a_notebook(), "driver": place(),
     "a path through the parent": ray.get(in_a_task.remote(Path("../program/data"))),
     "a relative path is refused": without_the_drivers_directory(),
+    "client and app as arguments": ray.get(with_the_drivers.remote(own, own.deployment.app)),
     "the embedded deployment beside Ray": visit(),
     "prints beside the deployment": is_heard("first words")}
 own.close()

@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.cli import web
-from raytx.orchestrator.client import client as client_module
+from raytx.orchestrator.client import connecting
 from raytx.serve import app as app_module
 from system.cli.empty_deployment import data  # noqa: F401 - a fixture
 
@@ -40,7 +40,7 @@ def run(data, monkeypatch):  # noqa: F811
             served.update(options)
             return SimpleNamespace(state=SimpleNamespace(end_waits=None, webhook_sockets=0))
 
-        monkeypatch.setattr(client_module, "connect", connect)
+        monkeypatch.setattr(connecting, "connect", connect)
         monkeypatch.setattr(app_module, "create_app", create_app)
         monkeypatch.setattr(
             web, "run_server", lambda _, server, **__: served.update(at=server.listener)

@@ -35,6 +35,7 @@ TEST_MODULES = {
     "test_migration",
 }
 RUN_ELSEWHERE = {
+    "system/docs/test_ray_page.py": {"tasks", "batches", "replicas"},
     "system/docs/test_http_page.py": {"points", "points_for_tests"},
     "smoke/test_readme.py": {"trip", "agency", "booking"},
     "integration/test_readme.py": {

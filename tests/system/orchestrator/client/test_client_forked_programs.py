@@ -99,7 +99,10 @@ def test_parent_and_child_both_place_orders(data: Path) -> None:
     program = f"""{HEAD}
 for name, text in {PROGRAMS}.items():
     client = connect(sys.argv[1])
+    handle = None
     exec(text)
+    if handle:
+        client.abandon(handle)
     client.close()
     print(name, ok, flush=True)
 """

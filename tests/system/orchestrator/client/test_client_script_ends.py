@@ -15,6 +15,7 @@ PROGRAM = """
 import contextlib, gc, os, select, signal, sys, threading, time
 import psutil
 from raytx import IndefiniteError, connect
+from raytx.orchestrator.client import outbox
 from raytx.orchestrator.storage.processes import open_pidfd
 from system.orchestrator.deploy.small_deployment import SmallDeployment
 
@@ -53,6 +54,7 @@ def waits():
     with contextlib.suppress(IndefiniteError):
         unanswered().outcome()
 
+outbox.HAND_OVER_S = 0.05
 gc.freeze()
 running = {}
 for name, (embedded, text) in SCRIPTS.items():
@@ -113,5 +115,9 @@ def test_a_script_exits_after_its_last_line(ends: dict[str, tuple[int, str]], sc
     if script == "uncaught exception":
         assert (code, errors.count("Traceback")) == (1, 1)
         assert "E_PENDING" in errors
+    elif script == "a thread waits":
+        # The thread may or may not have begun to wait for its handle.
+        assert (code, "Traceback" in errors) == (0, False)
     else:
-        assert (code, errors) == (0, "")
+        assert (code, errors.count("\n")) == (0, 1), errors
+        assert "1 of this client's requests may not have been accepted (wait)" in errors

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from raytx.orchestrator import IndefiniteError, connect
-from raytx.orchestrator.client import client as client_module
+from raytx.orchestrator.client import connecting
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy import gateway_client
@@ -104,6 +104,7 @@ def test_an_outage_is_logged_but_a_restart_is_not(
             pass
         assert all(attempts.acquire(timeout=20) for _ in range(5))
         assert "no deployment runs" in caplog.text
+        client.close(timeout_s=0)
 
 
 def test_connecting_during_a_restart_waits_until_it_is_over(
@@ -120,7 +121,7 @@ def test_connecting_during_a_restart_waits_until_it_is_over(
             deployment.begin_restart()
         return found[-1]
 
-    monkeypatch.setattr(client_module, "attach_or_start", restarts_after_it_was_found)
+    monkeypatch.setattr(connecting, "attach_or_start", restarts_after_it_was_found)
     with connect(deployment.directory.path) as client:
         assert committed(client, "after the restart")
     assert len(found) == 2
@@ -136,7 +137,8 @@ def test_a_deployment_that_does_not_answer_is_reported_at_once(
     deployment.end_restart()
 
 
-def test_a_program_exits_although_its_deployment_is_gone(tmp_path: Path) -> None:
+def test_a_program_exits_although_its_deployment_is_gone(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("raytx.orchestrator.client.outbox.ABSENT_S", 0.01)
     deployment = SmallDeployment(tmp_path / "data")
     client = connect(tmp_path / "data")
     deployment.stop()
@@ -178,7 +180,7 @@ def test_close_returns_at_any_point_of_a_reconnection(
     handle = client.submit("open_books", BOOKS)
     submitted.set()
     assert reached.wait(20)
-    closer = threading.Thread(target=client.close, daemon=True)
+    closer = threading.Thread(target=client.close, args=[0], daemon=True)
     closer.start()
     closer.join(20)
     assert (closer.is_alive(), asyncio.all_tasks(loop), handle.done()) == (False, set(), True)

@@ -158,7 +158,7 @@ class Market:
         )
         with patch.object(client_module, "open_connection", lambda _: self.connection):
             self.client = Client(deployment)
-        client_module._CLIENTS.discard(self.client)
+        client_module.CLIENTS.discard(self.client)
 
     def run(self, duration_ms: int) -> None:
         process = self.cluster.client

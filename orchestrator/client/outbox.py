@@ -1,0 +1,119 @@
+"""Makes sure that a client's submits, cancels and events are stored or reported when it closes."""
+
+# ruff: noqa: SLF001 - the outbox keeps its notes on the handles
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+from raytx.orchestrator.client.connection import Connection
+from raytx.orchestrator.client.handle import Handle, Pending
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.patience import Patience
+from raytx.orchestrator.rpc.batching import BATCH_MAX
+from raytx.orchestrator.wire.messages import SubmitRequest
+
+# A closing client gives up when the deployment has confirmed nothing for this long.
+HAND_OVER_S = 10.0
+# It gives up sooner if no deployment is running or starting.
+ABSENT_S: Final = 2.0
+# A server that never reads its handles must not run out of memory.
+FAILURES_MAX: Final = 100_000
+NAMES_SHOWN: Final = 5
+_LOOK_S: Final = 0.1
+
+PendingT = TypeVar("PendingT", bound=Pending[Any])
+
+
+class Outbox:
+    """Knows which requests of one client have failed without the program having asked."""
+
+    def __init__(self) -> None:
+        # Errors are kept as text, because a traceback would keep the client alive.
+        self._failures: dict[str, str] = {}
+
+    def add(self, handle: PendingT, name: str) -> PendingT:
+        """Follow a request. It takes the place of an earlier request with the same name."""
+        if self._failures:
+            self.forget(name)
+        handle._report_to(self, name)
+        return handle
+
+    def failed(self, name: str, error: RaytxError) -> None:
+        if len(self._failures) < FAILURES_MAX:
+            self._failures[name] = str(error)
+
+    def forget(self, name: str) -> None:
+        self._failures.pop(name, None)
+
+    def hand_over(self, connection: Connection, timeout_s: float | None) -> None:
+        """Wait until every request is stored or refused, and note the others as failures."""
+        try:
+            if timeout_s != 0:
+                self._wait(connection, timeout_s)
+        finally:
+            error = unreachable_error("the deployment did not confirm it before the client closed")
+            for handle in self._unconfirmed(connection):
+                name, handle._unread_as = handle._unread_as, ""
+                if name:
+                    self.failed(name, error)
+
+    def take_error(self) -> IndefiniteError | None:
+        """Describe the failures since the last call."""
+        failures, self._failures = self._failures.copy(), {}
+        if not failures:
+            return None
+        count = f"{'at least ' * (len(failures) == FAILURES_MAX)}{len(failures):,}"
+        names = ", ".join(islice(failures, NAMES_SHOWN)) + ", ..." * (len(failures) > NAMES_SHOWN)
+        first = next(iter(failures.values()))
+        advice = ", and pass wait_ms to submit" * first.startswith(ErrorCode.OVERLOADED)
+        return unreachable_error(
+            f"{count} of this client's requests may not have been accepted ({names}). The first "
+            f"failed with {first}. Send them again with the same keys{advice}"
+        )
+
+    def _unconfirmed(self, connection: Connection) -> list[Pending[Any]]:
+        return [
+            handle
+            for handle in connection.pending()
+            if handle._outbox is self and not handle._done and not handle._is_stored()
+        ]
+
+    def _wait(self, connection: Connection, timeout_s: float | None) -> None:
+        patience, began_s = Patience(HAND_OVER_S), time.monotonic()
+        present_s = began_s
+
+        def is_over() -> bool:
+            nonlocal present_s
+            if timeout_s is not None:
+                return time.monotonic() > began_s + timeout_s
+            if not connection.is_deployment_absent():
+                present_s = time.monotonic()
+            return patience.is_over() or time.monotonic() > present_s + ABSENT_S
+
+        # Ask about one batch at a time, because submits that wait for admission must be polled.
+        receipts = (_receipt(connection, handle) for handle in self._unconfirmed(connection))
+        asked = deque(islice(receipts, BATCH_MAX))
+        while asked and _arrives(asked.popleft(), is_over):
+            patience.renew()
+            asked.extend(islice(receipts, 1))
+
+
+def _receipt(connection: Connection, handle: Pending[Any]) -> Pending[Any]:
+    """Return a handle that is done once the request is stored or refused."""
+    if isinstance(handle, Handle) and handle.number and not handle._done:
+        request = connection.unanswered(handle.number)
+        if isinstance(request, SubmitRequest | None):
+            return connection.follower.accepted(handle)
+    return handle
+
+
+def _arrives(receipt: Pending[Any], is_over: Callable[[], bool]) -> bool:
+    arrived = threading.Event()
+    receipt._on_done(lambda _: arrived.set())
+    while not (receipt._done or is_over()):
+        arrived.wait(_LOOK_S)
+    return receipt._done

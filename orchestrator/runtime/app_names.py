@@ -1,0 +1,75 @@
+"""Finds the import path under which other processes can load an app."""
+
+import inspect
+import sys
+from contextlib import suppress
+from types import ModuleType
+from typing import Any
+
+from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, name_of_script
+
+_REMEDY = (
+    "put the services and sagas in a file of their own, such as shop.py (in a notebook with "
+    '%%writefile shop.py), and then call connect(..., app="shop:app"); or pass in_process=True'
+)
+
+
+def portable_path(app: Any) -> str:
+    """Return the app's import path, or "" if no other process can import the app."""
+    try:
+        path = path_of(app)
+    except DefiniteError:
+        return ""
+    is_script = path.partition(":")[0] == name_of_script()
+    return "" if is_script and not has_main_guard(sys.modules[MAIN]) else path
+
+
+def path_of(app: Any) -> str:
+    """Return the app's import path, naming the module that defines the app.
+
+    Modules that merely import the app are not used.
+    """
+    candidates = [
+        (module, attribute)
+        for module in list(sys.modules.values())
+        for attribute, value in list(getattr(module, "__dict__", {}).items())
+        if value is app
+    ]
+    if not candidates:
+        raise config_error(
+            "app: actors import the app by name, but this app has no name: assign it to a "
+            "variable at the top level of a module"
+        )
+    parts = [
+        *(type(service).__module__ for service in app.services),
+        *(saga.input.__module__ for saga in app.sagas),
+    ]
+    packages = {name.partition(".")[0] for name in parts}
+
+    def likelihood(index: int) -> tuple[bool, bool, int]:
+        name = candidates[index][0].__name__
+        # A module is added to sys.modules before the modules that it imports, so prefer later
+        # entries.
+        return name not in SCRIPT_NAMES, name.partition(".")[0] in packages, index
+
+    module, attribute = candidates[max(range(len(candidates)), key=likelihood)]
+    return f"{importable(module)}:{attribute}"
+
+
+def importable(module: ModuleType) -> str:
+    if module.__name__ not in SCRIPT_NAMES:
+        return module.__name__
+    name = name_of_script()
+    if name is None:
+        raise config_error(
+            f"app: actors cannot import code that was typed or piped into Python: {_REMEDY}"
+        )
+    return name
+
+
+def has_main_guard(main: ModuleType) -> bool:
+    """Return whether a script tests `__name__`. Importing any other script would run it again."""
+    with suppress(OSError, TypeError):
+        return "__name__ ==" in inspect.getsource(main).replace("__name__==", "__name__ ==")
+    return False

@@ -1,0 +1,81 @@
+"""A closing client hands over its requests, and reports those that it could not."""
+
+import sys
+from contextlib import suppress
+
+import pytest
+
+from polling import until
+from raytx import DefiniteError, IndefiniteError, Operator, Settings, TransactionQuery, connect
+from raytx.orchestrator.client import outbox
+from system.orchestrator.client import club
+from system.orchestrator.deploy.small_deployment import SmallDeployment
+
+BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
+
+
+@pytest.fixture
+def unanswered(tmp_path):
+    deployment = SmallDeployment(tmp_path)
+    client = connect(tmp_path)
+    client.submit("open_books", BOOKS, key="wait")
+    yield client
+    deployment.stop()
+
+
+@pytest.mark.parametrize("end", [int, sys.exit, {}.popitem], ids=["normal", "exit", "error"])
+def test_submits_cancels_and_events_are_stored(host, tmp_path, end, caplog):
+    sleepers = [host.submit("pay", {}, key=key) for key in ("signalled", "cancelled")]
+    assert all(handle.waiting().answer() for handle in sleepers)
+    with suppress(SystemExit, KeyError), connect(tmp_path) as client:
+        for saga in ["join", "pay"] * 20:
+            client.submit(saga, {})
+        client.signal(club.paid, {}, key="signalled")
+        client.cancel(key="cancelled")
+        end()
+    assert len(host.transactions().answer()) == 42
+    assert [handle.outcome(60).code for handle in sleepers] == ["", "E_CANCELLED"]
+    assert "accepted" not in caplog.text
+
+
+def test_submits_that_wait_for_room_are_handed_over(tmp_path, monkeypatch):
+    monkeypatch.setattr(outbox, "BATCH_MAX", 4)
+    settings = Settings(shards=1, open_transactions_max=8)
+    with connect(tmp_path, app=club.app, in_process=True, settings=settings) as client:
+        for _ in range(60):
+            client.submit("join", {}, wait_ms=600_000)
+    with connect(tmp_path, in_process=True) as client:
+        assert len(client.transactions(TransactionQuery(limit=99)).answer()) == 60
+
+
+def test_only_a_refusal_that_the_program_has_missed_is_raised(host, tmp_path):
+    client, operator = connect(tmp_path), Operator(host)
+    operator.pause(saga="join", who="ann", reason="stocktaking")
+    handles = {key: client.submit("join", {}, key=key) for key in ("read", "retried", "missed")}
+    until(lambda: all(handle.done() for handle in handles.values()))
+    with pytest.raises(DefiniteError):
+        handles["read"].outcome()
+    operator.resume(saga="join", who="ann")
+    with pytest.raises(IndefiniteError, match=r": 1 of .*\(missed\).*E_PAUSED"), client:
+        client.submit("join", {}, key="retried")
+    with pytest.raises(IndefiniteError, match="closed"):
+        client.submit("join", {})
+
+
+def test_a_silent_deployment_is_given_up(unanswered, monkeypatch):
+    monkeypatch.setattr(outbox, "HAND_OVER_S", 0.01)
+    with pytest.raises(IndefiniteError, match=r"\(wait\).*did not confirm"), unanswered:
+        pass
+
+
+def test_ctrl_c_does_not_wait(unanswered, monkeypatch, caplog):
+    monkeypatch.setattr(outbox, "_arrives", lambda *_: pytest.fail("the client has waited"))
+    with pytest.raises(KeyboardInterrupt), unanswered:
+        raise KeyboardInterrupt
+    assert "may not have been accepted (wait)" in caplog.text
+
+
+def test_close_takes_a_time_limit_and_logs(unanswered, caplog):
+    unanswered.close(timeout_s=0.01)
+    unanswered.close()
+    assert caplog.text.count("may not have been accepted (wait)") == 1
