@@ -64,6 +64,7 @@ RUN_ELSEWHERE = {
         "django_staff",
         "site_settings",
     },
+    "system/docs/test_scale_up.py": {"divided_accounts"},
     "postgres/test_orms.py": {"orm_warehouse"},
     "system/test_pytest_plugin.py": {"test_last_seat"},
     "stored_data/test_manual.py": {"my_trips"},
