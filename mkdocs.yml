@@ -71,6 +71,7 @@ nav:
           - how-to/cluster.md
           - how-to/kubernetes.md
           - how-to/load-test.md
+          - how-to/scale-up.md
   - Reference:
       - reference/python.md
       - reference/services.md
