@@ -45,6 +45,7 @@ from raytx.orchestrator.core.operator_actions import check_act, check_served
 from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
+from raytx.orchestrator.deploy.app_outline import AppOutline
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -625,7 +626,9 @@ class Client:
                 f"saga: the deployment has {name!r}, but this process does not. This process is "
                 "stale: restart it with the deployed code",
             )
-        found = app.saga(name)
+        # A task cannot import a notebook's app, but Ray may have given it a copy of the saga.
+        is_copy = isinstance(app, AppOutline) and isinstance(saga, Saga)
+        found = saga if is_copy else app.saga(name)
         if before is not None and before.shapes == shapes:
             check = before.check
         else:

@@ -120,6 +120,8 @@ def _join(directory: Path, app: str | App | None) -> Client:
     if is_hosted(place := place_at(directory)):
         return connect_in_process(directory, None, None)
     deployment = join_running(place, app_in_process(app)[0] or None)
+    if isinstance(app, App) and not deployment.app_path:
+        deployment.app = app
     use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
     return Client(deployment, only_joins=True, hands_over=True)
 

@@ -32,7 +32,8 @@ def follow_edits(deployment: Deployment, *, may_deploy: bool) -> None:
         return
     if not (edited := _not_reloaded(code) if deployment.owned else code.changed()):
         return
-    if may_deploy and _STARTED.get(record.owner, deployment.app) is not deployment.app:
+    is_redefined = _STARTED.get(record.owner, deployment.app) is not deployment.app
+    if may_deploy and is_redefined and not record.in_process:
         reload_code(place, warn=_warn)
         _STARTED[record.owner] = deployment.app
         return

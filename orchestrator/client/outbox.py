@@ -23,6 +23,8 @@ ABSENT_S: Final = 2.0
 # A server that never reads its handles must not run out of memory.
 FAILURES_MAX: Final = 100_000
 NAMES_SHOWN: Final = 5
+# Callbacks may submit more during the hand-over, but must not prolong it for ever.
+ROUNDS_MAX: Final = 8
 _LOOK_S: Final = 0.1
 
 PendingT = TypeVar("PendingT", bound=Pending[Any])
@@ -94,12 +96,17 @@ class Outbox:
                 present_s = time.monotonic()
             return patience.is_over() or time.monotonic() > present_s + ABSENT_S
 
-        # Ask about one batch at a time, because submits that wait for admission must be polled.
-        receipts = (_receipt(connection, handle) for handle in self._unconfirmed(connection))
-        asked = deque(islice(receipts, BATCH_MAX))
-        while asked and _arrives(asked.popleft(), is_over):
-            patience.renew()
-            asked.extend(islice(receipts, 1))
+        for _ in range(ROUNDS_MAX):
+            # Ask about one batch at a time, because submits that wait for admission are polled.
+            receipts = (_receipt(connection, handle) for handle in self._unconfirmed(connection))
+            asked = deque(islice(receipts, BATCH_MAX))
+            if not asked:
+                return
+            while asked:
+                if not _arrives(asked.popleft(), is_over):
+                    return
+                patience.renew()
+                asked.extend(islice(receipts, 1))
 
 
 def _receipt(connection: Connection, handle: Pending[Any]) -> Pending[Any]:

@@ -3,6 +3,7 @@
 An import path is `package.module:attribute`.
 """
 
+import copyreg
 import importlib
 import importlib.util
 import sys
@@ -31,11 +32,11 @@ from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
-from raytx.orchestrator.runtime.app_names import portable_path
+from raytx.orchestrator.runtime.app_names import module_variables, portable_path
 from raytx.orchestrator.runtime.input_shape import note_import_of
 from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.runtime.schedule import Schedule
-from raytx.orchestrator.values.class_names import MAIN, note_app_module
+from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, note_app_module
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -241,6 +242,19 @@ class App:
             raise DefiniteError(
                 ErrorCode.SAGA_DEFINITION, f"flow {flow.name!r}: service {service.name!r} {problem}"
             )
+
+
+def _reduce_flow(flow: Flow) -> Any:
+    """Let a flow travel with its app's name too, because a flow refers to its services."""
+    # Ray copies a script's classes, and a flow of the script must keep using those copies.
+    is_in_script = getattr(flow.run, "__module__", "") in SCRIPT_NAMES
+    for _, _, app in () if is_in_script else module_variables():
+        if type(app) is App and any(saga is flow for saga in app.sagas) and portable_path(app):
+            return App.saga, (app, flow.name, flow.version)
+    return flow.__reduce_ex__(2)
+
+
+copyreg.pickle(Flow, _reduce_flow)
 
 
 def _kind_of(service: Participant | FlowService) -> tuple[bool, bool]:

@@ -2,6 +2,7 @@
 
 import inspect
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from types import ModuleType
 from typing import Any
@@ -30,12 +31,7 @@ def path_of(app: Any) -> str:
 
     Modules that merely import the app are not used.
     """
-    candidates = [
-        (module, attribute)
-        for module in list(sys.modules.values())
-        for attribute, value in list(getattr(module, "__dict__", {}).items())
-        if value is app
-    ]
+    candidates = [(module, name) for module, name, value in module_variables() if value is app]
     if not candidates:
         raise config_error(
             "app: actors import the app by name, but this app has no name: assign it to a "
@@ -55,6 +51,12 @@ def path_of(app: Any) -> str:
 
     module, attribute = candidates[max(range(len(candidates)), key=likelihood)]
     return f"{importable(module)}:{attribute}"
+
+
+def module_variables() -> Iterator[tuple[ModuleType, str, Any]]:
+    for module in list(sys.modules.values()):
+        for name, value in list(getattr(module, "__dict__", {}).items()):
+            yield module, name, value
 
 
 def importable(module: ModuleType) -> str:

@@ -8,8 +8,8 @@ from unittest.mock import patch
 import pytest
 
 from polling import until
-from raytx import DefiniteError, IndefiniteError, connect
-from raytx.orchestrator.client import copies
+from raytx import App, DefiniteError, IndefiniteError, connect
+from raytx.orchestrator.client import connecting, copies
 from raytx.orchestrator.storage.engines import place_at
 from system.orchestrator.client import club
 from system.orchestrator.deploy.small_deployment import SmallDeployment
@@ -67,10 +67,21 @@ def test_a_copy_starts_nothing_and_finds_the_next_deployment(host, tmp_path):
 
 def test_apps_and_outcomes_travel_but_handles_do_not(host):
     assert copy_of(club.app) is club.app
+    assert copy_of(club.flows[1]) is club.flows[1]
     handle = host.submit(club.app.saga("join"), {"number": 7})
     assert copy_of(handle.outcome(60)).value.number == 7
     with pytest.raises(TypeError, match="send its outcome"):
         copy_of(handle)
+
+
+def test_a_task_can_use_an_app_without_an_import_path(tmp_path, monkeypatch):
+    app = App(services=[], sagas=club.flows)
+    with connect(tmp_path, app=app, in_process=True) as client:
+        assert copy_of(client).submit(club.flows[0], {}).outcome(60).committed
+        monkeypatch.setattr(connecting, "is_hosted", lambda _: False)
+        monkeypatch.setattr(connecting, "is_ray_worker", lambda: True)
+        with connect(tmp_path, app=copy_of(app)) as joined:
+            assert joined.submit("join", {}).outcome(60).committed
 
 
 def test_dropped_clients_are_freed_after_their_answers(tmp_path):

@@ -79,3 +79,19 @@ def test_close_takes_a_time_limit_and_logs(unanswered, caplog):
     unanswered.close(timeout_s=0.01)
     unanswered.close()
     assert caplog.text.count("may not have been accepted (wait)") == 1
+
+
+def test_a_submit_during_the_hand_over_is_stored_too(host, tmp_path, monkeypatch):
+    arrives, late = outbox._arrives, ["late"]
+
+    def arrives_with_a_submit(*arguments):
+        if late:
+            host.submit("pay", {}, key="awaited")
+            arrives(*arguments)
+            client.submit("join", {}, key=late.pop())
+        return arrives(*arguments)
+
+    monkeypatch.setattr(outbox, "_arrives", arrives_with_a_submit)
+    with connect(tmp_path) as client:
+        client.signal(club.paid, {}, key="awaited", wait_ms=600_000)
+    assert host.lookup(key="late").outcome(60).committed
