@@ -33,7 +33,8 @@ from raytx.orchestrator.app_code.user_code import describe_failure, fresh_contex
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
 from raytx.orchestrator.core.flows.parts import identity_of
 from raytx.orchestrator.core.flows.progress import logged_answers
-from raytx.orchestrator.core.flows.run import FlowRun, wait_identity
+from raytx.orchestrator.core.flows.replay import wait_identity
+from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain

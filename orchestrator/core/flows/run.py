@@ -13,15 +13,11 @@ by a built-in step instead. A rerun may abandon whole stages; see `replacements`
 from __future__ import annotations
 
 from collections.abc import Collection, Coroutine, Mapping, Sequence
-from functools import partial
 from typing import Any
-
-import msgspec
 
 from raytx.orchestrator.app_code.clauses import Clause, clauses_around
 from raytx.orchestrator.app_code.coroutines import (
     ASYNCIO_IN_A_FLOW,
-    CallSite,
     NoEventLoop,
     describe_interruption,
     unfinished,
@@ -45,28 +41,21 @@ from raytx.orchestrator.core.flows.moves import (
     Next,
     Send,
     Sleep,
-    failure_of,
     fault_at,
     steps_text,
     wait_after_sql,
     wait_text,
 )
 from raytx.orchestrator.core.flows.parts import Parts, final_step_of, identity_of, logged_step_of
-from raytx.orchestrator.core.flows.replacements import (
-    AbandonedCalls,
-    basis_of,
-    binding_failures,
-    pinned_count,
-)
+from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, binding_failures
+from raytx.orchestrator.core.flows.replay import ReplayCursor, not_deterministic, wait_identity
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
 from raytx.orchestrator.definitions.tx import StepError, Tx, branches_in, cause_of
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX, clipped
+from raytx.orchestrator.limits import FLOW_BYTES_MAX, FLOW_WAITS_MAX
 from raytx.orchestrator.retry import FINISH_RETRY
-from raytx.orchestrator.values.added_fields import extends_any
-from raytx.orchestrator.values.plain import encode_unchecked
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import (
@@ -79,7 +68,7 @@ from raytx.orchestrator.wire.records import (
     Staged,
     StepAnswer,
 )
-from raytx.orchestrator.wire.replacements import Replacement, unused_name
+from raytx.orchestrator.wire.replacements import Replacement
 
 _NOT_DETERMINISTIC = (
     "the flow asked for different locking steps when it ran again with the same results"
@@ -91,7 +80,7 @@ _LEFT_OPEN = (
 _NO_PARTS = Parts((), {})
 
 
-class FlowRun:
+class FlowRun(ReplayCursor):
     """One transaction of a flow in a shard's memory.
 
     The function is closed after any result other than `Send`, and only `end_of_abort` may then be
@@ -102,23 +91,18 @@ class FlowRun:
     An interrupted function is replayed once, and has failed only if it is interrupted again.
 
     Attributes:
-        stages: the stages loaded from the log, followed by those proposed since.
         has_slept: whether the flow has woken from a wait.
         size: the bytes of all results and events so far.
         has_log: whether `Tx.log` writes lines.
         left_out: the answers of the locking steps that fail at once, without being sent.
         is_premature: whether the function has awaited a step that was given up as `UNANSWERED`.
-        changed_step: the step whose request differed from the logged one, if that ended the run.
-        replaced: the stages to skip; see `FlowRecords.replaced`. They may lie beyond `stages`.
     """
 
     # With this many attributes, CPython would otherwise give every instance its own dictionary.
     __slots__ = (
-        "_abandoned", "_answers", "_ask", "_asked", "_begun", "_context", "_events", "_flow",
-        "_function", "_inbox", "_input", "_is_asleep", "_limit", "_loop", "_may_run_again",
-        "_needed", "_new_context", "_parts", "_passed", "_position", "_sagas", "_sent", "_value",
-        "_waits", "_wakes", "changed_step", "has_log", "has_slept", "is_premature", "left_out",
-        "replaced", "size", "stages", "stays_open",
+        "_answers", "_begun", "_events", "_function", "_input", "_is_asleep", "_limit",
+        "_may_run_again", "_needed", "_new_context", "_sagas", "_sent", "_value", "_waits",
+        "_wakes", "has_log", "has_slept", "is_premature", "left_out", "size", "stays_open",
     )  # fmt: skip
 
     def __init__(
@@ -135,7 +119,7 @@ class FlowRun:
         self.stages = list(records.stages)
         self.replaced = records.replaced() if records.stages else {}
         self.has_slept = bool(records.wakes)
-        self.changed_step: FlowStep | None = None
+        self.changed_step = None
         self._flow, self._begun, self._input, self._new_context = flow, begun, data, new_context
         self._wakes = {woken.stage: woken for woken in records.wakes}
         self._events, self._sagas = records.events, sagas
@@ -180,7 +164,7 @@ class FlowRun:
         self._parts = Parts(self.stages, self.left_out, self._flow.databases)
         self._sent: list[FlowStep] = []
         # What the function awaits. Once it has returned, this is None and `_value` is its result.
-        self._ask: Ask | None = None
+        self._ask = None
         self._value: Any = None
         if self._begun.start_ms:
             # Stage 0 is the delay, which the function knows nothing about.
@@ -256,7 +240,7 @@ class FlowRun:
         first, number, requests = stale.first_stale, len(self.stages), self._requests()
         assert first is not None
         if self._replay(wall_ms) != stale or self._requests() != requests:
-            return _not_deterministic(stale.message)
+            return not_deterministic(stale.message)
         abandoned = FlowRecords(self.stages).abandoned()
         stages = (stage for stage in self.stages[first:] if stage.number not in self.replaced)
         names = [step.name for stage in stages for step in stage.steps]
@@ -308,18 +292,6 @@ class FlowRun:
 
     def _requests(self) -> list[bytes]:
         return [fingerprint_of(step.operation, step.request) for step in self._asked.steps]
-
-    def _pass_stage(self) -> None:
-        self._passed, self._position = self._position, self._position + 1
-        self._skip_replaced()
-
-    def _skip_replaced(self) -> None:
-        while (stage := self.replaced.get(self._position)) is not None:
-            if not self.is_replaying:
-                self.stages.append(stage)
-            names = (name for name in stage.abandoned if name not in self._asked.replaced)
-            self._abandoned.note_logged(names, is_replaced=True)
-            self._position += 1
 
     def _replay(self, wall_ms: int) -> Next:
         """Run the function from its first line, with the answers that its locking steps had."""
@@ -410,42 +382,6 @@ class FlowRun:
             return self._failure(asked.fatal)
         return self._pass_abandoned() if asked.abandoned or self.is_replaying else None
 
-    @property
-    def is_replaying(self) -> bool:
-        """Whether the log has stages that the function has not reached yet."""
-        return self._position < len(self.stages)
-
-    def _pass_abandoned(self) -> Fail | None:
-        """Record the function's abandoned steps, which must include all that the log names."""
-        for name in self._asked.abandoned:
-            self._abandoned.add(name, self._position, rests_on_part=bool(self._parts.own_steps))
-        self._asked.abandoned.clear()
-        while self.is_replaying:
-            stage = self.stages[self._position]
-            if kept := self._abandoned.first_kept(stage.abandoned):
-                if self._may_yet_abandon(stage):
-                    return None
-                return self._mismatch(f"kept the step {kept}", None, "has rolled it back")
-            self._abandoned.note_logged(stage.abandoned)
-            if not (stage.only_abandons and self._parts.is_replayed(stage)):
-                break
-            self._pass_stage()
-        return None
-
-    def _check_rolled_back(self) -> Fail | None:
-        """Fail if the function relies on a call that a replaced stage has rolled back."""
-        kept = self._abandoned.first_kept()
-        return self._mismatch(f"kept the step {kept}", None, "has rolled it back") if kept else None
-
-    def _may_yet_abandon(self, stage: Staged) -> bool:
-        """Whether the function awaits something that precedes a stage, and may fail a block."""
-        if (ask := self._ask) is None:
-            return False
-        if ask.wait is not None:
-            return bool(self._inbox and self._inbox.logged_before(stage.number))
-        is_locking = any(step.locking for step in ask.steps)
-        return is_locking and bool(stage.part or not stage.only_abandons)
-
     def _follow(self, wall_ms: int) -> Next | None:
         """Handle the function's latest await, or its return."""
         ask, parts = self._ask, self._parts
@@ -507,21 +443,6 @@ class FlowRun:
         if self.is_replaying:
             return self._mismatch("asked for a further locking step", None)
         return self._log_only(wall_ms)
-
-    def _check_undone(self) -> Fail | None:
-        """Fail if new code relies on a step that a logged part has undone."""
-        name = self._parts.wrongly_undone(self._asked.undone)
-        return self._mismatch(f"kept the step {name}", None, "has undone it") if name else None
-
-    def _check_unsettled(self, steps: list[FlowStep]) -> Fail | None:
-        """Fail if new code would undo a step for which the hold no longer keeps anything back."""
-        if (step := self._parts.first_settled(steps)) is None:
-            return None
-        message = (
-            f"on replay, the step {step.name} ({step.site}) is inside a tx.attempt or tx.gather, "
-            "but the log has it outside, so it cannot be undone"
-        )
-        return Fail(ErrorCode.REPLAY, message, is_fault=True)
 
     def _log_only(self, wall_ms: int) -> Next:
         self._sent = []
@@ -777,87 +698,7 @@ class FlowRun:
         end = self.end_of_abort()
         return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload, end.taken))
 
-    def _failure(self, error: BaseException) -> Fail:
-        fail = failure_of(error)
-        if fail.is_fault:
-            return fail
-        mismatch = self._pass_abandoned()
-        if mismatch is None and self.is_replaying:
-            mismatch = self._mismatch(f"aborted with {fail.code}", None)
-        # An abort rolls back the stale calls too, so they need no replacement.
-        if mismatch is not None and mismatch.first_stale is None:
-            return mismatch
-        return msgspec.structs.replace(fail, step=unused_name(fail.step, self._asked.replaced))
-
-    def _compare(self, steps: list[FlowStep], stored: list[LoggedStep]) -> Fail | None:
-        """Return a failure unless the function has asked for the logged steps again."""
-        asked = [(step.name, step.service, step.operation) for step in steps]
-        if asked != [identity_of(one)[:3] for one in stored]:
-            return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
-        for step, old in zip(steps, stored, strict=True):
-            if not (_was_sent(old, step.request) or _unsort(step, old) or self._extends(step, old)):
-                self.changed_step = step
-                did = f"made a different request for {step.name} ({step.site})"
-                return self._diverged(f"the flow {did} than the one that was sent")
-        return None
-
-    def _extends(self, step: FlowStep, old: LoggedStep) -> bool:
-        """Whether a request is the logged one, apart from new fields that hold their defaults."""
-        codec = self._flow.targets[f"{step.service}.{step.operation}"].request
-        search = partial(extends_any, codec, step.request, partial(_was_sent, old), old.marks)
-        try:
-            return self._loop.run(self._context, search)
-        except BaseException:  # noqa: BLE001 - a user's validator may raise anything
-            return False
-
-    def _mismatch(self, did: str, site: CallSite | None, logged: str = "") -> Fail:
-        stage = self.stages[min(self._position, len(self.stages) - 1)]
-        if not logged and self._inbox and (event := self._inbox.logged_before(self._position)):
-            logged = f"has first received {event.event}"
-        if not logged and (held := next(iter(self._parts.logged.values()), None)):
-            is_due = not self._parts.is_replayed(stage)
-            logged = f"has {steps_text([held.step])}" if is_due else ""
-        logged = logged or f"has {wait_text(stage.wait) if stage.wait else steps_text(stage.steps)}"
-        where = f" ({site})" if site else location_of(self._flow.run)
-        return self._diverged(
-            f"the flow {did}{where}, but stage {stage.number} in the log {logged}"
-        )
-
-    def _diverged(self, found: str, number: int | None = None) -> Fail:
-        """Explain why the function has left the log at a stage, by default the next one."""
-        if not (steps := self._parts.own_steps):
-            return Fail(ErrorCode.REPLAY, clipped(f"on replay, {found}"), is_fault=True)
-        message = clipped(f"after its locking steps ran again, {found}")
-        if self.is_replaying and self.stages[self._position].basis == basis_of(steps):
-            return _not_deterministic(message)
-        number = self._position if number is None else number
-        first = self._abandoned.first_to_replace(self.stages, self.replaced, number)
-        is_pinned = first < pinned_count(self.stages)
-        return Fail(ErrorCode.FINGERPRINT, message, first_stale=None if is_pinned else first)
-
-
-def _not_deterministic(found: str) -> Fail:
-    cause = "the flow is not deterministic, or its code has changed"
-    return Fail(ErrorCode.FINGERPRINT, clipped(f"{cause}: {found}"), is_fault=True)
-
-
-def _was_sent(logged: LoggedStep, request: bytes) -> bool:
-    return fingerprint_of(logged.operation, request) == logged.fingerprint
-
-
-def _unsort(step: FlowStep, logged: LoggedStep) -> bool:
-    """Give a step the request of an earlier release, which left some sets unsorted, if it fits."""
-    if step.given is None or not _was_sent(logged, request := encode_unchecked(step.given)):
-        return False
-    step.request = request
-    return True
-
 
 def _performed(step: FlowStep) -> LoggedStep:
     policy = None if step.finish_retry is FINISH_RETRY else step.finish_retry
     return LoggedStep(step.name, step.service, step.operation, b"", policy, step.request)
-
-
-def wait_identity(wait: WaitFor | FlowWait) -> tuple[object, ...]:
-    """Return the parts of a wait that a replay must reproduce; the timeout may change."""
-    return (frozenset(wait.any_of),) if wait.any_of else (wait.event, wait.item)

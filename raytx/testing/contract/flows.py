@@ -24,7 +24,8 @@ from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECL
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
-from raytx.orchestrator.core.flows.run import FlowRun, wait_identity
+from raytx.orchestrator.core.flows.replay import wait_identity
+from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain

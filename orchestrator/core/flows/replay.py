@@ -1,0 +1,197 @@
+"""Compares what a flow's function does with its logged stages, and explains any difference."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from raytx.orchestrator.app_code.coroutines import CallSite, NoEventLoop
+from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.core.flows.inbox import Inbox
+from raytx.orchestrator.core.flows.moves import Fail, failure_of, steps_text, wait_text
+from raytx.orchestrator.core.flows.parts import Parts, identity_of
+from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, pinned_count
+from raytx.orchestrator.definitions.asked import Ask, Asked, FlowStep, WaitFor
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.added_fields import extends_any
+from raytx.orchestrator.values.plain import encode_unchecked
+from raytx.orchestrator.wire.ids import fingerprint_of
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import LoggedStep, Staged
+from raytx.orchestrator.wire.replacements import unused_name
+
+
+class ReplayCursor:
+    """The place of a flow's function in its log. `FlowRun` sets the attributes.
+
+    Attributes:
+        stages: the stages loaded from the log, followed by those proposed since.
+        changed_step: the step whose request differed from the logged one, if that ended the run.
+        replaced: the stages to skip; see `FlowRecords.replaced`. They may lie beyond `stages`.
+    """
+
+    __slots__ = (
+        "_abandoned", "_ask", "_asked", "_context", "_flow", "_inbox", "_loop", "_parts", "_passed",
+        "_position", "changed_step", "replaced", "stages",
+    )  # fmt: skip
+
+    stages: list[Staged]
+    replaced: dict[int, Staged]
+    changed_step: FlowStep | None
+    _flow: Flow
+    _asked: Asked
+    _loop: NoEventLoop
+    _context: Any
+    _parts: Parts
+    _inbox: Inbox | None
+    _abandoned: AbandonedCalls
+    _ask: Ask | None
+    _position: int
+    _passed: int
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether the log has stages that the function has not reached yet."""
+        return self._position < len(self.stages)
+
+    def _pass_stage(self) -> None:
+        self._passed, self._position = self._position, self._position + 1
+        self._skip_replaced()
+
+    def _skip_replaced(self) -> None:
+        while (stage := self.replaced.get(self._position)) is not None:
+            if not self.is_replaying:
+                self.stages.append(stage)
+            names = (name for name in stage.abandoned if name not in self._asked.replaced)
+            self._abandoned.note_logged(names, is_replaced=True)
+            self._position += 1
+
+    def _pass_abandoned(self) -> Fail | None:
+        """Record the function's abandoned steps, which must include all that the log names."""
+        for name in self._asked.abandoned:
+            self._abandoned.add(name, self._position, rests_on_part=bool(self._parts.own_steps))
+        self._asked.abandoned.clear()
+        while self.is_replaying:
+            stage = self.stages[self._position]
+            if kept := self._abandoned.first_kept(stage.abandoned):
+                if self._may_yet_abandon(stage):
+                    return None
+                return self._mismatch(f"kept the step {kept}", None, "has rolled it back")
+            self._abandoned.note_logged(stage.abandoned)
+            if not (stage.only_abandons and self._parts.is_replayed(stage)):
+                break
+            self._pass_stage()
+        return None
+
+    def _check_rolled_back(self) -> Fail | None:
+        """Fail if the function relies on a call that a replaced stage has rolled back."""
+        kept = self._abandoned.first_kept()
+        return self._mismatch(f"kept the step {kept}", None, "has rolled it back") if kept else None
+
+    def _may_yet_abandon(self, stage: Staged) -> bool:
+        """Whether the function awaits something that precedes a stage, and may fail a block."""
+        if (ask := self._ask) is None:
+            return False
+        if ask.wait is not None:
+            return bool(self._inbox and self._inbox.logged_before(stage.number))
+        is_locking = any(step.locking for step in ask.steps)
+        return is_locking and bool(stage.part or not stage.only_abandons)
+
+    def _check_undone(self) -> Fail | None:
+        """Fail if new code relies on a step that a logged part has undone."""
+        name = self._parts.wrongly_undone(self._asked.undone)
+        return self._mismatch(f"kept the step {name}", None, "has undone it") if name else None
+
+    def _check_unsettled(self, steps: list[FlowStep]) -> Fail | None:
+        """Fail if new code would undo a step for which the hold no longer keeps anything back."""
+        if (step := self._parts.first_settled(steps)) is None:
+            return None
+        message = (
+            f"on replay, the step {step.name} ({step.site}) is inside a tx.attempt or tx.gather, "
+            "but the log has it outside, so it cannot be undone"
+        )
+        return Fail(ErrorCode.REPLAY, message, is_fault=True)
+
+    def _failure(self, error: BaseException) -> Fail:
+        fail = failure_of(error)
+        if fail.is_fault:
+            return fail
+        mismatch = self._pass_abandoned()
+        if mismatch is None and self.is_replaying:
+            mismatch = self._mismatch(f"aborted with {fail.code}", None)
+        # An abort rolls back the stale calls too, so they need no replacement.
+        if mismatch is not None and mismatch.first_stale is None:
+            return mismatch
+        return msgspec.structs.replace(fail, step=unused_name(fail.step, self._asked.replaced))
+
+    def _compare(self, steps: list[FlowStep], stored: list[LoggedStep]) -> Fail | None:
+        """Return a failure unless the function has asked for the logged steps again."""
+        asked = [(step.name, step.service, step.operation) for step in steps]
+        if asked != [identity_of(one)[:3] for one in stored]:
+            return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
+        for step, old in zip(steps, stored, strict=True):
+            if not (_was_sent(old, step.request) or _unsort(step, old) or self._extends(step, old)):
+                self.changed_step = step
+                did = f"made a different request for {step.name} ({step.site})"
+                return self._diverged(f"the flow {did} than the one that was sent")
+        return None
+
+    def _extends(self, step: FlowStep, old: LoggedStep) -> bool:
+        """Whether a request is the logged one, apart from new fields that hold their defaults."""
+        codec = self._flow.targets[f"{step.service}.{step.operation}"].request
+        search = partial(extends_any, codec, step.request, partial(_was_sent, old), old.marks)
+        try:
+            return self._loop.run(self._context, search)
+        except BaseException:  # noqa: BLE001 - a user's validator may raise anything
+            return False
+
+    def _mismatch(self, did: str, site: CallSite | None, logged: str = "") -> Fail:
+        stage = self.stages[min(self._position, len(self.stages) - 1)]
+        if not logged and self._inbox and (event := self._inbox.logged_before(self._position)):
+            logged = f"has first received {event.event}"
+        if not logged and (held := next(iter(self._parts.logged.values()), None)):
+            is_due = not self._parts.is_replayed(stage)
+            logged = f"has {steps_text([held.step])}" if is_due else ""
+        logged = logged or f"has {wait_text(stage.wait) if stage.wait else steps_text(stage.steps)}"
+        where = f" ({site})" if site else location_of(self._flow.run)
+        return self._diverged(
+            f"the flow {did}{where}, but stage {stage.number} in the log {logged}"
+        )
+
+    def _diverged(self, found: str, number: int | None = None) -> Fail:
+        """Explain why the function has left the log at a stage, by default the next one."""
+        if not (steps := self._parts.own_steps):
+            return Fail(ErrorCode.REPLAY, clipped(f"on replay, {found}"), is_fault=True)
+        message = clipped(f"after its locking steps ran again, {found}")
+        if self.is_replaying and self.stages[self._position].basis == basis_of(steps):
+            return not_deterministic(message)
+        number = self._position if number is None else number
+        first = self._abandoned.first_to_replace(self.stages, self.replaced, number)
+        is_pinned = first < pinned_count(self.stages)
+        return Fail(ErrorCode.FINGERPRINT, message, first_stale=None if is_pinned else first)
+
+
+def not_deterministic(found: str) -> Fail:
+    cause = "the flow is not deterministic, or its code has changed"
+    return Fail(ErrorCode.FINGERPRINT, clipped(f"{cause}: {found}"), is_fault=True)
+
+
+def _was_sent(logged: LoggedStep, request: bytes) -> bool:
+    return fingerprint_of(logged.operation, request) == logged.fingerprint
+
+
+def _unsort(step: FlowStep, logged: LoggedStep) -> bool:
+    """Give a step the request of an earlier release, which left some sets unsorted, if it fits."""
+    if step.given is None or not _was_sent(logged, request := encode_unchecked(step.given)):
+        return False
+    step.request = request
+    return True
+
+
+def wait_identity(wait: WaitFor | FlowWait) -> tuple[object, ...]:
+    """Return the parts of a wait that a replay must reproduce; the timeout may change."""
+    return (frozenset(wait.any_of),) if wait.any_of else (wait.event, wait.item)
