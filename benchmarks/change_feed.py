@@ -9,17 +9,17 @@ alternate, and each ratio is the median over the pairs.
 import argparse
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import count, islice
 from pathlib import Path
-from statistics import median
 from tempfile import TemporaryDirectory
 
 import psutil
 
 from benchmarks import orders
+from benchmarks.paired_runs import Figures, compare, parser_for, say
 from benchmarks.reported_orders import Order
 from benchmarks.stores import SHOP
 from raytx import Client, connect
@@ -43,29 +43,21 @@ with connect(sys.argv[1], start=False) as client:
 _NUMBERS = count()
 
 
-def compare(pairs: int, alone: Callable[[], float], beside: Callable[[], float]) -> None:
-    ratios = []
-    for pair in range(pairs):
-        rates = {side: side() for side in ((alone, beside), (beside, alone))[pair % 2]}
-        ratios.append(rates[beside] / rates[alone])
-        say(f"{rates[alone]:,.0f} orders/s without, {rates[beside]:,.0f} with")
-    say(f"median ratio: {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
-
-
 def follower(folder: Path, options: argparse.Namespace) -> None:
     size = options.orders
     total, firsts = (2 * options.pairs + 1) * size, count(0, size)
     workload = ShopWorkload(make_baskets(total, 1, parse_lines(None)), orders=total, run=new_run())
     with connect(folder / "shop", app=SHOP) as client:
 
-        def rate(*, is_followed: bool) -> float:
+        def rate(*, is_followed: bool) -> Figures:
             with following(folder / "shop") if is_followed else nullcontext():
                 placed = orders.place(client, workload, next(firsts), size, IN_FLIGHT)
-                return float(size / placed.wall_s)
+                return {"orders/s": size / placed.wall_s}
 
         Driver(client, workload.opening(), concurrency=8, patience_s=orders.PATIENCE_S).run()
         rate(is_followed=False)
-        compare(options.pairs, partial(rate, is_followed=False), partial(rate, is_followed=True))
+        followed, alone = partial(rate, is_followed=True), partial(rate, is_followed=False)
+        compare({"followed": followed, "alone": alone}, options.pairs)
 
 
 @contextmanager
@@ -95,14 +87,12 @@ def backlog(folder: Path, options: argparse.Namespace) -> None:
             in_memory = shard["detail"]["open"]
             rss_mb = psutil.Process(shard["pid"]).memory_info().rss >> 20
             say(f"{deferred:,} deferred: the shard has {rss_mb} MiB, and {in_memory:,} open")
-        compare(
-            options.pairs,
-            partial(place, healthy, options.orders, fails=False),
-            partial(place, dead, options.orders, fails=True),
-        )
+        behind = partial(place, dead, options.orders, fails=True)
+        keeping_up = partial(place, healthy, options.orders, fails=False)
+        compare({"dead": behind, "healthy": keeping_up}, options.pairs)
 
 
-def place(client: Client, size: int, *, fails: bool) -> float:
+def place(client: Client, size: int, *, fails: bool) -> Figures:
     """Place orders, and return their rate."""
     works = [
         Work(number, "order", f"order-{number}", Order(number=number, report_fails=fails))
@@ -110,21 +100,15 @@ def place(client: Client, size: int, *, fails: bool) -> float:
     ]
     tally = orders.place_all(client, works, IN_FLIGHT)
     assert tally.orders.committed == size
-    return size / tally.wall_s
-
-
-def say(text: str) -> None:
-    print(text, flush=True)  # noqa: T201
+    return {"orders/s": size / tally.wall_s}
 
 
 def main() -> None:
     parts = {"follower": follower, "backlog": backlog}
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--only", choices=list(parts))
     parser.add_argument("--orders", type=int, default=8_000, help="the orders of each load")
     parser.add_argument("--backlog", type=int, default=100_000)
-    parser.add_argument("--pairs", type=int, default=3)
-    parser.add_argument("--dir", default=".", help="where to create the data directories")
     options = parser.parse_args()
     with TemporaryDirectory(dir=options.dir) as folder:
         for name in [options.only] if options.only else parts:

@@ -5,7 +5,6 @@ bare psycopg script that runs the same two-phase commit without any log. Both de
 own data on the first server.
 """
 
-import argparse
 import os
 import shutil
 import time
@@ -21,9 +20,9 @@ from uuid import uuid4
 
 import psycopg
 
-from benchmarks.change_feed import say
 from benchmarks.database_apps import ROWS, SCHEMA, Order, pay, sell
 from benchmarks.orders import place_all
+from benchmarks.paired_runs import compare, parser_for
 from raytx import connect
 from raytx.loadgen.workloads.workload import Work
 from raytx.orchestrator.storage.engines import place_at
@@ -98,31 +97,20 @@ def measure(system: Any, servers: list[PostgresServer], size: int) -> dict[str, 
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--orders", type=int, default=1_500)
-    parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--in-process", action="store_true", help="run raytx without Ray")
-    parser.add_argument("--dir", default="", help="where the servers keep their data")
+    parser.set_defaults(dir="")
     options = parser.parse_args()
     systems = {
-        "SqlService": partial(on_raytx, "sql_app", in_process=options.in_process),
         "DatabaseService": partial(on_raytx, "database_app", in_process=options.in_process),
+        "SqlService": partial(on_raytx, "sql_app", in_process=options.in_process),
         "bare psycopg": bare,
     }
-    runs: dict[str, list[dict[str, float]]] = {name: [] for name in systems}
     server = partial(PostgresServer, options.dir, max_prepared_transactions="64")
     with server() as first, server() as second:
-        for number in range(options.rounds):
-            for name in reversed(systems) if number % 2 else systems:
-                runs[name].append(measure(systems[name], [first, second], options.orders))
-    own = runs["DatabaseService"]
-    for figure in own[0]:
-        say(figure)
-        for name, found in runs.items():
-            ratios = sorted(a[figure] / b[figure] for a, b in zip(own, found, strict=True))
-            line = f"  {name:16}{median(one[figure] for one in found):8.1f}"
-            ratio = f"{median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f})"
-            say(line if found is own else f"{line}  DatabaseService / {name}: {ratio}")
+        run = partial(measure, servers=[first, second], size=options.orders)
+        compare({name: partial(run, system) for name, system in systems.items()}, options.pairs)
 
 
 if __name__ == "__main__":

@@ -12,12 +12,10 @@ import tempfile
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
 from pathlib import Path
-from statistics import median
-from typing import Annotated, NamedTuple
 
-import typer
-
+from benchmarks.paired_runs import Figures, compare, parser_for
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.postgres_server import PostgresServer
 
@@ -25,17 +23,7 @@ SAMPLE_EVERY_S = 0.25
 ORDERS_WINDOW = "SELECT min(began_ms), max(ended_ms) FROM transactions WHERE saga = 'place_order'"
 
 
-class Run(NamedTuple):
-    """A load run that passed its audit and history check. CPU times are in µs per order."""
-
-    orders_per_s: float
-    client_us: float
-    actors_us: float
-    server_us: float
-    captured_minor: int
-
-
-def run_load(data: str, options: list[str], server_cpu_s: Callable[[], float]) -> Run:
+def run_load(data: str, options: list[str], server_cpu_s: Callable[[], float]) -> Figures:
     """Run a load.
 
     The server's CPU time is counted from the start of the first order to the end of the last order.
@@ -48,51 +36,44 @@ def run_load(data: str, options: list[str], server_cpu_s: Callable[[], float]) -
                 output, _ = load.communicate(timeout=SAMPLE_EVERY_S)
             samples.append((time.time() * 1_000, server_cpu_s()))
     if load.returncode:
-        raise typer.Exit(load.returncode)
+        raise SystemExit(load.returncode)
     with closing(place_at(data).read_log()) as log:
         ((first_ms, last_ms),) = log.rows(ORDERS_WINDOW)
     before_s = [cpu_s for at_ms, cpu_s in samples if at_ms <= first_ms][-1]
     after_s = next(cpu_s for at_ms, cpu_s in samples if at_ms >= last_ms)
     result = json.loads(output)
     cpu = result["cpu_us_per_order"]
-    return Run(
-        result["orders_per_s"],
-        round(cpu["client"]),
-        round(cpu["total"] - cpu["client"]),
-        round((after_s - before_s) * 1e6 / result["orders"]),
-        result["audit"]["captured_minor"],
-    )
+    return {
+        "orders/s": result["orders_per_s"],
+        "client, µs/order": cpu["client"],
+        "actors, µs/order": cpu["total"] - cpu["client"],
+        "server, µs/order": (after_s - before_s) * 1e6 / result["orders"],
+        "captured": result["audit"]["captured_minor"],
+    }
 
 
-def on_sqlite(options: list[str]) -> Run:
-    with tempfile.TemporaryDirectory(prefix="raytx-engines-") as data:
+def on_sqlite(options: list[str], folder: str) -> Figures:
+    with tempfile.TemporaryDirectory(prefix="raytx-engines-", dir=folder or None) as data:
         return run_load(data, options, float)
 
 
-def on_postgres(options: list[str]) -> Run:
-    with PostgresServer() as server:
+def on_postgres(options: list[str], folder: str) -> Figures:
+    with PostgresServer(folder) as server:
         try:
             return run_load(server.url, options, server.cpu_s)
         finally:
             shutil.rmtree(place_at(server.url).path)
 
 
-def main(
-    options: Annotated[
-        list[str], typer.Argument(help="Options of `raytx load` for the shop, given after --.")
-    ],
-    pairs: Annotated[int, typer.Option(min=1, help="Runs on each engine.")] = 3,
-) -> None:
-    sides, ratios = [("SQLite", on_sqlite), ("PostgreSQL", on_postgres)], []
-    for _ in range(pairs):
-        runs = {}
-        for name, run in sides:
-            runs[name] = run(options)
-            typer.echo(f"{name}: {runs[name]}")
-        ratios.append(runs["PostgreSQL"].orders_per_s / runs["SQLite"].orders_per_s)
-        sides.reverse()
-    typer.echo(f"ratio {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+def main() -> None:
+    parser = parser_for(__doc__)
+    parser.set_defaults(dir="")
+    parser.add_argument("load", nargs="+", help="options of `raytx load`, given after --")
+    options = parser.parse_args()
+    sides = {"PostgreSQL": on_postgres, "SQLite": on_sqlite}
+    loads = {name: partial(run, options.load, options.dir) for name, run in sides.items()}
+    compare(loads, options.pairs)
 
 
 if __name__ == "__main__":
-    typer.run(main)
+    main()

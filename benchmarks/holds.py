@@ -4,7 +4,6 @@ Two deployments of the serializable shop get the same loads in alternation. In o
 sleeper holds one unit of the item that those loads order most.
 """
 
-import argparse
 from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -17,7 +16,8 @@ from typing import Any
 import psutil
 
 from benchmarks import orders
-from benchmarks.change_feed import IN_FLIGHT, compare, say
+from benchmarks.change_feed import IN_FLIGHT
+from benchmarks.paired_runs import Figures, compare, parser_for, say
 from benchmarks.stores import SERIALIZABLE_FLOW_SHOP
 from raytx import Client, connect
 from raytx.loadgen.clients.closed_loop import Driver
@@ -50,10 +50,10 @@ def put_to_sleep(client: Client, workload: ShopWorkload, sleepers: int) -> None:
     assert client.query("inventory", "stock", {"sku": sku}).answer()["reserved"] == sleepers
 
 
-def rate(client: Client, workload: ShopWorkload, firsts: Iterator[int], size: int) -> float:
+def rate(client: Client, workload: ShopWorkload, firsts: Iterator[int], size: int) -> Figures:
     placed = orders.place(client, workload, next(firsts), size, IN_FLIGHT)
     assert placed.orders.committed == size
-    return float(size / placed.wall_s)
+    return {"orders/s": size / placed.wall_s}
 
 
 def inventory_mb(client: Client) -> int:
@@ -62,11 +62,9 @@ def inventory_mb(client: Client) -> int:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--sleepers", type=int, default=100_000)
     parser.add_argument("--orders", type=int, default=5_000, help="the orders of each load")
-    parser.add_argument("--pairs", type=int, default=3)
-    parser.add_argument("--dir", default=".", help="where to create the data directories")
     options = parser.parse_args()
     total = (options.pairs + 1) * options.orders
     workload = ShopWorkload(make_baskets(total, 1, parse_lines(None)), orders=total, run=new_run())
@@ -83,7 +81,7 @@ def main() -> None:
             Driver(client, workload.opening(), concurrency=8, patience_s=orders.PATIENCE_S).run()
             load()
         put_to_sleep(clients[1], workload, options.sleepers)
-        compare(options.pairs, *loads)
+        compare({"with": loads[1], "without": loads[0]}, options.pairs)
         say("the inventory has {} MiB without, {} MiB with".format(*map(inventory_mb, clients)))
 
 

@@ -9,11 +9,12 @@ import json
 import subprocess
 import sys
 import time
+from functools import partial
 from pathlib import Path
-from statistics import median
 from tempfile import TemporaryDirectory
 
 from benchmarks import orders
+from benchmarks.paired_runs import Figures, compare, parser_for, say
 from benchmarks.stores import FLOW_SHOP, SHOP
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.workloads.retail import make_baskets, parse_lines
@@ -26,7 +27,6 @@ APPS = {"Saga": SHOP, "Flow": FLOW_SHOP}
 ORDERS = {1: 1_000, 16: 1_500, 1_024: 6_000}
 # Enough orders to fill each write-ahead log once. A sync takes longer while its file still grows.
 WARM_UP = 500
-Figures = dict[str, float]
 
 
 def measure(app: str, data: Path, scale: float, *, in_process: bool) -> Figures:
@@ -52,26 +52,15 @@ def measure(app: str, data: Path, scale: float, *, in_process: bool) -> Figures:
     return figures
 
 
-def compare(app: str, options: argparse.Namespace) -> list[str]:
-    runs: dict[str, list[Figures]] = {"in-process": [], "ray": []}
-    for pair in range(options.pairs):
-        for mode in sorted(runs, reverse=bool(pair % 2)):
-            command = [sys.executable, "-m", __spec__.name, "--run", mode, app]
-            command += ["--dir", options.dir, "--scale", str(options.scale)]
-            runs[mode].append(json.loads(subprocess.check_output(command)))  # noqa: S603 - itself
-    lines = []
-    for name in runs["ray"][0]:
-        here, there = ([run[name] for run in side] for side in runs.values())
-        ratio = median(one / other for one, other in zip(here, there, strict=True))
-        lines.append(f"{name:<28}{median(here):>12,.1f}{median(there):>12,.1f}{ratio:>8.2f}")
-    return lines
+def run_program(mode: str, app: str, options: argparse.Namespace) -> Figures:
+    command = [sys.executable, "-m", __spec__.name, "--run", mode, app]
+    command += ["--dir", options.dir, "--scale", str(options.scale)]
+    return dict(json.loads(subprocess.check_output(command)))  # noqa: S603 - itself
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--pairs", type=int, default=3)
+    parser = parser_for(__doc__)
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies the order counts")
-    parser.add_argument("--dir", default=".", help="where the data directories are created")
     parser.add_argument("--run", nargs=2, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.run:
@@ -81,8 +70,9 @@ def main() -> None:
         sys.stdout.write(json.dumps(figures))
         return
     for kind, app in APPS.items():
-        heading = f"{kind:<28}{'in process':>12}{'on Ray':>12}{'ratio':>8}"
-        sys.stdout.write("\n".join([heading, *compare(app, options), "\n"]))
+        say(f"{kind}:")
+        sides = {mode: partial(run_program, mode, app, options) for mode in ("in-process", "ray")}
+        compare(sides, options.pairs)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import StrMethodFormatter
 
 from benchmarks import orders
-from benchmarks.change_feed import say
+from benchmarks.paired_runs import say
 from benchmarks.run_plan import Plan
 from benchmarks.stores import SERIALIZABLE_FLOW_SHOP
 from raytx import connect

@@ -5,20 +5,19 @@ like one with many slow cores. The pauses distort latency, so only throughput is
 client and the disk are not slowed down. This needs Linux.
 """
 
-import argparse
 import os
 import signal
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from multiprocessing import get_context
 from multiprocessing.synchronize import Event
 from pathlib import Path
-from statistics import median
 from tempfile import TemporaryDirectory
 
 from benchmarks import orders
-from benchmarks.change_feed import say
+from benchmarks.paired_runs import Figures, compare, parser_for
 from benchmarks.run_plan import Plan
 from benchmarks.stores import SERIALIZABLE_FLOW_SHOP
 from raytx import Settings, connect
@@ -27,7 +26,7 @@ SLICE_S = 0.002
 START_S_MAX = 60.0
 
 
-def rate_with(shards: int, plan: Plan, share: float) -> float:
+def rate_with(shards: int, plan: Plan, share: float) -> Figures:
     workload, settings = orders.workload_of(plan), Settings(shards=shards)
     with (
         TemporaryDirectory(dir=plan.scratch) as folder,
@@ -37,7 +36,7 @@ def rate_with(shards: int, plan: Plan, share: float) -> float:
         with throttled([one["pid"] for one in client.deployment.statuses()], share):
             tally = orders.measure(client, workload, plan)
     assert tally.orders.committed == plan.orders
-    return plan.orders / tally.wall_s
+    return {"orders/s": plan.orders / tally.wall_s}
 
 
 @contextmanager
@@ -82,21 +81,15 @@ def _cpu_s(pid: int) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--share", type=float, default=0.15, help="of a core, for each actor")
     parser.add_argument("--orders", type=int, default=3_000)
-    parser.add_argument("--pairs", type=int, default=3)
-    parser.add_argument("--dir", default=".", help="where to create the data directories")
     options = parser.parse_args()
     plan = Plan(
         orders=options.orders, warm_up=500, concurrency=256, lines="1-3", scratch=options.dir
     )
-    pairs = []
-    for number in range(options.pairs):
-        order = (4, 1) if number % 2 else (1, 4)
-        pairs.append(rates := {one: rate_with(one, plan, options.share) for one in order})
-        say(f"one shard: {rates[1]:,.0f} orders/s; four shards: {rates[4]:,.0f} orders/s")
-    say(f"four shards have {median(one[4] / one[1] for one in pairs):.2f} times the throughput")
+    run = partial(rate_with, plan=plan, share=options.share)
+    compare({"four shards": partial(run, 4), "one shard": partial(run, 1)}, options.pairs)
 
 
 if __name__ == "__main__":

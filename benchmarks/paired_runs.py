@@ -5,6 +5,7 @@ the order A B B A, and each ratio is computed from neighbouring runs of one roun
 cancels out.
 """
 
+import argparse
 import importlib
 import os
 import signal
@@ -27,6 +28,7 @@ TIMEOUT_S = 4 * 3_600.0
 CLEAN_UP_S = 60.0
 _TAIL_LINES = 12
 
+Figures = Mapping[str, float]
 Execute = Callable[[Plan], Measured]
 Rounds = dict[str, list[Measured]]
 # The module that runs each system. For raytx, there is a module for each scenario.
@@ -56,6 +58,37 @@ class Ratio(NamedTuple):
     least: float
     most: float
 
+    def __str__(self) -> str:
+        return f"{self.median:.2f} ({self.least:.2f} to {self.most:.2f})"
+
+
+def parser_for(description: str | None) -> argparse.ArgumentParser:
+    """Return a parser with the options that all paired benchmarks have."""
+    parser = argparse.ArgumentParser(description=description)
+    parser.add_argument("--pairs", "--rounds", type=int, default=3, help="the runs of each side")
+    parser.add_argument("--dir", default=".", help="where to create the data; use a real disk")
+    return parser
+
+
+def compare(sides: Mapping[str, Callable[[], Figures]], pairs: int) -> None:
+    """Print the median of each figure, and the ratio of the first side to each other side."""
+    runs: dict[str, list[Figures]] = {name: [] for name in sides}
+    for _, name in _turns(list(sides), pairs):
+        runs[name].append(figures := sides[name]())
+        say(f"{name}: " + "; ".join(f"{label} {value:,.2f}" for label, value in figures.items()))
+    first = next(iter(sides))
+    for label in dict.fromkeys(label for side in runs.values() for run in side for label in run):
+        say(label)
+        values = {name: [run.get(label, 0.0) for run in side] for name, side in runs.items()}
+        for name, side in values.items():
+            found = None if name == first else _ratio_of(values[first], side)
+            versus = f"  {first} / {name}: {found}" if found else ""
+            say(f"  {name:16}{median(side):14,.2f}{versus}")
+
+
+def say(text: str) -> None:
+    print(text, flush=True)  # noqa: T201
+
 
 def alternate(
     sides: Mapping[str, Plan],
@@ -65,15 +98,13 @@ def alternate(
 ) -> Rounds:
     """Run every side once per round, reversing their order after each round."""
     found: Rounds = {name: [] for name in sides}
-    for number in range(rounds):
-        names = list(sides)[:: 1 if number % 2 == 0 else -1]
-        for name in names:
-            measured = execute(sides[name])
-            found[name].append(measured)
-            progress(
-                f"round {number + 1} of {rounds}: {name} {measured.orders_per_s:,.0f} orders/s"
-                f"{'' if measured.ok else ', NOT VALID'}"
-            )
+    for number, name in _turns(list(sides), rounds):
+        measured = execute(sides[name])
+        found[name].append(measured)
+        progress(
+            f"round {number + 1} of {rounds}: {name} {measured.orders_per_s:,.0f} orders/s"
+            f"{'' if measured.ok else ', NOT VALID'}"
+        )
     return found
 
 
@@ -91,14 +122,20 @@ def ratio(rounds: Rounds, side: str, base: str, name: str) -> Ratio | None:
     Returns None if the value is missing, or if the base side's value is 0.
     """
     try:
-        pairs = [
-            (a.value(name), b.value(name)) for a, b in zip(rounds[side], rounds[base], strict=True)
-        ]
+        return _ratio_of(*([run.value(name) for run in rounds[label]] for label in (side, base)))
     except KeyError:
         return None
-    if not pairs or any(below == 0 for _, below in pairs):
+
+
+def _turns(names: list[str], rounds: int) -> Iterator[tuple[int, str]]:
+    for number in range(rounds):
+        yield from ((number, name) for name in names[:: -1 if number % 2 else 1])
+
+
+def _ratio_of(values: list[float], bases: list[float]) -> Ratio | None:
+    if not (bases and all(bases)):
         return None
-    quotients = [above / below for above, below in pairs]
+    quotients = [value / base for value, base in zip(values, bases, strict=True)]
     return Ratio(median(quotients), min(quotients), max(quotients))
 
 

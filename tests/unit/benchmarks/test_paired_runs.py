@@ -12,7 +12,15 @@ from typer.testing import CliRunner
 from benchmarks import comparisons
 from benchmarks.__main__ import cli, render, to_json
 from benchmarks.comparisons import BENCHMARKS, BenchmarkOptions, missing
-from benchmarks.paired_runs import FailedRunError, Ratio, all_ok, alternate, median_of, ratio
+from benchmarks.paired_runs import (
+    FailedRunError,
+    Ratio,
+    all_ok,
+    alternate,
+    compare,
+    median_of,
+    ratio,
+)
 from benchmarks.run_plan import FLOWS, Measured, Plan, System
 from raytx.orchestrator.errors import DefiniteError
 
@@ -201,3 +209,10 @@ def test_the_help_lists_every_benchmark() -> None:
     result = CliRunner().invoke(cli, ["--help"], env={"COLUMNS": "200"})
     assert result.exit_code == 0
     assert [name for name in BENCHMARKS if f"{name}:" not in result.output] == []
+
+
+def test_a_comparison_divides_the_first_side_by_its_neighbour(capsys) -> None:
+    # The sides run in the order new, old, old, new.
+    run = iter([{"rate": rate} for rate in (6, 2, 1, 4)]).__next__
+    compare({"new": run, "old": run}, 2)
+    assert capsys.readouterr().out.endswith("1.50  new / old: 3.50 (3.00 to 4.00)\n")
