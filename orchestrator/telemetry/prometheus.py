@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import urllib.request
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -26,8 +25,7 @@ OWN = RAY_PREFIX + PREFIX
 _AGENTS_AT_ONCE = 64
 # Ignore HTTP_PROXY, because the proxy may be unable to reach the agents.
 _WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-_COMMENT = re.compile(r"^# (HELP|TYPE) ")
-_NAME = re.compile(r"\w+")
+_SILENT = "# no answer from"
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
@@ -41,18 +39,17 @@ def scrape(agents: Iterable[str], headers: Mapping[str, str], timeout_s: float) 
 
 
 def of_deployment(scraped: str, namespace: str) -> str:
-    label = f'{DEPLOYMENT}="{deployment_label(namespace)}"'
-    silent: list[str] = []
-    families: dict[str, dict[str, None]] = {}
-    for line in scraped.splitlines(keepends=True):
-        name = _NAME.match(_COMMENT.sub("", line))
-        if name is None:
-            silent.append(line)
-        elif line.startswith("#") or label in line:
-            # Every agent repeats the comment lines, but Prometheus's format allows each comment
-            # only once.
-            families.setdefault(name[0], {})[line] = None
-    return "".join([*silent, *filter(has_samples, map("".join, families.values()))])
+    """Keep one deployment's samples, and the comments on agents that did not answer."""
+    from prometheus_client.parser import text_string_to_metric_families  # noqa: PLC0415 - the supervisor does not need it
+
+    label = deployment_label(namespace)
+    silent = [line for line in scraped.splitlines(keepends=True) if line.startswith(_SILENT)]
+    return "".join(silent) + _written(
+        (sample.name, family.documentation, family.type, sample.labels, sample.value)
+        for family in text_string_to_metric_families(scraped)
+        for sample in family.samples
+        if sample.labels.get(DEPLOYMENT) == label
+    )
 
 
 def has_samples(text: str) -> bool:
@@ -60,25 +57,23 @@ def has_samples(text: str) -> bool:
 
 
 def own_lines(text: str) -> str:
-    return "".join(
-        f"{line}\n" for line in text.splitlines() if _COMMENT.sub("", line).startswith(OWN)
-    )
+    starts = OWN, f"# HELP {OWN}", f"# TYPE {OWN}"
+    return "".join(f"{line}\n" for line in text.splitlines() if line.startswith(starts))
 
 
 def to_text(statuses: Iterable[Mapping[str, Any]], namespace: str) -> str:
     deployment = {DEPLOYMENT: deployment_label(namespace)}
-    families: dict[str, list[str]] = {}
-    for status in statuses:
-        metrics = (status.get("figures") or {}).get("metrics", {})
-        for name, labels, value, rises in samples(metrics):
-            exported = f"{RAY_PREFIX}{name}_total" if rises else RAY_PREFIX + name
-            if exported not in families:
-                about, _ = described(name.removeprefix(PREFIX))
-                kind = "counter" if rises else "gauge"
-                families[exported] = [f"# HELP {exported} {about}", f"# TYPE {exported} {kind}"]
-            pairs = _labels({**labels, ACTOR: status["name"], **deployment})
-            families[exported].append(f"{exported}{{{pairs}}} {value:.10g}")
-    return "".join(f"{line}\n" for lines in families.values() for line in lines)
+    return _written(
+        (
+            f"{RAY_PREFIX}{name}_total" if rises else RAY_PREFIX + name,
+            described(name.removeprefix(PREFIX))[0],
+            "counter" if rises else "gauge",
+            {**labels, ACTOR: status["name"], **deployment},
+            value,
+        )
+        for status in statuses
+        for name, labels, value, rises in samples((status.get("figures") or {}).get("metrics", {}))
+    )
 
 
 def write_targets(path: Path, agents: Iterable[str]) -> None:
@@ -107,8 +102,14 @@ def _scrape_agent(agent: str, headers: Mapping[str, str], timeout_s: float) -> s
         with _WITHOUT_PROXY.open(request, timeout=timeout_s) as response:
             return own_lines(response.read().decode())
     except (OSError, HTTPException) as error:
-        return f"# no answer from {agent}: {' '.join(str(error).split())}\n"
+        return f"{_SILENT} {agent}: {' '.join(str(error).split())}\n"
 
 
-def _labels(labels: Mapping[str, str]) -> str:
-    return ",".join(f'{name}="{text.translate(_ESCAPES)}"' for name, text in labels.items())
+def _written(rows: Iterable[tuple[str, str, str, Mapping[str, str], float]]) -> str:
+    """Group samples by name, because the format allows each comment only once."""
+    families: dict[str, dict[str, None]] = {}
+    for name, about, kind, labels, value in rows:
+        pairs = ",".join(f'{label}="{text.translate(_ESCAPES)}"' for label, text in labels.items())
+        lines = families.setdefault(name, {f"# HELP {name} {about}\n# TYPE {name} {kind}\n": None})
+        lines[f"{name}{{{pairs}}} {value:.15g}\n"] = None
+    return "".join(map("".join, families.values()))
