@@ -1,8 +1,7 @@
 """The result of a check: the first and the worst violation of every invariant, and counts."""
 
 from collections import Counter
-from enum import StrEnum
-from typing import Any, Self
+from typing import Any
 
 import msgspec
 from rich.console import Group, RenderableType
@@ -10,11 +9,11 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
+from raytx.checkers.lettered_rule import LetteredRule
 
-class Invariant(StrEnum):
+
+class Invariant(LetteredRule):
     """The invariants, each identified by a letter. The most severe invariant comes first."""
-
-    meaning: str
 
     ATOMIC = "A", "final states agree with each other and with the logged decision"
     DECIDED = "D", "a transaction has one decision, ever"
@@ -33,11 +32,6 @@ class Invariant(StrEnum):
     REPLAYED = "R", "the state equals a replay of the ledger"
     BOUNDED = "B", "memory, queues and files are within their caps"
     ENOUGH = "N", "the run had enough commits, aborts and duplicates"
-
-    def __new__(cls, letter: str, meaning: str = "") -> Self:
-        invariant = str.__new__(cls, letter)
-        invariant._value_, invariant.meaning = letter, meaning
-        return invariant
 
 
 def verdict(what: str, *, ok: bool) -> str:

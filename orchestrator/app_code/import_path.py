@@ -1,11 +1,13 @@
 """Locates an app's code, and explains errors in import paths (`package.module:attribute`)."""
 
+import ast
 import json
 import os
 import sys
 import sysconfig
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from importlib.util import resolve_name
 from pathlib import Path
 from urllib.parse import quote, unquote_to_bytes
 
@@ -122,3 +124,18 @@ def _module_of(file: str) -> str:
     here = Path.cwd()
     inside = found.relative_to(here) if found.is_relative_to(here) else Path(found.name)
     return ".".join(part for part in inside.with_suffix("").parts if part != "..")
+
+
+def names_imported_by(
+    file: Path, package: str = "", *, with_strings: bool = False
+) -> Iterator[str]:
+    """Yield the names in a file that may be modules. Relative imports need the file's `package`."""
+    with suppress(SyntaxError, ValueError, OSError, ImportError):
+        for node in ast.walk(ast.parse(file.read_bytes())):
+            if isinstance(node, ast.Import):
+                yield from (alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom) and (package or not node.level):
+                source = resolve_name("." * node.level + (node.module or ""), package)
+                yield from (f"{source}.{alias.name}" for alias in node.names)
+            elif with_strings and isinstance(node, ast.Constant) and isinstance(node.value, str):
+                yield node.value

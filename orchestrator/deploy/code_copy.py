@@ -9,7 +9,6 @@ On a cluster, the copy is a whole folder, or is empty if the nodes have the code
 machines get the copy from the database.
 """
 
-import ast
 import fcntl
 import gc
 import hashlib
@@ -34,6 +33,7 @@ from raytx.orchestrator.app_code.import_path import (
     CODE_MANIFEST,
     is_installed,
     join_paths,
+    names_imported_by,
     split_paths,
 )
 from raytx.orchestrator.deploy.child_process import Reporter, read_result, start_importer
@@ -472,22 +472,8 @@ def _loaded(modules: Mapping[str, ModuleType]) -> Iterator[tuple[Path, str]]:
 
 
 def _names_in(file: Path) -> set[str]:
-    """Return the top-level module names that a module mentions.
-
-    Names are taken from imports, and from strings such as "plugins.paper".
-    """
-    try:
-        tree = ast.parse(file.read_bytes())
-    except (SyntaxError, ValueError, OSError):
-        return set()
-    names = set[str]()
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Import):
-            names.update(alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            names.add(node.module)
-        elif isinstance(node, ast.Constant) and isinstance(node.value, str):
-            names.add(node.value)
+    """Return the top-level names in a module's imports, and in strings such as "plugins.paper"."""
+    names = names_imported_by(file, with_strings=True)
     return {top for name in names if (top := name.partition(".")[0]).isidentifier()}
 
 

@@ -4,22 +4,19 @@ Files cannot identify an app that was defined in a notebook, built by a function
 was imported.
 """
 
-import ast
 import hashlib
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from importlib.util import resolve_name
 from pathlib import Path
 from types import CodeType, FunctionType
 from typing import Any, get_args
 
 from pydantic import BaseModel
 
-from raytx.orchestrator.app_code.import_path import is_installed
+from raytx.orchestrator.app_code.import_path import is_installed, names_imported_by
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.runtime.app import App
 
@@ -67,7 +64,7 @@ def imported_files(app_path: str) -> dict[Path, Path]:
         if (location := _location(name, getattr(module, "__file__", None))) is not None:
             file, entry = location
             files[file] = entry
-            waiting += _imports(file, getattr(module, "__package__", None) or "")
+            waiting += names_imported_by(file, getattr(module, "__package__", None) or "")
     return dict(sorted(files.items()))
 
 
@@ -78,17 +75,6 @@ def _location(name: str, file: str | None) -> tuple[Path, Path] | None:
     if path.suffix != ".py" or depth >= len(path.parents) or not path.is_file():
         return None
     return None if is_installed(path.parents[depth]) else (path, path.parents[depth])
-
-
-def _imports(file: Path, package: str) -> Iterator[str]:
-    """Yield the names in a file's import statements that may be modules."""
-    with suppress(SyntaxError, ValueError, OSError, ImportError):
-        for node in ast.walk(ast.parse(file.read_bytes())):
-            if isinstance(node, ast.Import):
-                yield from (alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                source = resolve_name("." * node.level + (node.module or ""), package)
-                yield from (f"{source}.{alias.name}" for alias in node.names)
 
 
 def _describe(value: Any, modules: set[str], seen: set[int]) -> Iterator[str]:

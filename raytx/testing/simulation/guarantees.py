@@ -1,13 +1,10 @@
 """The guarantees that the simulator checks; tests/README.md explains each of them."""
 
-from enum import StrEnum
-from typing import Self
+from raytx.checkers.lettered_rule import LetteredRule
 
 
-class Guarantee(StrEnum):
+class Guarantee(LetteredRule):
     """A guarantee. Its value is the letter that reports show."""
-
-    meaning: str
 
     ATOMIC = "A", "all or nothing"
     CONSERVED = "C", "the services' audits pass"
@@ -23,8 +20,3 @@ class Guarantee(StrEnum):
     WOKEN = "W", "flows wake when they should, and no event is lost"
     EXACTLY_ONCE = "X", "each effect happens once"
     NO_BUG = "bug", "no process raises"
-
-    def __new__(cls, letter: str, meaning: str = "") -> Self:
-        guarantee = str.__new__(cls, letter)
-        guarantee._value_, guarantee.meaning = letter, meaning
-        return guarantee
