@@ -4,7 +4,6 @@ Each actor gets a slow core of its own, as in `benchmarks.many_cores`. PostgreSQ
 not slowed down.
 """
 
-import argparse
 import os
 import shutil
 import subprocess
@@ -16,14 +15,13 @@ from typing import Final
 
 import msgspec
 
-from benchmarks.paired_runs import all_ok, alternate, median_of, ratio
+from benchmarks.paired_runs import all_ok, alternate, median_of, parser_for, ratio, say
 from benchmarks.run_plan import Measured, Plan
 from raytx.testing.postgres_server import PostgresServer
 
 HERE: Final = Path(__file__).resolve().parent
 FOUR, ONE, OTHER = "four workers", "one worker", "the other checkout"
 IN_FLIGHT: Final = 16
-say = partial(print, flush=True)
 
 
 def execute(share: float, plan: Plan) -> Measured:
@@ -52,12 +50,11 @@ def main() -> None:
             settings=[f"ORDERS_WORKERS={workers}", f"PYTHONPATH={checkout.resolve()}"],
         )
 
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = parser_for(__doc__)
     parser.add_argument("--share", type=float, default=0.2, help="of a core, for each actor")
     parser.add_argument("--orders", type=int, default=64, help="for each worker")
-    parser.add_argument("--pairs", type=int, default=3)
     parser.add_argument("--against", type=Path, help="also compare one worker with this checkout")
-    parser.add_argument("--dir", default="", help="where to create the data directories")
+    parser.set_defaults(dir="")
     options = parser.parse_args()
     sides = {FOUR: plan(4), ONE: plan(1)}
     if options.against:
@@ -66,7 +63,7 @@ def main() -> None:
     say(f"the handler alone takes {median_of(rounds[ONE], 'handler_cpu_ms'):.1f} ms of CPU")
     for side, base in ((FOUR, ONE), (ONE, OTHER)):
         if found := ratio(rounds, side, base, "orders_per_s"):
-            say(f"{side} / {base}: {found.median:.2f} ({found.least:.2f} to {found.most:.2f})")
+            say(f"{side} / {base}: {found}")
     sys.exit(0 if all_ok(rounds) else 1)
 
 

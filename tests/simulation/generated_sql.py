@@ -12,12 +12,12 @@ from functools import cache, lru_cache
 
 from raytx import App, DatabaseService, Refused, RollbackOrder, Tx
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.databases.faults import ROWS
-from raytx.testing.simulation.databases.lanes import ConstraintError
-from raytx.testing.simulation.databases.server import OpenTransaction
 from raytx.testing.simulation.seeded_random import SeededRandom
-from raytx.testing.simulation.storage import empty_journals
 from simulation import generated
+from simulation.databases.faults import ROWS
+from simulation.databases.lanes import ConstraintError
+from simulation.databases.model import with_empty_databases
+from simulation.databases.server import OpenTransaction
 from simulation.generated import BLOCK, COMPENSATING, LOCKING, Input, Plan, Stage, Task
 from simulation.programs import Op, Program, Receipt, Result, draw_ops
 
@@ -171,4 +171,4 @@ def _with_tables(release: App) -> App:
 
 @cache
 def simulator() -> Simulator:
-    return Simulator(SqlWorkload(), empty=empty_journals(app))
+    return Simulator(SqlWorkload(), empty=with_empty_databases(app))

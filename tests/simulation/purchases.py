@@ -10,10 +10,10 @@ from functools import cache
 
 from raytx import Abort, App, Flow, StepError, Tx, WaitTimeout
 from raytx.testing import Options, Simulator, Workload
-from raytx.testing.simulation.databases.faults import ROWS
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from raytx.testing.simulation.seeded_random import SeededRandom
-from raytx.testing.simulation.storage import empty_journals
+from simulation.databases.faults import ROWS
+from simulation.databases.model import with_empty_databases
 from simulation.generated import DAY_MS, VERDICT, Input
 from simulation.generated_sql import Tables
 from simulation.programs import Carrier, Op, Program
@@ -91,4 +91,4 @@ class Purchases(Workload):
 
 @cache
 def simulator() -> Simulator:
-    return Simulator(Purchases(app, "order"), empty=empty_journals(app))
+    return Simulator(Purchases(app, "order"), empty=with_empty_databases(app))

@@ -16,10 +16,10 @@ from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.receipt_checks import ReceiptChecks
 from raytx.testing import Options
 from raytx.testing.simulation.client import SimulatedClient
-from raytx.testing.simulation.databases.lanes import SimulatedDatabase
-from raytx.testing.simulation.databases.server import Server
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.situations import Situation
+from simulation.databases.lanes import SimulatedDatabase
+from simulation.databases.server import Server
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_sql import simulator
 

@@ -15,10 +15,10 @@ from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import Options
 from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.databases.lanes import SimulatedDatabase
-from raytx.testing.simulation.databases.server import Savepoint
 from raytx.testing.simulation.seeded_random import SeededRandom
-from raytx.testing.simulation.storage import empty_journals
+from simulation.databases.lanes import SimulatedDatabase
+from simulation.databases.model import with_empty_databases
+from simulation.databases.server import Savepoint
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_sql import Tables, app, simulator
 from simulation.programs import Op, Program
@@ -61,7 +61,7 @@ class PoolBench:
 def bench(monkeypatch):
     monkeypatch.setattr(Tables, "lock_timeout_ms", 100_000)
     options = Options(workers=2, connections_max=5, ticks=False)
-    cluster = SimulatedCluster(empty_journals(app), options, SeededRandom(1))
+    cluster = SimulatedCluster(with_empty_databases(app), options, SeededRandom(1))
     cluster.boot()
     cluster.run_until(cluster.now_ms + 1_000)
     yield PoolBench(cluster)

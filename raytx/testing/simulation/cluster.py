@@ -13,7 +13,6 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.records import Decided, Parked
 from raytx.testing.contract.flows import await_advice
 from raytx.testing.simulation.client import SimulatedClient
-from raytx.testing.simulation.databases.service import database_process
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.log import SimulatedLog
 from raytx.testing.simulation.process import Network, SimulatedProcess
@@ -166,8 +165,9 @@ class SimulatedCluster(Network):
             return SimulatedClient(self, role, number)
         if role.startswith("shard-"):
             return SimulatedShard(self, role, number)
-        if role in self.databases or service_of_worker(role):
-            return database_process(self, role, number)
+        if self.database_model and (role in self.databases or service_of_worker(role)):
+            process: SimulatedProcess = self.database_model.process(self, role, number)
+            return process
         return SimulatedService(self, role, number)
 
 

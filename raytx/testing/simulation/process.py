@@ -34,7 +34,6 @@ from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import AppendResult, Record
 from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
-from raytx.testing.simulation.databases.server import Server
 from raytx.testing.simulation.event_loop import SimulatedLoop
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.footprints import Footprint
@@ -125,9 +124,8 @@ class Network(World):
         # The keys that each transaction has used, by service and number of migrations.
         self.footprints: dict[tuple[str, int], dict[str, Footprint]] = {}
         self.stores = initial.stores(self)
-        self.databases = {
-            name: Server(name, partial(self.after, 0, None)) for name in self.app.databases
-        }
+        self.database_model = model = initial.database_model
+        self.databases = {name: model.server(self, name) for name in self.app.databases if model}
         # Each event has a time, a sequence number, a process, and an action or a message.
         self._events: list[tuple[int, int, SimulatedProcess | None, Any]] = []
         self._numbers: dict[str, int] = {}

@@ -28,10 +28,6 @@ from raytx.testing.contract.side_effects import collector_paused
 from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
-from raytx.testing.simulation.databases.checks import DatabaseChecks
-from raytx.testing.simulation.databases.deadlocks import DeadlockWatch
-from raytx.testing.simulation.databases.faults import DatabaseFaults
-from raytx.testing.simulation.databases.operator import attend_databases
 from raytx.testing.simulation.exceptions import exceptions_as_findings
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options, in_overtime
@@ -552,11 +548,8 @@ def _plan_faults(cluster: SimulatedCluster, workload: Workload) -> None:
         ("clock", int(options.clock_jump_ms > 0), _clock),
     ):
         cluster.plan_faults(kind, count, partial(fault, cluster))
-    if cluster.databases:
-        DatabaseChecks(cluster)
-        DatabaseFaults(cluster)
-        DeadlockWatch(cluster)
-        attend_databases(cluster)
+    if cluster.database_model:
+        cluster.database_model.plan_faults(cluster)
 
 
 def _someone(cluster: SimulatedCluster, kind: str) -> SimulatedProcess | None:

@@ -244,7 +244,9 @@ def _opened(initial: InitialState) -> InitialState:
     cluster.run = "opening"
     with closing(cluster.stores) as stores:
         _submit_opening(cluster, app)
-        return InitialState(app, stores.save(), dict(cluster.decisions), cluster.now_ms)
+        return InitialState(
+            app, stores.save(), dict(cluster.decisions), cluster.now_ms, cluster.database_model
+        )
 
 
 def _submit_opening(cluster: SimulatedCluster, app: App) -> None:

@@ -38,6 +38,7 @@ from raytx.orchestrator.storage.tables import (
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire.records import Decided
+from raytx.testing.simulation.database_model import DatabaseModel
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.journal_sql import JournalSql
 from raytx.testing.simulation.world import World
@@ -58,6 +59,7 @@ class InitialState:
     stores: Callable[[World], Stores]
     decisions: Mapping[str, Decided] = field(default_factory=dict)
     ended_ms: int = 0
+    database_model: DatabaseModel | None = None
 
 
 class Stores(ABC):

@@ -17,7 +17,6 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.messages import Kind, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
-from raytx.testing.simulation.databases.answers import SqlAnswers
 from raytx.testing.simulation.erasures import Erasures
 from raytx.testing.simulation.failure_coverage import FailureCoverage
 from raytx.testing.simulation.fault_options import Options
@@ -27,6 +26,7 @@ from raytx.testing.simulation.outside import Outside
 from raytx.testing.simulation.seeded_random import SeededRandom
 from raytx.testing.simulation.situations import Reached, Situation
 from raytx.testing.simulation.speculation import Speculation
+from raytx.testing.simulation.sql_answers import SqlAnswers
 from raytx.testing.simulation.workload import Answer, Signal, Submit, TimedSnapshot
 
 WALL_MS = 1_700_000_000_000

@@ -33,7 +33,7 @@ from raytx.orchestrator.wire.records import (
 )
 from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
-from raytx.testing.simulation.databases.disasters import Moment, moments_from_now
+from raytx.testing.simulation.database_model import Moment
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.operations.orders import key_of, lineage_of
 from raytx.testing.simulation.operations.payments import Payments, ProviderRequest
@@ -117,8 +117,10 @@ class BackupAndRestore:
             app = with_flaw(first, self._workload.migrated(cluster.migrations))
         history = {name: getattr(cluster, name).copy() for name in _HISTORY}
         history |= {"outside": cluster.outside.copy(), "erasures": cluster.erasures.copy()}
-        state = InitialState(app, cluster.stores.save(), dict(cluster.decisions))
-        records, moments = cluster.stores.whole_log(), moments_from_now(cluster, self._requests)
+        model, now = cluster.database_model, Moment(cluster.wall_ms, len(self._requests))
+        state = InitialState(app, cluster.stores.save(), dict(cluster.decisions), 0, model)
+        records = cluster.stores.whole_log()
+        moments = model.moments_from_now(cluster, self._requests) if model else [now]
         self._backup = _Backup(
             state, cluster.wall_ms, len(self._requests), history, records, moments
         )

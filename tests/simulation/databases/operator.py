@@ -8,10 +8,10 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.databases.server import Server
-from raytx.testing.simulation.databases.service import SimulatedDatabaseService
 from raytx.testing.simulation.operator import WHO, WHY
 from raytx.testing.simulation.situations import Situation
+from simulation.databases.server import Server
+from simulation.databases.service import SimulatedDatabaseService
 
 # The services get time to act first, so that their mistakes show.
 LOOK_EVERY_MS = 3_500

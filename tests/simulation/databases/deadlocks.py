@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.jobs import Blocker, Vote
 from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.databases.service import SimulatedDatabaseService
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.situations import Situation
+from simulation.databases.service import SimulatedDatabaseService
 
 LOOK_EVERY_MS = 60
 # This leaves time for several wounds, and is below the default lock timeout.

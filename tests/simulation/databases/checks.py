@@ -9,10 +9,10 @@ from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.messages import BUILT_IN
 from raytx.orchestrator.wire.records import Decided, Decision, FlowEnd
 from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.databases.server import Prepared, Server
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.operations.orders import begun_of, key_of
 from raytx.testing.simulation.situations import Situation
+from simulation.databases.server import Prepared, Server
 
 Findings = Iterator[tuple[Guarantee, str]]
 # The name and result of each step.

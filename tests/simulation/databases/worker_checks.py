@@ -1,7 +1,5 @@
 """Checks that workers are back in use after the faults, and that they have kept nothing."""
 
-# ruff: noqa: SLF001 - the actors' memory is only read
-
 from collections.abc import Iterator
 from typing import Any
 

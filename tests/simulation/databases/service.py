@@ -25,14 +25,14 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     Status,
 )
-from raytx.testing.simulation.databases.lanes import SimulatedDatabase
-from raytx.testing.simulation.databases.workers import SimulatedWorker
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.place import SimulatedPlace
 from raytx.testing.simulation.process import Network, SimulatedProcess
 from raytx.testing.simulation.service import SimulatedService
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.situations import Situation
+from simulation.databases.lanes import SimulatedDatabase
+from simulation.databases.workers import SimulatedWorker
 
 
 def database_process(cluster: Network, role: str, number: int) -> SimulatedProcess:
@@ -48,13 +48,13 @@ class SimulatedDatabaseService(SimulatedService):
 
     @property
     def core(self) -> DatabaseCore:
-        core: DatabaseCore = self.actor._core  # noqa: SLF001 - only read
+        core: DatabaseCore = self.actor._core
         return core
 
     def boot(self) -> None:
         super().boot()
         actor = self.actor
-        actor._spec = replace(actor._spec, workers=self.cluster.options.workers)  # noqa: SLF001
+        actor._spec = replace(actor._spec, workers=self.cluster.options.workers)
 
     def stretched(self, limit_s: float) -> float:
         return limit_s

@@ -7,7 +7,7 @@ from functools import partial
 
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.testing.simulation.cluster import SimulatedCluster
-from raytx.testing.simulation.databases.server import (
+from simulation.databases.server import (
     Blocked,
     OpenTransaction,
     Prepared,
@@ -15,8 +15,8 @@ from raytx.testing.simulation.databases.server import (
     Savepoint,
     Server,
 )
-from raytx.testing.simulation.databases.worker_checks import check_workers
-from raytx.testing.simulation.databases.workers import SimulatedWorker
+from simulation.databases.worker_checks import check_workers
+from simulation.databases.workers import SimulatedWorker
 
 _LENGTHS_MS = (0, 30, 400, 3_000)
 # The rows that other programs lock. A workload should use these names too.

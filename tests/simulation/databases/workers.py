@@ -14,9 +14,9 @@ from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
-from raytx.testing.simulation.databases.lanes import Done, SimulatedDatabase
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
+from simulation.databases.lanes import Done, SimulatedDatabase
 
 
 class SimulatedWorker(SimulatedProcess, ServiceProcess):

@@ -17,9 +17,9 @@ from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.receipt_names import OrderName
-from raytx.testing.simulation.databases.server import Blocked, OpenTransaction, RowWait, Savepoint
 from raytx.testing.simulation.process import SimulatedProcess
 from raytx.testing.simulation.situations import Situation
+from simulation.databases.server import Blocked, OpenTransaction, RowWait, Savepoint
 
 VOTES_MAX = 100
 # The connection breaks before a job, after it, or while the server has yet to run it. Or the job

@@ -1,1 +1,0 @@
-"""The databases of `DatabaseService`s, their faults, and the checks on their contents."""

@@ -1,0 +1,31 @@
+"""The model of services' own PostgreSQL databases, as the simulator uses it."""
+
+from dataclasses import replace
+from functools import partial
+
+from raytx.testing.simulation.storage import empty_journals
+from simulation.databases.checks import DatabaseChecks
+from simulation.databases.deadlocks import DeadlockWatch
+from simulation.databases.disasters import moments_from_now
+from simulation.databases.faults import DatabaseFaults
+from simulation.databases.operator import attend_databases
+from simulation.databases.server import Server
+from simulation.databases.service import database_process
+
+
+def with_empty_databases(app):
+    return replace(empty_journals(app), database_model=Model())
+
+
+class Model:
+    process = staticmethod(database_process)
+    moments_from_now = staticmethod(moments_from_now)
+
+    def server(self, cluster, name):
+        return Server(name, partial(cluster.after, 0, None))
+
+    def plan_faults(self, cluster):
+        DatabaseChecks(cluster)
+        DatabaseFaults(cluster)
+        DeadlockWatch(cluster)
+        attend_databases(cluster)
