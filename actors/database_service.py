@@ -14,6 +14,7 @@ from raytx.actors.runtime.sql_methods import adapt_to_sqlalchemy, check_limit, c
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.limits import LOCK_MS_MAX
@@ -63,7 +64,7 @@ class DatabaseService(Service):
         DefiniteError: E_SERVICE_DEFINITION, naming the method or attribute that is wrong.
     """
 
-    is_serializable = has_own_database = True
+    raytx_kind = ServiceKind.DATABASE
     uses_django = False
     url: Any = None
     # These have no values here, which would hide the attributes of a subclass's other bases.

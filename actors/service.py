@@ -23,6 +23,7 @@ from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.state import State
 from raytx.actors.runtime.state_migrations import StateMigration, check_migrations
 from raytx.actors.runtime.store_reader import StoreReader
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app_loop import with_app_loop
 from raytx.orchestrator.runtime.participant import (
@@ -105,9 +106,8 @@ class Service:
     call_ms_max: int = CALL_MS_MAX
     # Functions that bring stored entries up to date, oldest first. Only append to this list.
     state_migrations: Sequence[StateMigration] = ()
-    # These attributes are documented in `Participant`.
-    has_own_tables = False
-    is_serializable = has_own_database = False
+    # The prefix leaves the name `kind` to the app's subclasses.
+    raytx_kind = ServiceKind.COMPENSATING
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
@@ -234,7 +234,7 @@ class SerializableService(Service):
             `prepare_x`, `commit_x`, `rollback_x`, `perform_x` or `ask_x`.
     """
 
-    is_serializable = True
+    raytx_kind = ServiceKind.SERIALIZABLE
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         for base in cls.__mro__[1:]:

@@ -8,6 +8,7 @@ from typing import Any, Final
 from raytx.actors.runtime.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.store_reader import StoreReader
 from raytx.actors.service import Service
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
@@ -42,7 +43,7 @@ class SqlService(Service):
         DefiniteError: E_SERVICE_DEFINITION, naming the method or attribute that is wrong.
     """
 
-    has_own_tables = True
+    raytx_kind = ServiceKind.SQL
     # This timeout is shorter than PostgreSQL's `deadlock_timeout`, so that in a deadlock with
     # another program, the step fails and the other program continues.
     lock_timeout_ms: int = 500

@@ -35,7 +35,7 @@ def reporting_lost_changes(
     """Wrap the handlers that take the state. Each line that loses a change is reported once."""
     return {
         name: operation
-        if operation.is_async or service.has_own_tables or service.has_own_database
+        if operation.is_async or service.raytx_kind.uses_sql
         else replace(
             operation,
             run=_watching(operation.run, report),

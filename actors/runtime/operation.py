@@ -23,6 +23,7 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.plain_handlers import adapted, has_box
 from raytx.actors.runtime.state import State
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.definitions.tx import NoResult
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import (
@@ -291,7 +292,7 @@ def operation_names(cls: type) -> dict[str, str]:
     The result maps each operation's name to "prepare", "perform" or "transact".
     """
     found = _find_handlers(cls)
-    if getattr(cls, "is_serializable", False) is True:
+    if _kind_of(cls).locks:
         return dict.fromkeys(_locking_operation_names(cls, found), "transact")
     for name, parts in found.items():
         _check_complete(cls, name, parts)
@@ -305,7 +306,7 @@ def operation_names(cls: type) -> dict[str, str]:
 def bind_operations(service: object) -> dict[str, Operation]:
     cls = type(service)
     bound = {name: _bind(service, name, part) for name, part in operation_names(cls).items()}
-    if not bound and getattr(cls, "is_serializable", False) is True:
+    if not bound and _kind_of(cls).locks:
         problem = f"is missing, so the service has no operation: {_write('transact_x')}"
         raise definition_error(cls, "transact_x", problem)
     return bound
@@ -375,7 +376,7 @@ def _bind(service: object, name: str, part: str) -> Operation:
 def _locking_operation_names(cls: type, others: Mapping[str, set[str]]) -> list[str]:
     """Find and check the `transact_x` methods; a serializable service has no other handlers."""
     kind = "SerializableService, where every write takes a lock"
-    if getattr(cls, "has_own_database", False):
+    if _kind_of(cls) is ServiceKind.DATABASE:
         kind = "DatabaseService, whose steps raytx commits and rolls back"
     for name, parts in others.items():
         raise definition_error(
@@ -389,6 +390,10 @@ def _locking_operation_names(cls: type, others: Mapping[str, set[str]]) -> list[
     for name in names:
         check_state_method(cls, f"transact_{name}")
     return names
+
+
+def _kind_of(cls: type) -> ServiceKind:
+    return getattr(cls, "raytx_kind", ServiceKind.COMPENSATING)
 
 
 def _first_part(parts: set[str]) -> str:
@@ -634,7 +639,7 @@ def check_state_method(cls: type, method: str) -> None:
     if not NAME.fullmatch(name):
         raise definition_error(cls, method, bad_name)
     function = _plain_method(cls, method)
-    may_await = getattr(cls, "has_own_database", False)
+    may_await = _kind_of(cls) is ServiceKind.DATABASE
     for one in _wrapped(function):
         if not may_await and (inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)):
             raise definition_error(cls, method, f"is `async def`, but {why_synchronous}: {right}")

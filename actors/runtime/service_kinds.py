@@ -12,12 +12,13 @@ from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.store import Store
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import ServiceTables, service_kind
 
 
-class _WithoutBatches(BatchRunner):
+class _DatabaseRunner(BatchRunner):
     """The runner of a `DatabaseService`, whose steps do not pass through its store."""
 
     def why_no_snapshots(self) -> str:
@@ -31,8 +32,15 @@ class _WithoutBatches(BatchRunner):
         super()._refuse_other_kind(held, was, "DatabaseService")
 
 
+_RUNNERS: Mapping[ServiceKind, type[BatchRunner]] = {
+    ServiceKind.COMPENSATING: BatchRunner,
+    ServiceKind.SERIALIZABLE: SerializableRunner,
+    ServiceKind.DATABASE: _DatabaseRunner,
+}
+
+
 def tables_of(service: Any, spec: ParticipantSpec) -> ServiceTables:
-    if not service.has_own_tables:
+    if service.raytx_kind is not ServiceKind.SQL:
         return place_at(spec.data_dir).open_service(spec.name, spec.run)
     from raytx.orchestrator.storage.postgres.app_tables import AppTables
     from raytx.orchestrator.storage.postgres.url import find_url
@@ -43,7 +51,7 @@ def tables_of(service: Any, spec: ParticipantSpec) -> ServiceTables:
 
 
 def operations_of(service: Any) -> Mapping[str, Operation]:
-    if not service.has_own_tables:
+    if service.raytx_kind is not ServiceKind.SQL:
         return dict(service.bound)
     from raytx.actors.runtime.sql_runner import with_connection
 
@@ -51,7 +59,7 @@ def operations_of(service: Any) -> Mapping[str, Operation]:
 
 
 def queries_of(service: Any, tables: Any) -> Mapping[str, Query]:
-    if not (service.has_own_tables or service.has_own_database):
+    if not service.raytx_kind.uses_sql:
         return bind_queries(service)
     from raytx.actors.runtime.sql_runner import queries_on
 
@@ -64,11 +72,8 @@ def runner_of(
     store: Store,
     provider: Provider | None = None,
 ) -> BatchRunner:
-    if service.has_own_database:
-        return _WithoutBatches(service.name, operations, store, provider)
-    if not service.has_own_tables:
-        kind = SerializableRunner if service.is_serializable else BatchRunner
-        return kind(service.name, operations, store, provider)
+    if (runner := _RUNNERS.get(service.raytx_kind)) is not None:
+        return runner(service.name, operations, store, provider)
     from raytx.actors.runtime.sql_runner import SqlBatchRunner
 
     return SqlBatchRunner(service, operations, store, provider)

@@ -11,6 +11,7 @@ from types import MethodType
 from typing import Any, Final
 
 from raytx.actors.runtime.operation import definition_error
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.values.annotations import resolved, without_aliases
 
@@ -21,7 +22,7 @@ _COMPENSATING: Final = ("prepare_", "commit_", "rollback_", "perform_", "query_"
 
 def methods_with_connection(service: Any) -> Iterator[tuple[str, Callable[..., Any]]]:
     cls = type(service)
-    prefixes = ("transact_", "query_") if service.is_serializable else _COMPENSATING
+    prefixes = ("transact_", "query_") if service.raytx_kind.locks else _COMPENSATING
     for name in [one for one in dir(cls) if one.startswith(prefixes) or one == "audit"]:
         if inspect.isfunction(method := inspect.getattr_static(cls, name)):
             yield name, method
@@ -31,7 +32,10 @@ def adapt_to_sqlalchemy(service: Any) -> None:
     """Replace each method that asks for SQLAlchemy with one that takes the step's connection."""
     cls = type(service)
     for name, method in methods_with_connection(service):
-        kind, awaits = class_of_connection(method), service.has_own_database and is_async(cls, name)
+        kind, awaits = (
+            class_of_connection(method),
+            service.raytx_kind is ServiceKind.DATABASE and is_async(cls, name),
+        )
         allowed = ("AsyncSession", "AsyncConnection") if awaits else ("Session", "Connection")
         bases = {
             base.__name__ for base in kind.__mro__ if base.__module__.startswith("sqlalchemy.")
@@ -47,7 +51,7 @@ def adapt_to_sqlalchemy(service: Any) -> None:
                 "is `async def`, so annotate `db` as SQLAlchemy's AsyncSession, or write `def`"
             )
             raise definition_error(cls, name, problem)
-        elif service.has_own_database and kind in _UNSPECIFIED and not awaits:
+        elif service.raytx_kind is ServiceKind.DATABASE and kind in _UNSPECIFIED and not awaits:
             vars(service)[name] = MethodType(_with_sqlalchemy(method, None), service)
 
 

@@ -16,6 +16,7 @@ from raytx.actors.runtime.query_server import QUERY_S_MAX
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store
 from raytx.orchestrator.app_code.user_code import describe_failure
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.app_transaction import (
@@ -47,7 +48,7 @@ class SqlLimits(Protocol):
     lock_timeout_ms: int
     statement_timeout_ms: int
     batch_max: int
-    has_own_database: bool
+    raytx_kind: ServiceKind
 
 
 class SqlBatchRunner(BatchRunner):
@@ -171,7 +172,7 @@ def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
     Each query receives a read-only transaction instead of the state.
     """
     statement_ms = service.statement_timeout_ms
-    if not service.has_own_database:
+    if service.raytx_kind is not ServiceKind.DATABASE:
         # Only the queries of a `SqlService` hold up its steps.
         statement_ms = min(statement_ms, QUERY_STATEMENT_MS_MAX)
     timeouts = Timeouts(service.lock_timeout_ms, statement_ms)

@@ -78,8 +78,8 @@ def check_migrations(service: Any) -> None:
     form = "`def migrate(key, value)`, which returns the entries that replace the given one"
     if not isinstance(migrations, list | tuple):
         raise definition_error(cls, "state_migrations", f"must be a list of functions like {form}")
-    if migrations and (service.has_own_tables or service.has_own_database):
-        kind = "SqlService" if service.has_own_tables else "DatabaseService"
+    if migrations and service.raytx_kind.uses_sql:
+        kind = service.raytx_kind.value
         problem = f"cannot change a {kind}'s tables: use your own tool, such as Alembic"
         raise definition_error(cls, "state_migrations", problem)
     for number, migration in enumerate(migrations):

@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from operator import attrgetter
 from pathlib import Path
 from typing import Self
 
@@ -345,7 +344,7 @@ class Campaign:
     def _wait_until_unlocked(self) -> None:
         """Wait until inquiries have removed the lock rows that late prepares left behind."""
         until_s = time.monotonic() + TERMINAL_S_MAX
-        for service in filter(attrgetter("is_serializable"), self._app.services):
+        for service in (self._app.by_service[name] for name in self._app.serializable):
             while time.monotonic() < until_s:
                 snapshot = self.deployed.place.read_service(service.name)
                 with closing(service.reader(snapshot)) as reader:

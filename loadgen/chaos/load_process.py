@@ -238,7 +238,7 @@ class LoadWorker:
         notification = self._client.deployment.app.by_service.get("notification")
         # The ordinary shop sends notifications after the commit, so a snapshot may not include
         # them.
-        outbox = notification is not None and notification.is_serializable
+        outbox = notification is not None and notification.raytx_kind.locks
         while self._options.snapshots:
             time.sleep(SNAPSHOT_PAUSE_S)
             is_healed, end = self._feed.draining, self._feed.next + 1

@@ -149,7 +149,7 @@ class DecisionCheck:
     def __init__(
         self, found: Transactions, watermark_ms: int, app: App, report: CheckReport, clock_ms: int
     ) -> None:
-        self._locking = {service.name for service in app.services if service.is_serializable}
+        self._locking = {service.name for service in app.services if service.raytx_kind.locks}
         # A saga can start before its Begun is stored only if all its prepares are locking steps.
         self._never_early = {saga.name for saga in app.sagas} - {
             saga.name

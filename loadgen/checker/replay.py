@@ -23,6 +23,7 @@ from raytx.actors.service import NotYet, Operation, Refused, Service, State
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView
 from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.engines import place_at
@@ -80,10 +81,10 @@ def check_replay(
     """Replay each replayable ledger of at most `rows_max` rows, and compare the final states."""
     for name, ledger in ledgers.items():
         service = app.by_service[name]
-        if service.is_serializable:
+        if service.raytx_kind.locks:
             # Serializable services are checked by the serial replay instead.
             continue
-        if service.has_own_tables:
+        if service.raytx_kind is ServiceKind.SQL:
             report.left_out.append(f"replay of {name}: {OWN_TABLES}")
         elif not isinstance(service, Service) or any(
             operation.asks for operation in service.bound.values()

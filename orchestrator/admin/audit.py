@@ -39,6 +39,7 @@ from raytx.orchestrator.admin.audit_sends import LinkedTransactions, broken_link
 from raytx.orchestrator.admin.deployed import existing, open_log
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.app_outline import services_with_data
 from raytx.orchestrator.deploy.own_databases import deployed_databases, open_database
@@ -206,7 +207,7 @@ def audit(
     report.left_out += [
         f"service {one.name!r}: its own tables are not in a data directory"
         for one in app.services
-        if one.has_own_tables and not place.is_shared
+        if one.raytx_kind is ServiceKind.SQL and not place.is_shared
     ]
     return report
 

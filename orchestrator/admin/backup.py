@@ -19,6 +19,7 @@ from typing import Final
 import msgspec
 
 from raytx.orchestrator.admin.audit import AuditReport, audit
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.deploy.code_copy import FOLDER, fetch_code, pack_code
 from raytx.orchestrator.deploy.own_databases import deployed_databases
 from raytx.orchestrator.deploy.successor import note_copy
@@ -310,7 +311,11 @@ def own_databases_of(place: Place) -> list[str]:
 
 
 def own_tables_of(app: App) -> list[str]:
-    return [f"the tables of SqlService {one.name!r}" for one in app.services if one.has_own_tables]
+    return [
+        f"the tables of SqlService {one.name!r}"
+        for one in app.services
+        if one.raytx_kind is ServiceKind.SQL
+    ]
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from raytx.actors.runtime.settled_state import settle_copy
 from raytx.actors.runtime.state import decode_value
 from raytx.actors.runtime.state_migrations import pending_migrations
 from raytx.orchestrator.admin.backup import draft_of
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import as_decided
@@ -141,9 +142,9 @@ def _why_not(service: Any, stores: Mapping[str, StoreSnapshot]) -> str:
         return "it is no longer in the app"
     if service_kind(service.name) not in stores:
         return "it has not been deployed yet"
-    if service.has_own_database:
+    if service.raytx_kind is ServiceKind.DATABASE:
         return "it is a DatabaseService, whose data is in its own database"
-    if service.has_own_tables:
+    if service.raytx_kind is ServiceKind.SQL:
         return "it is a SqlService, whose data is in the app's own tables"
     return why_no_snapshots(service.bound)
 

@@ -13,6 +13,7 @@ from typing_extensions import TypeVar
 from raytx.orchestrator.definitions.asked import Target
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.definitions.tx import Tx
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.annotations import resolved, signature_of
@@ -29,8 +30,7 @@ class FlowService(Protocol):
     """The attributes of a service that a flow needs."""
 
     name: str
-    is_serializable: bool
-    has_own_database: bool
+    raytx_kind: ServiceKind
 
     @property
     def bound(self) -> Mapping[str, Any]: ...
@@ -78,7 +78,11 @@ class Flow(Saga, Generic[InputT, ValueT]):
         self._check_run()
         self._set(targets=self._index_services(), by_event=self._index_events())
         self._set(has_locking_steps=any(one.part == "transact" for one in self.targets.values()))
-        self._set(databases=frozenset(one.name for one in self.services if one.has_own_database))
+        self._set(
+            databases=frozenset(
+                one.name for one in self.services if one.raytx_kind is ServiceKind.DATABASE
+            )
+        )
         self._set(value_type=self._return_annotation())
         self._set(value_codec=self._value_codec())
 
@@ -153,7 +157,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
                 raise self._error(f"`services` must contain service instances; got {service!r}")
             for name, operation in service.bound.items():
                 part = "prepare" if operation.prepares else "perform"
-                part = "transact" if service.is_serializable else part
+                part = "transact" if service.raytx_kind.locks else part
                 target = Target(
                     service.name, name, part, operation.read_result, operation.request_codec
                 )

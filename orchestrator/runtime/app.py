@@ -27,8 +27,9 @@ from raytx.orchestrator.app_code.user_code import (
 )
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.executions import lock_plan
-from raytx.orchestrator.definitions.flow import Flow, FlowService
+from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.runtime.app_decimals import AppDecimals, without_flags
 from raytx.orchestrator.runtime.app_loop import call_with_app_loop
@@ -106,12 +107,12 @@ class App:
     @property
     def serializable(self) -> frozenset[str]:
         """The names of the serializable services, whose steps take locks."""
-        return frozenset(one.name for one in self.services if one.is_serializable)
+        return frozenset(one.name for one in self.services if one.raytx_kind.locks)
 
     @property
     def databases(self) -> Mapping[str, Any]:
         """Each `DatabaseService`, by name."""
-        return {one.name: one for one in self.services if one.has_own_database}
+        return {one.name: one for one in self.services if one.raytx_kind is ServiceKind.DATABASE}
 
     @property
     def saga_names(self) -> set[str]:
@@ -181,14 +182,14 @@ class App:
                 ErrorCode.SAGA_DEFINITION,
                 f"{where}: service {step.service!r} has no operation {step.operation!r}",
             )
-        if service.is_serializable and step.is_performed:
+        if service.raytx_kind.locks and step.is_performed:
             when = "after_commit" if step.after_commit else "after_abort"
             raise DefiniteError(
                 ErrorCode.SAGA_DEFINITION,
                 f"{where}: {step.service!r} is serializable, so it cannot run a step after the "
                 f"decision: remove {when}=True, or use a Service with a perform_ method",
             )
-        if service.has_own_database:
+        if service.raytx_kind is ServiceKind.DATABASE:
             raise DefiniteError(
                 ErrorCode.SAGA_DEFINITION,
                 f"{where}: {step.service!r} is a DatabaseService, which only flows can use: write "
@@ -200,7 +201,7 @@ class App:
                 ErrorCode.SAGA_DEFINITION,
                 f"{where}: operation {step.operation!r} of {step.service!r} must have {needs}",
             )
-        if not (step.compensation or step.is_performed or service.is_serializable):
+        if not (step.compensation or step.is_performed or service.raytx_kind.locks):
             raise DefiniteError(
                 ErrorCode.SAGA_DEFINITION,
                 f"{where} has neither a compensation nor after_commit=True: name what undoes it, "
@@ -229,7 +230,7 @@ class App:
             deployed = self.by_service.get(service.name)
             if deployed is None:
                 problem = "is not in the app: add it to App(services=...)"
-            elif _kind_of(deployed) != _kind_of(service) or any(
+            elif deployed.raytx_kind is not service.raytx_kind or any(
                 deployed.operations().get(name) != operation.prepares
                 for name, operation in service.bound.items()
             ):
@@ -255,10 +256,6 @@ def _reduce_flow(flow: Flow) -> Any:
 
 
 copyreg.pickle(Flow, _reduce_flow)
-
-
-def _kind_of(service: Participant | FlowService) -> tuple[bool, bool]:
-    return service.is_serializable, service.has_own_database
 
 
 def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:

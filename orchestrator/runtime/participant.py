@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol, runtime_checkable
 import msgspec
 from pydantic import BaseModel
 
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import StoreSnapshot
@@ -133,12 +134,7 @@ class Participant(Protocol):
     """The interface that a deployment needs from a service; `actors.Service` implements it."""
 
     name: str
-    # Whether the state is in the app's own PostgreSQL tables instead of the service's store.
-    has_own_tables: bool
-    # Whether all steps are locking steps, as at a `SerializableService` or a `DatabaseService`.
-    is_serializable: bool
-    # Whether this is a `DatabaseService`, which has neither state nor ledger in the deployment.
-    has_own_database: bool
+    raytx_kind: ServiceKind
 
     def operations(self) -> Mapping[str, bool]:
         """Map each operation's name to True if the operation prepares, or False if it is a perform.
@@ -179,7 +175,7 @@ def refuse_own_tables(services: Iterable[Participant], consequence: str) -> None
         DefiniteError: E_CONFIG, naming the service; the message ends with the consequence.
     """
     for service in services:
-        if service.has_own_tables:
+        if service.raytx_kind is ServiceKind.SQL:
             raise config_error(
                 f"service {service.name!r} is a SqlService, with tables of its own in PostgreSQL, "
                 f"so {consequence}"
@@ -190,7 +186,7 @@ def refuse_in_memory(services: Iterable[Participant]) -> None:
     """Raise E_CONFIG for a service whose handlers need PostgreSQL."""
     for service in services:
         refuse_own_tables([service], NOT_IN_MEMORY)
-        if service.has_own_database:
+        if service.raytx_kind is ServiceKind.DATABASE:
             raise config_error(
                 f"service {service.name!r} is a DatabaseService, so it cannot run in memory: use "
                 "the raytx_client fixture, or `raytx test MODULE:FLOW --postgres URL --schema FILE`"

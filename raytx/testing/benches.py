@@ -314,7 +314,7 @@ class ServiceBench:
         )
 
     def _finish(self, transaction: str, name: str, state: str) -> Refused | None:
-        if self.service.is_serializable:
+        if self.service.raytx_kind.locks:
             self._finish_locking(transaction, name, state)
             return None
         row = self.rows[transaction, name]

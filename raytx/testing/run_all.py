@@ -26,6 +26,7 @@ from raytx.orchestrator.app_code.user_code import (
 )
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app import App, load_app
@@ -257,7 +258,9 @@ def _check_database_options(plan: CheckPlan, app: App) -> None:
 
 def _shared_schema(plan: CheckPlan, app: App) -> Path | None:
     """Return the file with the tables of all SqlServices, if the app has any."""
-    if plan.schema is None or not any(service.has_own_tables for service in app.services):
+    if plan.schema is None or not any(
+        service.raytx_kind is ServiceKind.SQL for service in app.services
+    ):
         return None
     return plan.schema / "raytx.sql" if app.databases and plan.schema.is_dir() else plan.schema
 
@@ -278,7 +281,7 @@ def _simulated(app: App) -> App:
         replace(one, run=nothing, services=[], example=None) if _uses_databases(one) else one
         for one in app.sagas
     ]
-    services = [one for one in app.services if not one.has_own_database]
+    services = [one for one in app.services if one.raytx_kind is not ServiceKind.DATABASE]
     return replace(app, services=services, sagas=sagas)
 
 

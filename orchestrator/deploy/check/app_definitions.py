@@ -18,6 +18,7 @@ from raytx.actors.runtime.migration_identity import identities_of
 from raytx.actors.runtime.operation import BoundService, Operation
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.deploy.code_copy import fetch_code
 from raytx.orchestrator.deploy.own_databases import address_of
 from raytx.orchestrator.runtime.app import App
@@ -129,7 +130,7 @@ def handler_kind(app: App, service: str, name: str) -> str:
         return "transact"
     if operation.is_async:
         return "async def"
-    kind = "def on SQL tables" if app.by_service[service].has_own_tables else "def"
+    kind = "def on SQL tables" if app.by_service[service].raytx_kind is ServiceKind.SQL else "def"
     return kind if operation.ask is None else f"{kind} with ask"
 
 

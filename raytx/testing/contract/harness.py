@@ -12,6 +12,7 @@ from raytx.actors.runtime.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.local import LocalService
 from raytx.actors.runtime.locking.locks import LockRow
 from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant, Participant
 from raytx.orchestrator.storage.memory.journal import Journal
@@ -152,7 +153,7 @@ class ContractHarness:
     ) -> None:
         self.service, self._setup = service, setup
         self._checks = checks or _HandlerChecks(service, setup)
-        self.verdicts, self.locks = self._checks.verdicts, service.is_serializable
+        self.verdicts, self.locks = self._checks.verdicts, service.raytx_kind.locks
         self.lost_changes = self._checks.lost_changes
         self.journal = Journal(service.name, entries)
         self.sent: list[str] = []
@@ -162,7 +163,7 @@ class ContractHarness:
         # Give each fork its own provider books, because forks reuse the same idempotency keys.
         self._books = ProviderBooks()
         self._ignored = tuple(setup.ignore_keys)
-        self._database = setup.database if service.has_own_tables else None
+        self._database = setup.database if service.raytx_kind is ServiceKind.SQL else None
         self._case = self._database.case if self._database else 0
         # The cached contents of the database, and whether a handler has run since the contents were
         # read.

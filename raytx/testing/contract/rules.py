@@ -149,7 +149,7 @@ def finishes(harness: ContractHarness, sample: Sample, other: Sample) -> None:
 def takes_snapshots(service: Participant) -> bool:
     """Return whether a snapshot can read the service."""
     operations = cast("BoundService", service).bound.values()
-    has_sql = service.has_own_tables or service.has_own_database
+    has_sql = service.raytx_kind.uses_sql
     return not has_sql and not any(one.calls_outside for one in operations)
 
 

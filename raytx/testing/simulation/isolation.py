@@ -91,7 +91,7 @@ def differences_of_export(world: World, stores: Stores, taken: TakenExport) -> I
     """
     app, as_json = taken.app, JsonValues(reveal_secrets=True).of
     records = [one for one in stores.whole_log() if one.sequence <= taken.position]
-    services = {one.name for one in app.services if one.is_serializable or is_commuting(one)}
+    services = {one.name for one in app.services if one.raytx_kind.locks or is_commuting(one)}
     final = {name: stores.read_state(name) for name in taken.states if name in services}
     states = {name: taken.states[name] for name, one in final.items() if as_json(one) == one}
     with ExitStack() as stack:

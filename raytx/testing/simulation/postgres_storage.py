@@ -20,6 +20,7 @@ import psycopg
 
 from raytx.actors.runtime.blocked_connections import allow
 from raytx.actors.runtime.store_reader import StoreReader
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
@@ -131,13 +132,13 @@ class PostgresStores(SqlStores):
         return _LogTables(self, "log", self._world.run)
 
     def open_service(self, name: str) -> ServiceTables:
-        has_own_tables = self._world.app.by_service[name].has_own_tables
+        has_own_tables = self._world.app.by_service[name].raytx_kind is ServiceKind.SQL
         return (_AppTables if has_own_tables else _ServiceTables)(self, name, self._world.run)
 
     def read_service(self, name: str) -> LedgerReader:
         service: Any = self._world.app.by_service[name]
         database = self._database
-        if database is None or not service.has_own_tables:
+        if database is None or service.raytx_kind is not ServiceKind.SQL:
             return super().read_service(name)
 
         def audit(_state: object, rows: Iterable[LedgerRow], *, purged: bool) -> ServiceAudit:

@@ -50,7 +50,7 @@ def define(*bases: type, **members: Any) -> Service:
 
 def test_the_operations_of_a_serializable_service_take_locks() -> None:
     hall = define(transact_book=book, query_seat=book, transact_limit=3)
-    assert (hall.is_serializable, hall.operations()) == (True, {"book": True})
+    assert (hall.raytx_kind.locks, hall.operations()) == (True, {"book": True})
     assert (hall.external_operations(), list(hall.models_of_queries())) == (set(), ["seat"])
     operation = hall.bound["book"]
     assert (operation.locks, operation.request, operation.result) == (True, Seat, Seat)
@@ -58,7 +58,7 @@ def test_the_operations_of_a_serializable_service_take_locks() -> None:
 
 def test_a_plain_service_ignores_transact_methods() -> None:
     hall = define(Service, transact_book=async_book, perform_ring=book)
-    assert (hall.is_serializable, hall.operations()) == (False, {"ring": False})
+    assert (hall.raytx_kind.locks, hall.operations()) == (False, {"ring": False})
     assert not hall.bound["ring"].locks
 
 

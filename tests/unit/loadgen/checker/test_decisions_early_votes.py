@@ -7,6 +7,7 @@ import pytest
 from raytx.loadgen.checker.decisions import DecisionCheck
 from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.checker.stores import FlowFacts, Logged, Transactions
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.records import Decision
 
@@ -22,7 +23,7 @@ TXN = make_id(100, 1, 1, 1)
 def test_a_stored_vote_must_follow_begun(services, stages, earliest_ms, early_ms) -> None:
     prepares = [SimpleNamespace(service=one) for one in services]
     app = SimpleNamespace(
-        services=[SimpleNamespace(name="stock", is_serializable=True)],
+        services=[SimpleNamespace(name="stock", raytx_kind=ServiceKind.SERIALIZABLE)],
         sagas=[SimpleNamespace(name="order", steps=[], prepares=prepares)],
     )
     found, report = Transactions(), CheckReport()

@@ -12,6 +12,7 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.admin.audit import AuditReport, audit_snapshots
 from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import (
     LedgerReader,
@@ -35,8 +36,7 @@ class Anything(BaseModel):
 class FakeService:
     """A participant that only describes itself."""
 
-    is_serializable = False
-    has_own_database = False
+    raytx_kind = ServiceKind.COMPENSATING
 
     def __init__(self, name: str, operations: Mapping[str, bool]) -> None:
         self.name = name

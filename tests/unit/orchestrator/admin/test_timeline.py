@@ -14,6 +14,7 @@ from rich.console import Console
 from raytx.cli.show import render
 from raytx.orchestrator.admin.timeline import Timeline, join_timeline
 from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit, StepState
@@ -47,8 +48,7 @@ class Purchase(BaseModel):
 class Shop:
     """A participant whose database cannot be read."""
 
-    is_serializable = False
-    has_own_database = False
+    raytx_kind = ServiceKind.COMPENSATING
 
     def __init__(self, name: str, operations: Mapping[str, bool]) -> None:
         self.name = name

@@ -147,9 +147,9 @@ class ChainBench:
     def restart(self, name: str) -> None:
         """Start a service afresh, which loses its carried votes."""
         service, store = self.services[name], Store(self._engines[name].open_service())
-        kind = SerializableRunner if service.is_serializable else BatchRunner
+        kind = SerializableRunner if service.raytx_kind.locks else BatchRunner
         self.stores[name], self.runners[name] = store, kind(name, service.bound, store)
-        if service.is_serializable:
+        if service.raytx_kind.locks:
             redo = self.log.redo(RedoRequest(name, store.tables.epoch))
             retention = Retention(redo.watermark_ms, frozenset(redo.exempt))
             self.runners[name].run(self.runners[name].commits_of(redo), retention, self.now_ms)

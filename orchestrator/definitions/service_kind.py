@@ -1,0 +1,26 @@
+"""The kinds of service, which differ in where their data is and in how a step is undone."""
+
+from enum import Enum
+
+
+class ServiceKind(Enum):
+    """A kind of service. Its value is the name of its base class."""
+
+    # The state is in raytx's store, and rollback handlers undo the steps.
+    COMPENSATING = "Service"
+    # The state is in raytx's store, and writes are applied at the commit.
+    SERIALIZABLE = "SerializableService"
+    # The app's tables are in raytx's PostgreSQL database, and rollback handlers undo the steps.
+    SQL = "SqlService"
+    # The app's own database prepares and commits. The deployment has neither state nor ledger.
+    DATABASE = "DatabaseService"
+
+    @property
+    def locks(self) -> bool:
+        """Whether the operations are `transact_` handlers, whose steps are locking steps."""
+        return self in (ServiceKind.SERIALIZABLE, ServiceKind.DATABASE)
+
+    @property
+    def uses_sql(self) -> bool:
+        """Whether the handlers get a database connection instead of a `State`."""
+        return self in (ServiceKind.SQL, ServiceKind.DATABASE)
