@@ -19,7 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, RootModel, ValidationError
 
-from raytx.actors.runtime.operation import NAME, Call, NotYet, Operation, Refused, call_ms_max_of
+from raytx.actors.runtime.binding import NAME, call_ms_max_of
+from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.rate_limits import RateLimit
 from raytx.actors.service import Service
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error

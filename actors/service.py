@@ -7,17 +7,14 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.local import JournalReader, LocalService, row_history
-from raytx.actors.runtime.operation import (
-    Call,
-    NotYet,
-    Operation,
-    Refused,
+from raytx.actors.runtime.binding import (
     bind_operations,
     check_service_name,
     definition_error,
     operation_names,
 )
+from raytx.actors.runtime.local import JournalReader, LocalService, row_history
+from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.quantities import Hold, TooLittle
 from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.state import State

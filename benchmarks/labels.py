@@ -18,16 +18,8 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    EpochRecord,
-    Record,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Record
 
 PER_CUSTOMER, PAGE, BATCH, SEARCHES = 25, 20, 2_000, 200
 

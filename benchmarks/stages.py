@@ -31,9 +31,9 @@ from benchmarks.stores import (
     SHOP,
     BaselineStores,
 )
-from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.work import Work
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.client.handle import from_message
@@ -42,6 +42,7 @@ from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain, encode_plain
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
 from raytx.orchestrator.runtime.app import App, load_app
+from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
@@ -52,7 +53,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import AppendResult, Ended, Record, encode
+from raytx.orchestrator.wire.records import Ended, Record, encode
 
 OPEN_MAX = 4_096
 LINES = "1-3"

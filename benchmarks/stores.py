@@ -8,29 +8,25 @@ from pathlib import Path
 from typing import Any, Self
 
 from benchmarks.orders import WEEK_MS
-from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.definitions.saga import Context, Saga, encode_plain
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, fingerprint_of, make_id, partition_of_key
-from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Command, Kind, Status
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendRequest,
     AppendResult,
     AppendStatus,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
     EpochRecord,
-    Record,
     RedoRequest,
     TakeRequest,
 )
+from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Command, Kind, Status
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Record
 
 SHOP = "raytx.actors.shop:app"
 FLOW_SHOP = "raytx.actors.shop.flow:app"

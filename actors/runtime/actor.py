@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, AsyncCalls, Report, working
-from raytx.actors.runtime.batch import UNASKED, BatchRunner, Handled, Work, finish_first, run_batch
+from raytx.actors.runtime.batch import BatchRunner, run_batch
 from raytx.actors.runtime.erasure import erase
 from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.in_doubt import InDoubtTracker
@@ -38,6 +38,7 @@ from raytx.actors.runtime.state_migrations import pending_migrations
 from raytx.actors.runtime.store import Retention, Store
 from raytx.actors.runtime.unsynced import commits_to_redo, expects_sync
 from raytx.actors.runtime.views import Stamps, UndoLog, View
+from raytx.actors.runtime.work import UNASKED, Handled, Work, finish_first
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
@@ -50,6 +51,7 @@ from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.ids import partition_in
+from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
     CommandBatch,
@@ -62,7 +64,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     decode_batch,
 )
-from raytx.orchestrator.wire.records import RedoReply, encode
+from raytx.orchestrator.wire.records import encode
 
 if TYPE_CHECKING:
     from raytx.actors.runtime.tracing import ServiceSpans

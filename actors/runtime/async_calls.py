@@ -18,20 +18,15 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from raytx.actors.runtime import ledger
-from raytx.actors.runtime.batch import (
-    NOT_CALLED,
-    UNASKED,
-    Handled,
-    RefusedRequest,
-    Work,
-    call_outside,
-)
+from raytx.actors.runtime.batch import NOT_CALLED
 from raytx.actors.runtime.cache import LruCache
+from raytx.actors.runtime.invocation import RefusedRequest, call_outside
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider, requested_delay
 from raytx.actors.runtime.quarantine import CALLING
 from raytx.actors.runtime.rate_limits import RateLimit, Turns
+from raytx.actors.runtime.work import UNASKED, Handled, Work
 from raytx.orchestrator.app_code.threads import stack_of
 from raytx.orchestrator.app_code.user_code import (
     describe_failure,

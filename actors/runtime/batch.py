@@ -10,19 +10,26 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, ClassVar, Final
 
-import msgspec
 from msgspec.structs import replace
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.cache import LruCache
+from raytx.actors.runtime.invocation import (
+    RefusedRequest,
+    encode_result,
+    is_fatal,
+    log_failure,
+    read_request,
+    run_handler,
+)
 from raytx.actors.runtime.ledger import Action, Fence, Key, Row, RowState, decide, reply_for
 from raytx.actors.runtime.locking.holds import Holds
-from raytx.actors.runtime.locking.locks import LockRow, LockTable
+from raytx.actors.runtime.locking.locks import LockTable
 from raytx.actors.runtime.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.quantities import AmountError, TooLittle
 from raytx.actors.runtime.quarantine import Lane, Quarantine, mark_of
+from raytx.actors.runtime.service_batch import ServiceBatch
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store, decode_lock
 from raytx.actors.runtime.unsynced import (
@@ -33,63 +40,26 @@ from raytx.actors.runtime.unsynced import (
     may_skip_sync,
     not_yet_durable,
 )
-from raytx.actors.runtime.views import Before, UndoLog
-from raytx.orchestrator.app_code.user_code import (
-    context_maker,
-    describe_failure,
-    is_app_error,
-    traceback_end,
-)
-from raytx.orchestrator.definitions.saga import describe
+from raytx.actors.runtime.views import UndoLog
+from raytx.actors.runtime.work import UNASKED, Handled, Work, finish_first
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
-from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.rpc.batching import BATCH_MAX
-from raytx.orchestrator.storage.tables import StoreError, StoreFullError, SupersededError
-from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.storage.tables import StoreFullError
 from raytx.orchestrator.values.added_fields import extends
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import partition_of, partitions_in
+from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Reply, Status
-from raytx.orchestrator.wire.records import RedoReply
 
 # How many prepared steps keep their decoded request and result in memory for the commit.
 PREPARED_STEPS_MAX = 4_096
-# A placeholder for the answer until `ask_x` has been called and has returned.
-UNASKED: Final = object()
 # The answer for the rollback of a prepare whose external call never began.
 NOT_CALLED: Final = object()
 # These members are cached, because looking up an enum member costs as much as a function call.
-_PREPARE, _PERFORM = Kind.PREPARE, Kind.PERFORM
+_PREPARE = Kind.PREPARE
 _NOTHING, _COMMITS = Ending.NOTHING, (Ending.COMMIT_UNSYNCED, Ending.COMMIT_SYNCED)
-_NO_RESULTS: Final = (Refused, NotYet)
 _key_of = attrgetter("command.transaction", "command.step")
-_kind_of = attrgetter("command.kind")
-
-
-class Work(msgspec.Struct, frozen=True, gc=False):
-    """One message to handle."""
-
-    command: Command
-    # The recipient of the reply, or "" if no reply is needed.
-    peer: str
-    # The value that the external call returned.
-    answer: Any = UNASKED
-    # The message to use for the external call, built from the request in the ledger row. If this is
-    # None, `command` is used.
-    call: Command | None = None
-    # For a commit or rollback call, the result of the prepare, or None if it is unknown.
-    result: bytes | None = None
-    # Whether this call is the only one that was ever made for the step.
-    is_only: bool = False
-    # For a commit that is redone from the log, the lock rows of its entry and the log's retention.
-    redo: tuple[list[LockRow], Retention] | None = None
-
-
-class Handled(msgspec.Struct, frozen=True, gc=False):
-    """A message and its reply. The reply is None if an external call must be made first."""
-
-    work: Work
-    reply: Reply | None
 
 
 def run_batch(
@@ -124,26 +94,6 @@ def why_no_snapshots(operations: Mapping[str, Operation]) -> str:
         f"its operation {calling[0]!r} makes external calls, and a snapshot cannot undo their "
         "effects"
     )
-
-
-def finish_first(works: Iterable[Work]) -> list[Work]:
-    """Put commits and rollbacks first; messages of one (transaction, step) keep their order."""
-    works = list(works)
-    if len(set(map(_kind_of, works))) == 1:
-        return works
-    first: list[Work] = []
-    later: list[Work] = []
-    waiting: set[Key] = set()
-    for work in works:
-        command = work.command
-        kind = command.kind
-        key = (command.transaction, command.step)
-        if kind is _PREPARE or kind is _PERFORM or key in waiting:
-            waiting.add(key)
-            later.append(work)
-        else:
-            first.append(work)
-    return first + later
 
 
 class BatchRunner:
@@ -586,7 +536,7 @@ class BatchRunner:
 
     def _read(self, command: Command, *, accepted: bool) -> tuple[Operation, BaseModel]:
         operation = self.operations.get(command.operation)
-        if operation is None or operation.prepares is not (command.kind is Kind.PREPARE):
+        if operation is None or operation.prepares is not (command.kind is _PREPARE):
             message = (
                 f"service {self._service!r} has no operation {command.operation!r} "
                 f"to {command.kind.name.lower()}"
@@ -624,109 +574,11 @@ class BatchRunner:
     }
 
 
-class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
-    """A request that can never be prepared or performed. Its arguments are (code, message)."""
-
-
-class _WrongResultError(DefiniteError, TypeError):
-    """A handler has returned a value that does not match its annotation."""
-
-
 class _NoOperationError(Exception):
     """The service lacks the operation.
 
     The message is retried, because a later deployment may add the operation.
     """
-
-
-def log_failure(service: str, command: Command, error: BaseException) -> str:
-    """Log a handler's exception, and return its description."""
-    message = describe_failure(error)
-    log_event(
-        "handler_failed",
-        level="ERROR",
-        transaction=command.transaction,
-        service=service,
-        step=command.step,
-        status=command.kind.name,
-        attempt=command.attempt,
-        code=ErrorCode.SERVICE_ERROR,
-        message=message,
-        traceback=traceback_end(error),
-    )
-    return message
-
-
-def is_fatal(error: BaseException) -> bool:
-    """Whether an error raised by a handler must fail the whole batch."""
-    if isinstance(error, RaytxError):
-        return error.code == ErrorCode.STORE_REFUSED
-    return isinstance(error, StoreError | SupersededError) or not is_app_error(error)
-
-
-def read_request(operation: Operation, command: Command, *, accepted: bool) -> BaseModel:
-    """Decode the request of a prepare or perform; raises `RefusedRequest` if it is invalid.
-
-    `accepted` means that `ask_x` may already have been called with this request. The request then
-    stays valid even if a date that had to be in the future has since passed.
-    """
-    read = operation.read_stored_request if accepted else operation.read_request
-    try:
-        return read(command.request)
-    except ValidationError as error:
-        raise RefusedRequest(
-            ErrorCode.INVALID_INPUT, f"{operation.name}: {describe(error)}"
-        ) from None
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        message = f"{operation.name}: the request is not msgpack: {error}"
-        raise RefusedRequest(ErrorCode.INVALID_INPUT, message) from None
-
-
-async def call_outside(operation: Operation, command: Command, result: bytes | None) -> Any:
-    """Make the external call; raises `RefusedRequest` if the request no longer fits its model."""
-    request = read_request(operation, command, accepted=True)
-    returned = None if result is None else operation.read_result(result)
-    return await operation.call_external(command, request, returned)
-
-
-class ServiceBatch:
-    """The stored ledger rows (`loaded`), and the batch's changes to rows and state.
-
-    `waiting` maps a step to the message that is waiting for the step's external call. `locks` has
-    an entry for each step whose lock row has changed. The entry is the step's lock row from before
-    the batch. `stored_locks` has the lock rows to write, or None for one to delete.
-    """
-
-    def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
-        self.loaded = store.load(keys)
-        self.changed: dict[Key, Row] = {}
-        self.waiting: dict[Key, Work] = {}
-        self.locks: Mapping[Key, LockRow | None] = {}
-        self.stored_locks: dict[Key, LockRow | None] = {}
-        self.state = BatchState(
-            store.value, store.sorted_keys, store.tables.key_length_max, store.scan
-        )
-        self.now_ms, self.new_context = now_ms, context_maker()
-
-    def before(self, store: Store) -> Before:
-        """Return the rows and values that this batch is about to overwrite."""
-        rows = {key: self.loaded.get(key) for key in self.changed}
-        holds = {key: row if row and row.is_open else None for key, row in rows.items()}
-        return Before(store.values(self.state.writes), holds, dict(self.locks))
-
-    def put(self, row: Row) -> None:
-        self.changed[row.transaction, row.step] = row
-
-    def wait(self, work: Work) -> None:
-        self.waiting[work.command.transaction, work.command.step] = work
-
-    def vote(self, command: Command, row: Row) -> Reply:
-        self.changed[row.transaction, row.step] = row
-        return ledger.vote(command, row)
-
-    def acknowledge(self, command: Command, row: Row) -> Reply:
-        self.changed[row.transaction, row.step] = row
-        return ledger.ack(command, row)
 
 
 # The first argument is the `BatchRunner`.
@@ -800,59 +652,6 @@ def _vote_outside(work: Work, operation: Operation, batch: ServiceBatch) -> Repl
     except RefusedRequest as error:
         return ledger.answer(command, Status.NO, *error.args)
     return batch.vote(command, ledger.prepared(command, encoded, batch.now_ms))
-
-
-def run_handler(
-    operation: Operation, command: Command, state: OperationState, request: BaseModel, answer: Any
-) -> tuple[Any, bytes | None, BaseModel | None]:
-    """Run a prepare or perform, and keep its writes unless it returns `Refused` or `NotYet`.
-
-    Returns:
-        The handler's return value, and what `encode_result` makes of it. The encoding is None for
-        `Refused` and `NotYet`.
-
-    Raises:
-        RefusedRequest: the result cannot be stored, or the handler has used an invalid amount.
-    """
-    try:
-        result = operation.start(command, state, request, answer)
-    except (TooLittle, AmountError) as error:
-        # An external call's effect is undone only after a result, or a refusal by the handler.
-        if operation.calls_outside:
-            raise
-        if isinstance(error, AmountError):
-            raise RefusedRequest(ErrorCode.INVALID_INPUT, describe_failure(error)) from error
-        result = Refused(ErrorCode.TOO_LITTLE, str(error))
-    if isinstance(result, Refused if operation.locks else _NO_RESULTS):
-        return result, None, None
-    try:
-        encoded, decoded = encode_result(operation, result)
-    except RefusedRequest:
-        # The step will be refused, so the effect of its `ask_x` is undone at once.
-        if command.kind is _PREPARE and operation.calls_outside and not operation.is_async:
-            operation.finish(replace(command, kind=Kind.ROLLBACK), state, request, result)
-            state.merge()
-        raise
-    state.merge()
-    return result, encoded, decoded
-
-
-def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:
-    """Encode a result. Return the bytes and, for a prepare, the decoded result for the commit."""
-    try:
-        encoded, decoded = operation.encode_result(result)
-    except TypeError as error:
-        raise _WrongResultError(ErrorCode.SERVICE_ERROR, str(error)) from None
-    except ValueError as error:
-        # A result that cannot be decoded could never be committed.
-        raise RefusedRequest(
-            ErrorCode.SERVICE_DEFINITION,
-            clipped(f"{operation.name} returned a result that cannot be stored: {error}"),
-        ) from None
-    if len(encoded) > RESULT_BYTES_MAX:
-        message = f"{operation.name} returned {len(encoded)} bytes; the limit is {RESULT_BYTES_MAX}"
-        raise RefusedRequest(ErrorCode.TOO_LARGE, message)
-    return encoded, decoded
 
 
 def _delayed(command: Command, provider: Provider) -> Reply:

@@ -13,7 +13,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.async_calls import OutsideCalls, call_failed
-from raytx.actors.runtime.batch import Handled, Work, call_outside
+from raytx.actors.runtime.invocation import call_outside
 from raytx.actors.runtime.ledger import Key, RowState
 from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.locking.stored_form import completed
@@ -25,6 +25,7 @@ from raytx.actors.runtime.state import QueryState, State, paged
 from raytx.actors.runtime.store import Retention, Store, lock_of
 from raytx.actors.runtime.store_reader import ledger_row, locked_steps
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.runtime.work import Handled, Work
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, is_app_error
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import (

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
-from raytx.actors.runtime.batch import BatchRunner, Work, run_batch
+from raytx.actors.runtime.batch import BatchRunner, run_batch
 from raytx.actors.runtime.held_values import HeldValues
 from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.locking.runner import SerializableRunner
@@ -19,6 +19,7 @@ from raytx.actors.runtime.migration_identity import (
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.state_migrations import PROGRESS_EVERY, StateMigration, migrated_copy
 from raytx.actors.runtime.store import Retention, Store, lock_columns
+from raytx.actors.runtime.work import Work
 from raytx.orchestrator.core.executions import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered

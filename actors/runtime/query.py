@@ -8,14 +8,14 @@ from typing import Any, cast
 import msgspec
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.operation import (
-    Refused,
+from raytx.actors.runtime.binding import (
     check_state_method,
     check_takes_state,
     definition_error,
     models_of,
     names_after,
 )
+from raytx.actors.runtime.operation import Refused
 from raytx.actors.runtime.plain_handlers import adapted, has_box
 from raytx.actors.runtime.state import State
 from raytx.orchestrator.app_code.user_code import (

@@ -10,7 +10,7 @@ from functools import cache, wraps
 from types import MethodType
 from typing import Any, Final
 
-from raytx.actors.runtime.operation import definition_error
+from raytx.actors.runtime.binding import definition_error
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.values.annotations import resolved, without_aliases

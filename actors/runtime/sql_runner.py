@@ -7,7 +7,7 @@ from dataclasses import replace
 from functools import partial, wraps
 from typing import Any, Final, Protocol, cast
 
-from raytx.actors.runtime.batch import BatchRunner, Handled, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.ledger import Key, answer
 from raytx.actors.runtime.operation import Operation
 from raytx.actors.runtime.provider import Provider
@@ -15,6 +15,7 @@ from raytx.actors.runtime.query import Query, bind_queries
 from raytx.actors.runtime.query_server import QUERY_S_MAX
 from raytx.actors.runtime.state import BatchState, OperationState
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Handled, Work
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode

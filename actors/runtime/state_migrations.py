@@ -12,6 +12,7 @@ from contextlib import closing, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raytx.actors.runtime.binding import definition_error
 from raytx.actors.runtime.held_values import HeldKeyError, HeldValues
 from raytx.actors.runtime.locking.locks import Writes
 from raytx.actors.runtime.migration_identity import (
@@ -21,7 +22,6 @@ from raytx.actors.runtime.migration_identity import (
     identities_of,
     name_of,
 )
-from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.state import BatchState, OperationState, decode_value
 from raytx.actors.runtime.store import value_crc
 from raytx.orchestrator.app_code.user_code import (

@@ -34,7 +34,8 @@ from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import COMPACTION
-from raytx.orchestrator.wire.records import Pause, Pin, StoredTransaction
+from raytx.orchestrator.wire.log_messages import Pause, Pin
+from raytx.orchestrator.wire.records import StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 FREE_BYTES_MIN = 1 << 30

@@ -43,14 +43,9 @@ from raytx.orchestrator.transaction_log.names import correct_names, names_of, un
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, refuse_empty_filters
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
+from raytx.orchestrator.wire.log_messages import Pauses, ScheduleMove
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import (
-    WHOLE_TRANSACTION,
-    Act,
-    Pauses,
-    ScheduleMove,
-    StoredTransaction,
-)
+from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Act, StoredTransaction
 
 TIMEOUT_S = 30.0
 IDS_MAX = 10_000

@@ -43,14 +43,12 @@ from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.log_messages import AppendRequest, AppendStatus, EpochRecord
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Inquiry
 from raytx.orchestrator.wire.records import (
     WHOLE_TRANSACTION,
-    AppendRequest,
-    AppendStatus,
     Decided,
     Decision,
-    EpochRecord,
     FlowEnd,
     Parked,
     Record,

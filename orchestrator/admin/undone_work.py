@@ -7,7 +7,7 @@ from typing import Any
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS, Undone
-from raytx.orchestrator.wire.records import SkipCause
+from raytx.orchestrator.wire.log_messages import SkipCause
 
 _RESUBMIT = "submit the work that is still wanted"
 _INSPECT = "`raytx show {previous}` says why it took so long"

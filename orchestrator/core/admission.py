@@ -12,8 +12,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.labels import Labels
 from raytx.orchestrator.wire import trace_context
+from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin
 from raytx.orchestrator.wire.messages import SubmitRequest
-from raytx.orchestrator.wire.records import Pause, Pauses, Pin
 
 # This retry delay is only a guess, because an operator may end a pause at any time.
 PAUSED_RETRY_MS = 5_000

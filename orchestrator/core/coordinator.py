@@ -61,6 +61,14 @@ from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.values.labels import Labels
 from raytx.orchestrator.wire.ids import input_fingerprint, make_id, partition_of, partition_of_key
+from raytx.orchestrator.wire.log_messages import (
+    NOTHING_PAUSED,
+    AppendResult,
+    AppendStatus,
+    DueSleeper,
+    Pauses,
+    Pin,
+)
 from raytx.orchestrator.wire.messages import (
     ActRequest,
     Command,
@@ -75,19 +83,13 @@ from raytx.orchestrator.wire.messages import (
     Until,
 )
 from raytx.orchestrator.wire.records import (
-    NOTHING_PAUSED,
     Act,
-    AppendResult,
-    AppendStatus,
     Begun,
     CancelledKey,
     Decided,
-    DueSleeper,
     Ended,
     LoggedStep,
     Parked,
-    Pauses,
-    Pin,
     Record,
     Resolved,
     Signalled,

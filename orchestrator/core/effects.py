@@ -19,6 +19,7 @@ import msgspec
 from raytx.orchestrator.app_code.time_limit import NO_LIMIT, TimeLimit
 from raytx.orchestrator.app_code.user_code import context_maker
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.log_messages import DueRequest
 from raytx.orchestrator.wire.messages import (
     ActRequest,
     Command,
@@ -28,7 +29,7 @@ from raytx.orchestrator.wire.messages import (
     SignalRequest,
     Tick,
 )
-from raytx.orchestrator.wire.records import DueRequest, Record
+from raytx.orchestrator.wire.records import Record
 
 # The next deployment usually takes over within seconds.
 DRAINING_RETRY_MS = 1_000

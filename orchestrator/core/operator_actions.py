@@ -27,6 +27,7 @@ from raytx.orchestrator.core.transaction import fate_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_STEPS_MAX, has_control_characters, is_encodable
 from raytx.orchestrator.wire.ids import is_id, partition_of
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import (
     ActKind,
     ActRequest,
@@ -37,8 +38,6 @@ from raytx.orchestrator.wire.messages import (
 from raytx.orchestrator.wire.records import (
     WHOLE_TRANSACTION,
     Act,
-    AppendResult,
-    AppendStatus,
     Begun,
     Resolved,
     StoredTransaction,

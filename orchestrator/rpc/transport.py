@@ -15,14 +15,11 @@ from msgspec.structs import replace
 from raytx.orchestrator.errors import IndefiniteError, unreachable_error
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, Position
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
-    Decision,
     DueRequest,
     DueSleeper,
-    FlowRecords,
     LoadRequest,
     Pauses,
     Redo,
@@ -30,11 +27,11 @@ from raytx.orchestrator.wire.records import (
     RedoRequest,
     ScheduleMove,
     ScheduleState,
-    StoredTransaction,
     TakeReply,
     TakeRequest,
-    encode,
 )
+from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, Position
+from raytx.orchestrator.wire.records import Decision, FlowRecords, StoredTransaction, encode
 
 LOG_ACTOR = "log"
 # After this time the outcome of a call counts as unknown.

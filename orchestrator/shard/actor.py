@@ -51,6 +51,7 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
+from raytx.orchestrator.wire.log_messages import AppendReply, AppendResult, DueRequest, TakeRequest
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
@@ -65,14 +66,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import (
-    AppendReply,
-    AppendResult,
-    DueRequest,
-    Record,
-    TakeRequest,
-    encode,
-)
+from raytx.orchestrator.wire.records import Record, encode
 from raytx.orchestrator.wire.runs import is_reload
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 

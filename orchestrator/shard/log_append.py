@@ -10,17 +10,19 @@ from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.rpc.batching import BATCH_MAX, count_that_fits
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.records import (
-    RECORD_SCHEMA,
-    Acknowledged,
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendResult,
     AppendStatus,
+    EpochRecord,
+)
+from raytx.orchestrator.wire.records import (
+    RECORD_SCHEMA,
+    Acknowledged,
     Begun,
     Decided,
     Ended,
-    EpochRecord,
     Record,
     Signalled,
     Staged,

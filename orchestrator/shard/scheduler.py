@@ -22,8 +22,8 @@ from raytx.orchestrator.transaction_log.undone_work import DAY_MS
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.identities import tick_identity
 from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.log_messages import ScheduleMove, ScheduleState, SkipCause
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest, Tick
-from raytx.orchestrator.wire.records import ScheduleMove, ScheduleState, SkipCause
 
 # More missed ticks than this hold the schedule, because the clock may be wrong.
 MISSED_MAX = 1_000

@@ -24,6 +24,7 @@ from opentelemetry.trace import Span, SpanKind, StatusCode
 from raytx.orchestrator.core.effects import Effects, LogEvent
 from raytx.orchestrator.telemetry.tracer import SpanEvent, Tracer, WholeSpan, failed, open_tracer
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import (
     BUILT_IN,
     Command,
@@ -35,8 +36,6 @@ from raytx.orchestrator.wire.messages import (
     Tick,
 )
 from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
     Begun,
     Decided,
     Decision,

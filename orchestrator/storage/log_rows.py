@@ -18,6 +18,7 @@ import msgspec
 from raytx.orchestrator.core.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import Sql, StoreSnapshot
+from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin
 from raytx.orchestrator.wire.messages import Wire
 from raytx.orchestrator.wire.records import (
     RECORD_SCHEMA,
@@ -28,9 +29,6 @@ from raytx.orchestrator.wire.records import (
     FlowRecord,
     FlowRecords,
     Parked,
-    Pause,
-    Pauses,
-    Pin,
     Record,
     Resolved,
     Sent,

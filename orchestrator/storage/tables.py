@@ -20,14 +20,8 @@ from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.restores import Restore
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.records import (
-    Act,
-    Decided,
-    Parked,
-    Pauses,
-    Resolved,
-    StoredTransaction,
-)
+from raytx.orchestrator.wire.log_messages import Pauses
+from raytx.orchestrator.wire.records import Act, Decided, Parked, Resolved, StoredTransaction
 
 # The values of one row, in the order of its table's columns.
 Columns = tuple[Any, ...]

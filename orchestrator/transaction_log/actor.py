@@ -27,18 +27,16 @@ from raytx.orchestrator.transaction_log.lost_work import backup_time_ms
 from raytx.orchestrator.transaction_log.store import REPLY_BYTES_MAX, LogStore
 from raytx.orchestrator.wire.erasure import ErasureProgress, ForgetRequest
 from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import (
-    RECORD_SCHEMA,
-    Act,
+from raytx.orchestrator.wire.log_messages import (
     AppendRequest,
     DueRequest,
     LoadRequest,
     RedoRequest,
     ScheduleMove,
-    StoredTransaction,
     TakeRequest,
 )
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import RECORD_SCHEMA, Act, StoredTransaction
 from raytx.orchestrator.wire.runs import is_reload, of_start
 
 PURGE_EVERY_S = 10.0

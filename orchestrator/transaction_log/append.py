@@ -55,6 +55,12 @@ from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.values.notes import same_content
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import epoch_of, partition_of
+from raytx.orchestrator.wire.log_messages import (
+    AppendRequest,
+    AppendResult,
+    AppendStatus,
+    ScheduleMove,
+)
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
@@ -63,9 +69,6 @@ from raytx.orchestrator.wire.records import (
     WAKE_SIGNALLED,
     Acknowledged,
     Act,
-    AppendRequest,
-    AppendResult,
-    AppendStatus,
     Begun,
     CancelledKey,
     Decided,
@@ -77,7 +80,6 @@ from raytx.orchestrator.wire.records import (
     ParkedKind,
     Record,
     Resolved,
-    ScheduleMove,
     Sent,
     Signalled,
     Staged,

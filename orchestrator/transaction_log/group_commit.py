@@ -18,7 +18,7 @@ from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.records import AppendReply, AppendRequest
+from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
 
 T = TypeVar("T")
 

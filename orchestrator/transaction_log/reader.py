@@ -52,7 +52,8 @@ from raytx.orchestrator.transaction_log.queries import (
 from raytx.orchestrator.transaction_log.sleeper_counts import sleeper_counts
 from raytx.orchestrator.transaction_log.verify import problems
 from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.records import Pauses, Record, Resolved, StoredTransaction
+from raytx.orchestrator.wire.log_messages import Pauses
+from raytx.orchestrator.wire.records import Record, Resolved, StoredTransaction
 
 __all__ = ["LogReader", "StoredRecord", "TransactionQuery", "TransactionSummary"]
 # Readers poll, because another process writes the log and there is no event to wait for.

@@ -15,8 +15,9 @@ from msgspec.structs import replace
 from raytx.orchestrator.runtime.cron import Cron, tick_text
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, Undone, UndoneWork
+from raytx.orchestrator.wire.log_messages import ScheduleMove, ScheduleState, SkipCause
 from raytx.orchestrator.wire.messages import Tick
-from raytx.orchestrator.wire.records import Decided, ScheduleMove, ScheduleState, SkipCause
+from raytx.orchestrator.wire.records import Decided
 
 _NAME: Final = "schedules"
 

@@ -63,19 +63,12 @@ from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.version import VERSION
 from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
 from raytx.orchestrator.wire.ids import PARTITIONS, epoch_after_loss
-from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Parent, Position
-from raytx.orchestrator.wire.records import (
-    Act,
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
-    Begun,
-    CancelledKey,
-    Decision,
     DueRequest,
     DueSleeper,
     EpochRecord,
-    Parked,
-    ParkedKind,
     Pause,
     Pauses,
     Pin,
@@ -84,10 +77,19 @@ from raytx.orchestrator.wire.records import (
     RedoRequest,
     ScheduleMove,
     ScheduleState,
-    Signalled,
-    Staged,
     TakeReply,
     TakeRequest,
+)
+from raytx.orchestrator.wire.messages import SCHEMA_VERSION, ActKind, Committing, Parent, Position
+from raytx.orchestrator.wire.records import (
+    Act,
+    Begun,
+    CancelledKey,
+    Decision,
+    Parked,
+    ParkedKind,
+    Signalled,
+    Staged,
     Woken,
     encode,
 )

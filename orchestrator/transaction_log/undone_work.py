@@ -11,7 +11,7 @@ import msgspec
 
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
-from raytx.orchestrator.wire.records import SkipCause
+from raytx.orchestrator.wire.log_messages import SkipCause
 
 HOUR_MS: Final = 3_600_000
 DAY_MS: Final = 24 * HOUR_MS

@@ -30,7 +30,8 @@ from raytx.orchestrator.transaction_log.queries import (
 from raytx.orchestrator.values.labels import parse_labels
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.records import Pause, Pin, StoredTransaction
+from raytx.orchestrator.wire.log_messages import Pause, Pin
+from raytx.orchestrator.wire.records import StoredTransaction
 
 LIMIT_DEFAULT = 50
 LIMIT_MAX = 200

@@ -11,7 +11,7 @@ from typing import Any, Self
 from msgspec.structs import replace
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.batch import RefusedRequest, call_outside, run_handler
+from raytx.actors.runtime.invocation import RefusedRequest, call_outside, run_handler
 from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.keys_used import KeysUsed

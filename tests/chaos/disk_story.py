@@ -17,14 +17,8 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Ended,
-    EpochRecord,
-    Parked,
-    Record,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Ended, Parked, Record
 from raytx.testing.disk.simulated_disk import Crashed
 from unit.orchestrator.storage.disk_bench import (
     LOG,

@@ -15,23 +15,20 @@ from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id, partition_of
+from raytx.orchestrator.wire.log_messages import AppendRequest, DueRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent
 from raytx.orchestrator.wire.records import (
     Act,
-    AppendRequest,
     Begun,
     CancelledKey,
     Decided,
     Decision,
-    DueRequest,
     Ended,
-    EpochRecord,
     Parked,
     Record,
     Resolved,
     Signalled,
     Staged,
-    TakeRequest,
     TransactionState,
     Woken,
 )

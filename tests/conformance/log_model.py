@@ -11,24 +11,26 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from raytx.orchestrator.wire.ids import began_ms_of, epoch_of, oldest_id, partition_of
-from raytx.orchestrator.wire.messages import ActKind, Committing, Parent
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     NOTHING_PAUSED,
-    Act,
     AppendRequest,
     AppendResult,
     AppendStatus,
+    DueRequest,
+    DueSleeper,
+    Pause,
+    Pauses,
+)
+from raytx.orchestrator.wire.messages import ActKind, Committing, Parent
+from raytx.orchestrator.wire.records import (
+    Act,
     Begun,
     CancelledKey,
     Decided,
     Decision,
-    DueRequest,
-    DueSleeper,
     Ended,
     FlowRecords,
     Parked,
-    Pause,
-    Pauses,
     Record,
     Resolved,
     Sent,

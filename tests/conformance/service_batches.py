@@ -9,9 +9,10 @@ from unittest.mock import patch
 
 from conformance.engines import DAY_MS, HOUR_MS, START_MS, TEXTS, check_successor, same
 from conformance.shelf import SHELF
-from raytx.actors.runtime.batch import UNASKED, BatchRunner, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.ledger import Key, Row
 from raytx.actors.runtime.store import Retention, Store, row_of
+from raytx.actors.runtime.work import UNASKED, Work
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.wire.ids import began_ms_of, make_id

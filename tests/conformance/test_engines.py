@@ -16,7 +16,7 @@ from raytx.actors.runtime.ledger import RowState
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.transaction_log.queries import STATES, TransactionQuery
 from raytx.orchestrator.transaction_log.reader import ReadPosition
-from raytx.orchestrator.wire.records import AppendStatus
+from raytx.orchestrator.wire.log_messages import AppendStatus
 from seeded.patching import Edit
 
 SEEDS = int(os.environ.get("CONFORMANCE_SEEDS", "1"))

@@ -13,8 +13,9 @@ from raytx.orchestrator.storage import long_flows
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.transaction_log.append import EVENTS_MAX
 from raytx.orchestrator.transaction_log.watermark import ENDED_EXEMPT_MAX
+from raytx.orchestrator.wire.log_messages import DueRequest
 from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import DueRequest, Ended, Parked, Woken
+from raytx.orchestrator.wire.records import Ended, Parked, Woken
 from unit.orchestrator.transaction_log.log_bench import ABORT, COMMIT, DAY, NOW, decided, only
 
 LATER = NOW + 10 * DAY

@@ -17,7 +17,8 @@ from raytx.orchestrator.rpc.transport import RemoteLog
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log import actor, store
-from raytx.orchestrator.wire.records import DueRequest, TakeRequest, Woken
+from raytx.orchestrator.wire.log_messages import DueRequest, TakeRequest
+from raytx.orchestrator.wire.records import Woken
 from unit.orchestrator.transaction_log.log_bench import ABORT, NOW, decided, sole
 
 # A reply of this size has room for two sleepers, but not for three.

@@ -18,7 +18,8 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.storage.tables import ServiceChanges, lock_row
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import DueRequest, Ended, Woken
+from raytx.orchestrator.wire.log_messages import DueRequest
+from raytx.orchestrator.wire.records import Ended, Woken
 from unit.orchestrator.transaction_log.log_bench import (
     ABORT,
     COMMIT,

@@ -17,7 +17,7 @@ from raytx import Settings
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire.records import TakeRequest
+from raytx.orchestrator.wire.log_messages import TakeRequest
 from simulation.club import Entry
 
 APP, DAY_MS = "integration.club_app:app", 24 * 3_600_000

@@ -17,7 +17,8 @@ from raytx import TransactionQuery
 from raytx.orchestrator.admin import loss_advice
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.storage.engines import place_at
-from raytx.orchestrator.wire.records import Act, ScheduleState
+from raytx.orchestrator.wire.log_messages import ScheduleState
+from raytx.orchestrator.wire.records import Act
 
 # ruff: noqa: F811 - the tests take the fixture
 

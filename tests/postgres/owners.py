@@ -11,14 +11,8 @@ from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.tables import ServiceChanges
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    EpochRecord,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Begun, Decided, Decision
 
 NOW, PARTITION = 1_700_000_000_000, 7
 _NUMBERS = itertools.count(1)

@@ -19,8 +19,13 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.storage.postgres import loading
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.log_messages import (
+    AppendRequest,
+    AppendStatus,
+    EpochRecord,
+    TakeRequest,
+)
 from raytx.orchestrator.wire.messages import Parent
-from raytx.orchestrator.wire.records import AppendRequest, AppendStatus, EpochRecord, TakeRequest
 from release.reading import contents, expected, unpack
 from release.stored_formats import lost
 from unit.actors.shop.shop_in_process import BOOKS, Shop, order

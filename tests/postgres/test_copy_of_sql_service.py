@@ -19,7 +19,8 @@ from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import AppendRequest, Begun, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Begun
 
 step = Step(name="x", service="scripted", request=lambda given: given.input, compensation="undo")
 app = App(services=[Scripted()], sagas=[Saga(name="job", input=Job, steps=[step])])

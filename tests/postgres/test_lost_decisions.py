@@ -16,15 +16,9 @@ from postgres.scripted_sql_service import Done, Job, Scripted
 from raytx import Call
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    EpochRecord,
-    Staged,
-    TakeRequest,
-    Woken,
-)
+from raytx.orchestrator.wire.records import Begun, Staged, Woken
 from unit.orchestrator.transaction_log.log_bench import DAY
 
 

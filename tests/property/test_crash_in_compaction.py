@@ -14,7 +14,8 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import AppendRequest, Decision, Ended, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Decision, Ended
 from raytx.testing.disk.simulated_disk import SimulatedDisk
 from unit.orchestrator.storage.disk_bench import (
     LOG,

@@ -17,17 +17,8 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import began_ms_of, make_id
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    EpochRecord,
-    Parked,
-    Record,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked, Record
 
 NOW = 1_700_000_000_000
 RETENTION_MS = 10_000

@@ -121,7 +121,7 @@ SERVICES: Final = (
         "the write-set of a handler that refused is applied",
         (
             Edit(
-                "raytx.actors.runtime.batch:run_handler",
+                "raytx.actors.runtime.invocation:run_handler",
                 "return result, None, None",
                 "state.merge(); return result, None, None",
             ),

@@ -8,6 +8,7 @@ import pytest
 
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.shard.actor import Shard
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord
 from raytx.orchestrator.wire.messages import (
     ClientBatch,
     Command,
@@ -22,7 +23,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import AppendRequest, Decided, Decision, EpochRecord, encode
+from raytx.orchestrator.wire.records import Decided, Decision, encode
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks

@@ -15,8 +15,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from raytx.actors.runtime.batch import BatchRunner, Work, finish_first
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work, finish_first
 from raytx.actors.service import NotYet, Refused, State
 from raytx.actors.shop import open_books, place_order
 from raytx.actors.shop.inventory import Inventory, Reserved, ReserveRequest
@@ -28,8 +29,9 @@ from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
-from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided
+from raytx.orchestrator.wire.records import Decided
 
 TURN_MS = 20
 # The number of orders that arrive at once, enough to form a queue.

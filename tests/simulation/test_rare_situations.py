@@ -9,8 +9,9 @@ import msgspec
 import pytest
 
 from raytx.orchestrator.wire.ids import epoch_of, partition_of_key
+from raytx.orchestrator.wire.log_messages import TakeRequest
 from raytx.orchestrator.wire.messages import CommandBatch, Inquiry, OutcomeStatus
-from raytx.orchestrator.wire.records import RECORD_SCHEMA, TakeRequest, encode
+from raytx.orchestrator.wire.records import RECORD_SCHEMA, encode
 from raytx.orchestrator.wire.runs import of_reload
 from raytx.testing import given
 from raytx.testing.simulation.cluster import SimulatedCluster

@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.jobs import Database, JobRunner
 from raytx.actors.runtime.databases.pool import PoolOwner, WorkerPool
@@ -22,12 +21,14 @@ from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.ledger import Key
 from raytx.actors.runtime.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
+from raytx.actors.runtime.work import Handled, Work
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import worker_actors
 from raytx.orchestrator.storage.place import Loss, lost_period
 from raytx.orchestrator.storage.restores import RECEIPT_MARK
 from raytx.orchestrator.telemetry.event_log import debug_enabled
 from raytx.orchestrator.wire.identities import service_identity
+from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
     CommandBatch,
     Inquiry,
@@ -37,7 +38,6 @@ from raytx.orchestrator.wire.messages import (
     Status,
     first_ticket,
 )
-from raytx.orchestrator.wire.records import RedoReply
 
 # A silent shard must not make the calls with inquiries pile up.
 INQUIRY_CALLS_MAX: Final = 64

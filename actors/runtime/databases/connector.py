@@ -18,10 +18,10 @@ from typing import Any, Final
 
 import psycopg
 
+from raytx.actors.runtime.binding import definition_error
 from raytx.actors.runtime.databases.attributes import value_of
 from raytx.actors.runtime.databases.connection import link_to, name_of, options_of_parts
 from raytx.actors.runtime.databases.errors import ReadOnlySessionError
-from raytx.actors.runtime.operation import definition_error
 from raytx.actors.runtime.sql_methods import (
     check_sqlalchemy,
     class_of_connection,

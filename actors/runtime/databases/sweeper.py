@@ -11,11 +11,11 @@ from typing import Any, Final
 
 from raytx.actors.runtime import ledger
 from raytx.actors.runtime.async_calls import REPORT_AFTER_MS
-from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Blocker, Failure, Vote, Waits
+from raytx.actors.runtime.work import Handled, Work
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,

@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 import msgspec
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batch import RefusedRequest, run_handler
+from raytx.actors.runtime.invocation import RefusedRequest, run_handler
 from raytx.actors.runtime.locking.escrow import NO_STAKE, UNBOUNDED, Amounts, Stake
 from raytx.actors.runtime.locking.locks import (
     ALL_KEYS,

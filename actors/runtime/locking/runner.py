@@ -15,15 +15,8 @@ from typing import ClassVar, Final
 from msgspec.structs import replace
 
 from raytx.actors.runtime import ledger
-from raytx.actors.runtime.batch import (
-    UNASKED,
-    BatchRunner,
-    Handled,
-    Runs,
-    ServiceBatch,
-    Work,
-    is_fatal,
-)
+from raytx.actors.runtime.batch import BatchRunner, Runs
+from raytx.actors.runtime.invocation import is_fatal
 from raytx.actors.runtime.ledger import Action, Key, Row, RowState, decide, reply_for
 from raytx.actors.runtime.locking.built_in_steps import StoredHolds, run_undo
 from raytx.actors.runtime.locking.changes import applied, steps_of
@@ -42,13 +35,16 @@ from raytx.actors.runtime.locking.stored_form import shortened
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.quantities import shown
+from raytx.actors.runtime.service_batch import ServiceBatch
 from raytx.actors.runtime.store import Retention, Store, decode_lock
 from raytx.actors.runtime.unsynced import is_lost
+from raytx.actors.runtime.work import UNASKED, Handled, Work
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import began_ms_of, begin_order, partition_of
+from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     BUILT_IN,
@@ -63,7 +59,6 @@ from raytx.orchestrator.wire.messages import (
     epoch_of_execution,
     first_ticket,
 )
-from raytx.orchestrator.wire.records import RedoReply
 
 # Within this period, all transactions of one shard count as older than those of the next shard.
 # Shards therefore take turns at a contended key with whole chains, not with single transactions.

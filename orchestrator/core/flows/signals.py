@@ -35,16 +35,9 @@ from raytx.orchestrator.values.added_fields import extends
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.notes import same_content, without_notes
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import SignalRequest
-from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
-    Begun,
-    Decided,
-    Decision,
-    Signalled,
-    StoredTransaction,
-)
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, StoredTransaction
 
 # After an event has been held this long, the shard asks the sender to resend it. This avoids
 # holding events for senders that have disconnected.

@@ -31,16 +31,13 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus, DueRequest, DueSleeper
 from raytx.orchestrator.wire.messages import FlowWait, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
-    AppendResult,
-    AppendStatus,
     Begun,
     Decided,
     Decision,
-    DueRequest,
-    DueSleeper,
     FlowEnd,
     FlowRecords,
     Staged,

@@ -22,13 +22,12 @@ from raytx.orchestrator.storage.tables import (
     ShardProgress,
 )
 from raytx.orchestrator.wire.ids import oldest_id
+from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     Act,
     FlowRecords,
     Parked,
-    Pause,
-    Pauses,
     StoredTransaction,
     TransactionState,
 )

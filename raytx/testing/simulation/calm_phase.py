@@ -15,6 +15,7 @@ import msgspec
 
 from raytx.orchestrator.core.finishing import SYNC_EVERY_MS
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
 from raytx.orchestrator.wire.messages import (
     ClientBatch,
     Command,
@@ -27,14 +28,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import (
-    AppendReply,
-    AppendRequest,
-    Decided,
-    Ended,
-    Record,
-    Staged,
-)
+from raytx.orchestrator.wire.records import Decided, Ended, Record, Staged
 
 # The longest silence allowed. It exceeds any batching delay.
 SILENCE_MS_MAX = 100

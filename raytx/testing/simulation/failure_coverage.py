@@ -17,18 +17,20 @@ from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.memory.tables import Turn
 from raytx.orchestrator.storage.tables import Owner
 from raytx.orchestrator.wire.ids import epoch_of, partition_of
-from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendResult,
     AppendStatus,
+    TakeRequest,
+)
+from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
+from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
     Decision,
     Ended,
     Record,
-    TakeRequest,
     TransactionState,
 )
 from raytx.testing.simulation.failure_catalogue import Marks

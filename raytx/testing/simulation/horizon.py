@@ -11,8 +11,9 @@ import msgspec
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.schedule import Schedule
 from raytx.orchestrator.storage.memory.log_tables import LogContents
+from raytx.orchestrator.wire.log_messages import ScheduleState
 from raytx.orchestrator.wire.messages import Command, Parent
-from raytx.orchestrator.wire.records import Begun, ScheduleState, StoredTransaction, encode
+from raytx.orchestrator.wire.records import Begun, StoredTransaction, encode
 from raytx.orchestrator.wire.sends import StartStep, decode_send
 
 # Without a stated time, this many generations of started transactions run, and a random run

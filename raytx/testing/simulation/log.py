@@ -25,14 +25,9 @@ from raytx.orchestrator.transaction_log.actor import (
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.erasure import ForgetRequest
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.log_messages import AppendReply, AppendStatus, TakeRequest
 from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import (
-    AppendReply,
-    AppendStatus,
-    Begun,
-    StoredTransaction,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.records import Begun, StoredTransaction
 from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.calm_phase import APPEND, APPENDED
 from raytx.testing.simulation.failure_coverage import SLOW_MS

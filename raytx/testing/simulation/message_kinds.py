@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 
 from raytx.orchestrator.wire.erasure import EraseRequest
+from raytx.orchestrator.wire.log_messages import AppendRequest, RedoReply, TakeReply
 from raytx.orchestrator.wire.messages import (
     BUILT_IN,
     Command,
@@ -20,7 +21,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Wire,
 )
-from raytx.orchestrator.wire.records import AppendRequest, Decided, RedoReply, TakeReply
+from raytx.orchestrator.wire.records import Decided
 from raytx.testing.simulation.calm_phase import APPEND, COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.process import NetworkMessage
 

@@ -7,17 +7,9 @@ from functools import partial
 
 from raytx.orchestrator.definitions.saga import Step
 from raytx.orchestrator.wire.erasure import ForgetRequest
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import (
-    Act,
-    AppendResult,
-    AppendStatus,
-    Ended,
-    LoggedStep,
-    Parked,
-    Record,
-    Resolved,
-)
+from raytx.orchestrator.wire.records import Act, Ended, LoggedStep, Parked, Record, Resolved
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.readers import plan_readers

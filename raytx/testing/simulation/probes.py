@@ -15,6 +15,7 @@ from raytx.orchestrator.core.flows.parts import StepIdentity
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.erasure import EraseRequest
 from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus, RedoReply, TakeReply
 from raytx.orchestrator.wire.messages import (
     ALL_EXECUTIONS,
     RESUME,
@@ -32,16 +33,12 @@ from raytx.orchestrator.wire.messages import (
 )
 from raytx.orchestrator.wire.records import (
     UNANSWERED,
-    AppendResult,
-    AppendStatus,
     Decided,
     Parked,
     Record,
-    RedoReply,
     Resolved,
     Signalled,
     Staged,
-    TakeReply,
     Woken,
     resume_step,
 )

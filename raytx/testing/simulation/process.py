@@ -30,8 +30,9 @@ from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.transaction_log.store import StaleMemoryError
+from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.messages import Kind
-from raytx.orchestrator.wire.records import AppendResult, Record
+from raytx.orchestrator.wire.records import Record
 from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.calm_phase import COMMANDS, REQUESTS
 from raytx.testing.simulation.event_loop import SimulatedLoop

@@ -17,7 +17,8 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreSnapshot, service_kind
 from raytx.orchestrator.values.plain import decode_for_caller
 from raytx.orchestrator.wire.ids import began_ms_of
-from raytx.orchestrator.wire.records import AppendResult, Begun, Decided, Decision, Record
+from raytx.orchestrator.wire.log_messages import AppendResult
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.isolation import TakenExport, differences_of_export

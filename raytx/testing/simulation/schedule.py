@@ -15,14 +15,9 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import erasures
+from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.messages import ActKind, OutcomeStatus
-from raytx.orchestrator.wire.records import (
-    AppendResult,
-    Decided,
-    Decision,
-    Record,
-    StoredTransaction,
-)
+from raytx.orchestrator.wire.records import Decided, Decision, Record, StoredTransaction
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.side_effects import collector_paused
 from raytx.testing.simulation.aimed_cluster import AimedCluster

@@ -12,16 +12,8 @@ from typing import TypeVar
 
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
-    Begun,
-    Decided,
-    Parked,
-    Record,
-    Staged,
-    Woken,
-)
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
+from raytx.orchestrator.wire.records import Begun, Decided, Parked, Record, Staged, Woken
 from raytx.testing.simulation.cluster import REFUSALS_OF_TARGETS, SimulatedCluster, describe_error
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.process import NetworkMessage

@@ -20,8 +20,9 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.ids import PARTITIONS, began_ms_of, partition_of, partition_of_key
+from raytx.orchestrator.wire.log_messages import TakeReply
 from raytx.orchestrator.wire.messages import Command, Inquiry, OutcomeStatus, Reply, Status
-from raytx.orchestrator.wire.records import Decided, Decision, Parked, Record, TakeReply
+from raytx.orchestrator.wire.records import Decided, Decision, Parked, Record
 from raytx.testing.simulation.calm_phase import (
     APPEND,
     APPENDED,

@@ -11,17 +11,9 @@ from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.values.notes import same_content
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
-    Begun,
-    Decided,
-    Record,
-    Signalled,
-    Staged,
-    Woken,
-)
+from raytx.orchestrator.wire.records import Begun, Decided, Record, Signalled, Staged, Woken
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.workload import Signal, sample_bodies
 

@@ -7,12 +7,13 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.batch import UNASKED, encode_result, read_request
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
+from raytx.actors.runtime.invocation import encode_result, read_request
 from raytx.actors.runtime.operation import Operation, Refused
 from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.work import UNASKED
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import Loss

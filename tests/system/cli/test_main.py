@@ -17,15 +17,8 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    EpochRecord,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended
 from unit.console.site import transaction_id, usual_records, write_log
 
 # 2025-11-22T18:40:00Z

@@ -21,17 +21,9 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import ActKind
-from raytx.orchestrator.wire.records import (
-    Act,
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    EpochRecord,
-    Parked,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Parked
 from unit.cli.operator_commands import NOW_MS, PARKED, UNDECIDED, OperatorClient, outcome, run
 
 

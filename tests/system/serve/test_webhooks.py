@@ -20,14 +20,9 @@ from raytx.orchestrator.rpc.http_connections import Signer
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import StepResult
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Decided,
-    Decision,
-    EpochRecord,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.records import Decided, Decision
 from raytx.serve import webhooks as module
 from raytx.serve.app import create_app
 from raytx.serve.webhooks import Webhooks

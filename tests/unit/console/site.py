@@ -19,18 +19,8 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
-    Act,
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    EpochRecord,
-    Parked,
-    Record,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Act, Begun, Decided, Decision, Ended, Parked, Record
 
 # 2025-11-22T18:40:00Z
 BEGAN_MS = 1_763_836_800_000

@@ -21,16 +21,9 @@ from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.restores import BACKUP_NOTE
 from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import ActKind, Kind
-from raytx.orchestrator.wire.records import (
-    Act,
-    AppendResult,
-    AppendStatus,
-    Begun,
-    Decision,
-    Record,
-    Signalled,
-)
+from raytx.orchestrator.wire.records import Act, Begun, Decision, Record, Signalled
 from raytx.testing.simulation.aimed_cluster import AimedCluster
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.database_model import Moment

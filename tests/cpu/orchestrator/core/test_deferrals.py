@@ -8,8 +8,9 @@ from raytx import Abort, RetryPolicy, Saga, Step, StepFailed
 from raytx.orchestrator.core.parking import FAULT_RETRY
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.limits import LOCK_MS_MAX
+from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status, Tick
-from raytx.orchestrator.wire.records import Pause, Pauses, Staged, TransactionState
+from raytx.orchestrator.wire.records import Staged, TransactionState
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, add, flow_of, take
 
 COMMITTED = TransactionState.COMMITTED

@@ -16,17 +16,15 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.records import (
-    AppendRequest,
     Begun,
     CancelledKey,
     Decided,
     Decision,
     Ended,
-    EpochRecord,
     Parked,
     Record,
-    TakeRequest,
     TransactionState,
 )
 

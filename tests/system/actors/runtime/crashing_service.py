@@ -20,6 +20,7 @@ from raytx.actors.runtime.actor import ServiceActor
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
     Command,
     CommandBatch,
@@ -31,7 +32,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import RedoReply, encode
+from raytx.orchestrator.wire.records import encode
 
 
 class Life(msgspec.Struct):

@@ -19,10 +19,12 @@ from pydantic import BaseModel
 from raytx import HttpService
 from raytx.actors.runtime import batch
 from raytx.actors.runtime.async_calls import AsyncCalls, CallsOnSameLoop, CallThread
-from raytx.actors.runtime.batch import BatchRunner, Handled, RefusedRequest, Work
+from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.invocation import RefusedRequest
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.provider import Provider, is_unreachable
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Handled, Work
 from raytx.actors.service import Call, NotYet, Refused, Service, State
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain

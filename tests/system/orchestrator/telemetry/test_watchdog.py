@@ -31,6 +31,7 @@ from raytx.orchestrator.telemetry import watchdog as watchdog_module
 from raytx.orchestrator.telemetry.watchdog import CHECKS, ProgressCounter, Watchdog
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.wire.ids import make_id, partition_of_key
+from raytx.orchestrator.wire.log_messages import AppendRequest, RedoReply, TakeRequest
 from raytx.orchestrator.wire.messages import (
     ClientBatch,
     Command,
@@ -40,7 +41,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import AppendRequest, RedoReply, TakeRequest, encode
+from raytx.orchestrator.wire.records import encode
 from unit.orchestrator.telemetry.recorded_log import RecordedLog
 
 STUCK_MS = 60_000

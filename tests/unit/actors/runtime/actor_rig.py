@@ -19,8 +19,9 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind, Reply, ReplyBatch, Status
-from raytx.orchestrator.wire.records import RedoReply, encode
+from raytx.orchestrator.wire.records import encode
 
 P, C, R = Kind.PREPARE, Kind.COMMIT, Kind.ROLLBACK
 

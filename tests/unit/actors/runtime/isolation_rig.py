@@ -16,6 +16,7 @@ from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
+from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (
     CommandBatch,
     Position,
@@ -24,7 +25,7 @@ from raytx.orchestrator.wire.messages import (
     QueryRequest,
     ReplyBatch,
 )
-from raytx.orchestrator.wire.records import RedoReply, encode
+from raytx.orchestrator.wire.records import encode
 from unit.actors.scripted_services import NOW_MS, brief
 
 

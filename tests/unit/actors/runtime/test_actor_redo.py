@@ -15,8 +15,9 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.values.codec import decode_plain
 from raytx.orchestrator.wire.ids import began_ms_of, make_id
+from raytx.orchestrator.wire.log_messages import RedoReply, RedoRequest
 from raytx.orchestrator.wire.messages import Command, CommandBatch, Kind
-from raytx.orchestrator.wire.records import RedoReply, RedoRequest, encode
+from raytx.orchestrator.wire.records import encode
 from unit.orchestrator.core.chain_bench import ChainBench, Left
 
 

@@ -13,9 +13,9 @@ from raytx.actors.runtime.async_calls import (
     CallsOnSameLoop,
     OutsideCalls,
 )
-from raytx.actors.runtime.batch import UNASKED, Handled, Work
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.runtime.work import UNASKED, Handled, Work
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain

@@ -8,9 +8,9 @@ import pytest
 from pydantic import BaseModel
 
 from raytx.actors.runtime.async_calls import AsyncCalls, CallsOnSameLoop
-from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.runtime.work import Work
 from raytx.actors.service import Call, Service
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain

@@ -9,9 +9,10 @@ import msgspec
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError

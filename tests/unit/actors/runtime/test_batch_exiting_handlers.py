@@ -13,9 +13,10 @@ import pytest
 from pydantic import BaseModel
 
 from raytx.actors.runtime.async_calls import AsyncCalls, CallThread
-from raytx.actors.runtime.batch import BatchRunner, Handled, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.provider import Provider
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Handled, Work
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import BuilderError, Context, Step, encode_plain

@@ -3,8 +3,9 @@
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.actors.service import Service, State
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables

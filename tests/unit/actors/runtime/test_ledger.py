@@ -4,7 +4,6 @@ from typing import NamedTuple
 
 import pytest
 
-from raytx.actors.runtime.batch import finish_first
 from raytx.actors.runtime.ledger import (
     EXPIRED_TABLE,
     TABLE,
@@ -19,6 +18,7 @@ from raytx.actors.runtime.ledger import (
     reply_for,
     tombstone,
 )
+from raytx.actors.runtime.work import finish_first
 from raytx.orchestrator.wire.ids import fingerprint_of, make_id
 from raytx.orchestrator.wire.messages import Command, Kind, Status
 

@@ -10,9 +10,10 @@ import pytest
 from msgspec.structs import replace
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batch import BatchRunner, Handled, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Handled, Work
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.limits import RESULT_BYTES_MAX

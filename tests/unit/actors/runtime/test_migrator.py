@@ -8,10 +8,11 @@ from contextlib import closing
 import pytest
 
 from conformance.engines import SqliteEngine
-from raytx.actors.runtime.batch import Work, run_batch
+from raytx.actors.runtime.batch import run_batch
 from raytx.actors.runtime.migrator import Migrator
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
 from raytx.orchestrator.storage.writer_thread import Writer
 from unit.actors.scripted_services import NOW_MS, Stack, Vault, prepare

@@ -12,9 +12,10 @@ from uuid import UUID
 import pytest
 from pydantic import BaseModel
 
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.ledger import RowState
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store

@@ -36,8 +36,9 @@ from pydantic import (
 )
 from pydantic.alias_generators import to_camel, to_pascal
 
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.actors.service import Service, State
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError

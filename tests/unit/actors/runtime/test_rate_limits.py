@@ -13,9 +13,9 @@ from pydantic import BaseModel
 
 from raytx import Call, DefiniteError, RateLimit, RateLimited, Service
 from raytx.actors.runtime.async_calls import AsyncCalls, CallsOnSameLoop
-from raytx.actors.runtime.batch import Handled, Work
 from raytx.actors.runtime.provider import Delay, Provider, requested_delay
 from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.runtime.work import Handled, Work
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain

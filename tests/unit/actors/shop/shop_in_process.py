@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from raytx.actors.runtime.batch import Work
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Command, OutcomeMessage, SubmitRequest
-from raytx.orchestrator.wire.records import AppendRequest, EpochRecord, TakeRequest
 
 if TYPE_CHECKING:
     from pathlib import Path

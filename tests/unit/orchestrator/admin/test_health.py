@@ -23,7 +23,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss
 from raytx.orchestrator.storage.processes import this_process
 from raytx.orchestrator.transaction_log.queries import Backlog
-from raytx.orchestrator.wire.records import Pause, Pin
+from raytx.orchestrator.wire.log_messages import Pause, Pin
 
 NOW_MS = 1_000_000
 HELD_REFUSALS = {"steps": 412, "within_ms": 300_000, "key": "'tea'", "holder": "01ab"}

@@ -9,10 +9,11 @@ from pydantic import BaseModel
 
 from conformance.engines import MemoryEngine
 from raytx import Abort, Flow, NotYet, Saga, Step, Tx
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.state import QueryState, State
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.actors.service import Service
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
@@ -21,6 +22,12 @@ from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
+from raytx.orchestrator.wire.log_messages import (
+    AppendRequest,
+    EpochRecord,
+    RedoRequest,
+    TakeRequest,
+)
 from raytx.orchestrator.wire.messages import (
     ActKind,
     ActRequest,
@@ -29,13 +36,7 @@ from raytx.orchestrator.wire.messages import (
     Reply,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Decided,
-    EpochRecord,
-    RedoRequest,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.records import Decided
 from unit.actors.scripted_services import NOW_MS, Script, Seen, Vault
 
 

@@ -9,10 +9,9 @@ from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.core.recovery import INTERVAL_MS
 from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status
 from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
     Begun,
     Decided,
     Decision,

@@ -10,13 +10,9 @@ from raytx import MissingResultsError
 from raytx.orchestrator.client.handle import from_message
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.definitions.saga import Saga, encode_plain
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
-    StoredTransaction,
-    TransactionState,
-)
+from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
 from raytx.serve.documents import as_document
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,

@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from raytx.orchestrator.core.circuit_breaker import PROBES
+from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import Command, Kind, OutcomeStatus, Reply, Status
-from raytx.orchestrator.wire.records import Pause, Pauses
 from unit.orchestrator.core.circuit_breaker_in_coordinator_fixtures import OFFERED, down
 from unit.orchestrator.core.failing_services import PER_TURN, TURN_MS, Deployment
 

@@ -22,10 +22,9 @@ from raytx.orchestrator.wire.ids import (
     partition_of,
     partition_of_key,
 )
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Kind, OutcomeStatus, Reply, Status, SubmitRequest
 from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
     Begun,
     Decided,
     Decision,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import OutcomeStatus, SubmitRequest
-from raytx.orchestrator.wire.records import AppendResult, AppendStatus
 from unit.orchestrator.core.bare_coordinator import core_of, submit
 
 FULL = AppendResult(AppendStatus.FULL)

@@ -30,10 +30,9 @@ from raytx.orchestrator.wire.ids import (
     partition_of,
     partition_of_key,
 )
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Inquiry, Kind, OutcomeStatus, Status
 from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
     Begun,
     CancelledKey,
     Decided,

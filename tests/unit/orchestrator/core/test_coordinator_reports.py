@@ -11,6 +11,7 @@ from raytx.orchestrator.core.failing_steps import TRIES_MIN, FailingStep
 from raytx.orchestrator.core.service_limits import BreakerReport
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX
 from raytx.orchestrator.limits import LOCK_MS_MAX
+from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import (
     ActKind,
     ActRequest,
@@ -19,7 +20,7 @@ from raytx.orchestrator.wire.messages import (
     OutcomeStatus,
     Status,
 )
-from raytx.orchestrator.wire.records import Ended, Pause, Pauses
+from raytx.orchestrator.wire.records import Ended
 from unit.orchestrator.core.chain_bench import ChainBench
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,

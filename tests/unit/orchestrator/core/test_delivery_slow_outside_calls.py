@@ -12,6 +12,7 @@ from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
 from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import (
     Command,
     Kind,
@@ -20,7 +21,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided, Decision
+from raytx.orchestrator.wire.records import Decided, Decision
 from unit.orchestrator.core.coordinator_bench import stored_transaction
 
 OPEN_MAX = 40

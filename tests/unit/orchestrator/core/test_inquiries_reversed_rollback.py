@@ -8,8 +8,9 @@ from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, Step, encode_plain
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Inquiry, Kind, Reply, Status, SubmitRequest
-from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Begun, Decided, Decision
+from raytx.orchestrator.wire.records import Begun, Decided, Decision
 
 
 class Nothing(BaseModel):

@@ -12,8 +12,9 @@ from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.executions import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.core.inquiries import answer_unknown
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
+from raytx.orchestrator.wire.log_messages import AppendStatus, RedoRequest
 from raytx.orchestrator.wire.messages import Caution, Inquiry, Kind, OutcomeStatus, Until
-from raytx.orchestrator.wire.records import AppendStatus, Begun, RedoRequest, Staged
+from raytx.orchestrator.wire.records import Begun, Staged
 from unit.actors import scripted_services
 from unit.actors.scripted_services import NOW_MS, Script, Seen, txn
 from unit.orchestrator.core.chain_bench import ChainBench, Left, Program, Provider, Right, saga_of

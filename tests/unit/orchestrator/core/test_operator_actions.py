@@ -8,8 +8,9 @@ import pytest
 from raytx.orchestrator.definitions.saga import RollbackOrder, encode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.wire.log_messages import AppendStatus, Pause, Pauses
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status
-from raytx.orchestrator.wire.records import Act, AppendStatus, Decision, Pause, Pauses, Resolved
+from raytx.orchestrator.wire.records import Act, Decision, Resolved
 from unit.orchestrator.core.coordinator_bench import (
     NOW_MS,
     CoreBench,

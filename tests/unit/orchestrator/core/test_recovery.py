@@ -10,14 +10,9 @@ from raytx.orchestrator.core.recovery import BATCH_MAX, INTERVAL_MS, PendingReco
 from raytx.orchestrator.core.trials import TRIAL_MS
 from raytx.orchestrator.definitions.saga import Saga, encode_plain
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.log_messages import AppendStatus
 from raytx.orchestrator.wire.messages import Inquiry, Kind, Status
-from raytx.orchestrator.wire.records import (
-    AppendStatus,
-    Decision,
-    Parked,
-    Resolved,
-    StoredTransaction,
-)
+from raytx.orchestrator.wire.records import Decision, Parked, Resolved, StoredTransaction
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     NOW_MS,

@@ -6,8 +6,9 @@ from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.recovery import BATCH_MAX
 from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import OutcomeStatus
-from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decision
+from raytx.orchestrator.wire.records import Decision
 from unit.orchestrator.core.recovery_pacing_fixtures import (
     NOW_MS,
     SAGA,

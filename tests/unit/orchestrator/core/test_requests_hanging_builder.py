@@ -14,6 +14,7 @@ from raytx.orchestrator.definitions.saga import Context, Saga, Step, encode_plai
 from raytx.orchestrator.storage.sqlite.schema import create_log
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import (
     Command,
     Kind,
@@ -22,7 +23,6 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import AppendRequest, EpochRecord, TakeRequest
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -17,6 +17,7 @@ from raytx.orchestrator.retry import (
     RetryBudget,
     RetryPolicy,
 )
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import (
     Command,
     Kind,
@@ -25,7 +26,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided
+from raytx.orchestrator.wire.records import Decided
 from unit.orchestrator.core.coordinator_bench import step
 from unit.orchestrator.core.failing_services import SAGAS, TURN_MS, Deployment
 

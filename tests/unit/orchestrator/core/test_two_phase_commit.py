@@ -7,8 +7,9 @@ import pytest
 from raytx.orchestrator.definitions.saga import RollbackOrder, encode_plain
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import AppendResult, AppendStatus, Decided, Decision
+from raytx.orchestrator.wire.records import Decided, Decision
 from unit.orchestrator.core.coordinator_bench import (
     CALLER,
     NOW_MS,

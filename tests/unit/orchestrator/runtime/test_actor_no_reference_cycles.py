@@ -15,8 +15,9 @@ from pathlib import Path
 import msgspec
 
 from raytx.actors.runtime.async_calls import CallThread
-from raytx.actors.runtime.batch import BatchRunner, Work
+from raytx.actors.runtime.batch import BatchRunner
 from raytx.actors.runtime.store import Retention, Store
+from raytx.actors.runtime.work import Work
 from raytx.actors.shop import payment
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.definitions.settings import Settings
@@ -25,17 +26,9 @@ from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    EpochRecord,
-    TakeRequest,
-    encode,
-)
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, encode
 
 NOW_MS = 1_700_000_000_000
 TIMES = 50

@@ -9,16 +9,13 @@ from raytx.orchestrator.errors import IndefiniteError
 from raytx.orchestrator.shard import log_append
 from raytx.orchestrator.shard.log_append import Appender
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendResult,
     AppendStatus,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
 )
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended
 
 
 class Log:

@@ -24,10 +24,9 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.shard.tracing import EVENTS_MAX, ShardSpans
 from raytx.orchestrator.telemetry.tracer import Tracer
 from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import Command, Kind, Reply, Status, SubmitRequest
 from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
     Begun,
     Decided,
     Decision,

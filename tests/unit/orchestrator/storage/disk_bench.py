@@ -15,14 +15,14 @@ from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import Command, Kind
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendRequest,
     AppendResult,
     EpochRecord,
-    Record,
     TakeRequest,
 )
+from raytx.orchestrator.wire.messages import Command, Kind
+from raytx.orchestrator.wire.records import Record
 from raytx.testing.disk.simulated_disk import SimulatedDisk
 from unit.orchestrator.transaction_log.log_bench import DAY, NOW
 

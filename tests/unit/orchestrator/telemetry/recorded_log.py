@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendResult,
     AppendStatus,
-    Decided,
     TakeReply,
     TakeRequest,
 )
+from raytx.orchestrator.wire.records import Decided
 
 
 class RecordedLog:

@@ -22,17 +22,9 @@ from raytx.orchestrator.telemetry.metrics import (
 )
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import Kind, Status
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    EpochRecord,
-    Parked,
-    TakeRequest,
-    encode,
-)
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Parked, encode
 
 NOW_MS = 1_700_000_000_000
 

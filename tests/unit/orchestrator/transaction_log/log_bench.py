@@ -8,20 +8,16 @@ from typing import TYPE_CHECKING
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendResult,
     AppendStatus,
-    Begun,
-    Decided,
-    Decision,
     EpochRecord,
-    Record,
-    StoredTransaction,
     TakeReply,
     TakeRequest,
 )
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Record, StoredTransaction
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,21 +17,23 @@ from raytx.orchestrator.transaction_log import actor as actor_module
 from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.messages import FlowWait
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendStatus,
+    EpochRecord,
+    LoadRequest,
+    TakeReply,
+    TakeRequest,
+)
+from raytx.orchestrator.wire.messages import FlowWait
+from raytx.orchestrator.wire.records import (
     Begun,
     Decided,
     Decision,
-    EpochRecord,
-    LoadRequest,
     Record,
     Staged,
     StoredTransaction,
-    TakeReply,
-    TakeRequest,
     encode,
 )
 

@@ -19,14 +19,14 @@ from raytx.orchestrator.storage.writer_thread import SHORT_MAX
 from raytx.orchestrator.transaction_log.group_commit import LogWriter
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendReply,
     AppendRequest,
     AppendStatus,
-    Begun,
     EpochRecord,
     TakeRequest,
 )
+from raytx.orchestrator.wire.records import Begun
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

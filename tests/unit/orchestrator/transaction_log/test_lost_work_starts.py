@@ -7,8 +7,9 @@ from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import Parent, Tick
-from raytx.orchestrator.wire.records import AppendRequest, EpochRecord, Record, TakeRequest
+from raytx.orchestrator.wire.records import Record
 from unit.orchestrator.transaction_log.log_bench import COMMIT, DAY, NOW, begun, decided, statuses
 
 PARENT = make_id(NOW, 7, 1, 1)

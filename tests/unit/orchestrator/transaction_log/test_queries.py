@@ -24,17 +24,8 @@ from raytx.orchestrator.transaction_log.reader import (
 )
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id, oldest_id
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    EpochRecord,
-    Parked,
-    Record,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked, Record
 
 NOW = 1_700_000_000_000
 WEEK_MS = 7 * 24 * 3_600_000

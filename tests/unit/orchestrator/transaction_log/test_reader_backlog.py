@@ -19,17 +19,8 @@ from raytx.orchestrator.transaction_log.queries import (
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    EpochRecord,
-    Parked,
-    Record,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked, Record
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,16 +15,8 @@ from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.records import (
-    AppendResult,
-    AppendStatus,
-    CancelledKey,
-    Decided,
-    Ended,
-    Parked,
-    TakeRequest,
-    TransactionState,
-)
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus, TakeRequest
+from raytx.orchestrator.wire.records import CancelledKey, Decided, Ended, Parked, TransactionState
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

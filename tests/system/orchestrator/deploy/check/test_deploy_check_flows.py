@@ -18,20 +18,22 @@ from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import partition_of
-from raytx.orchestrator.wire.messages import SCHEMA_VERSION
-from raytx.orchestrator.wire.records import (
+from raytx.orchestrator.wire.log_messages import (
     AppendRequest,
     AppendStatus,
+    EpochRecord,
+    TakeRequest,
+)
+from raytx.orchestrator.wire.messages import SCHEMA_VERSION
+from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Ended,
-    EpochRecord,
     FlowEnd,
     LoggedStep,
     Parked,
     Record,
     Signalled,
-    TakeRequest,
     Woken,
     encode,
 )

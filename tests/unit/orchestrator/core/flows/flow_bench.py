@@ -19,6 +19,7 @@ from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
 from raytx.orchestrator.wire.messages import (
     BUILT_IN,
     ActKind,
@@ -32,14 +33,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    EpochRecord,
-    FlowRecords,
-    Record,
-    StoredTransaction,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.records import FlowRecords, Record, StoredTransaction
 
 DAY_MS = 24 * 3_600_000
 SCHEDULES = {"nightly": "any rule"}

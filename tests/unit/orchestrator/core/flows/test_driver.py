@@ -9,8 +9,9 @@ import pytest
 
 from raytx import Abort, RetryPolicy, RollbackOrder, Step, StepFailed
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
+from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.messages import ActKind, Inquiry, Kind, LockWait, Status
-from raytx.orchestrator.wire.records import Pause, Pauses, TransactionState
+from raytx.orchestrator.wire.records import TransactionState
 from unit.orchestrator.core.flows.flow_bench import (
     FlowBench,
     Number,

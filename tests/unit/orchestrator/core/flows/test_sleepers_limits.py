@@ -16,8 +16,9 @@ from raytx.orchestrator.core.flows.wake_quota import WakeQuota
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.recovery import BATCH_MAX, INTERVAL_MS
 from raytx.orchestrator.wire.ids import make_id
+from raytx.orchestrator.wire.log_messages import DueSleeper
 from raytx.orchestrator.wire.messages import ActKind, Status
-from raytx.orchestrator.wire.records import DueSleeper, FlowRecords, Signalled
+from raytx.orchestrator.wire.records import FlowRecords, Signalled
 from unit.orchestrator.core.flows.flow_bench import FlowBench, approval, take
 
 

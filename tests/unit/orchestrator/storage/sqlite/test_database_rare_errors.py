@@ -30,16 +30,8 @@ from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteSql
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import make_id
-from raytx.orchestrator.wire.records import (
-    AppendRequest,
-    Begun,
-    Decided,
-    Decision,
-    Ended,
-    EpochRecord,
-    Parked,
-    TakeRequest,
-)
+from raytx.orchestrator.wire.log_messages import AppendRequest, EpochRecord, TakeRequest
+from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Parked
 
 SCHEMA = "CREATE TABLE items (name TEXT PRIMARY KEY);"
 NOW = 1_700_000_000_000

@@ -1,0 +1,254 @@
+"""The requests to the transaction log, and its replies."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from raytx.orchestrator.wire.messages import Wire
+from raytx.orchestrator.wire.records import Act, Decided, Record, StoredTransaction
+
+
+class AppendStatus(IntEnum):
+    # The record is now durable, or already was. The reply to a Decided has the stored decision,
+    # which may differ from the proposed one.
+    STORED = 0
+    # The key is bound to the transaction in `stored`, which has the same fingerprint.
+    BOUND = 1
+    # The key is bound to a transaction with a different fingerprint, or the event was already
+    # stored with a different body.
+    CONFLICT = 2
+    # The epoch is stale; nothing was stored.
+    FENCED = 3
+    # The transaction was never begun; nothing was stored.
+    UNKNOWN = 4
+    # The disk is full and the record would begin something new; nothing was stored.
+    FULL = 5
+    # The log's state does not allow this operator action, stage, wake or event; nothing was stored.
+    REFUSED = 6
+    # The event would take its flow beyond the limits on events; nothing was stored.
+    TOO_LARGE = 7
+    # The wait for this event has timed out, but the flow may wait for the event again. Nothing was
+    # stored.
+    BETWEEN_WAITS = 8
+    # The parent's step or the schedule's tick has already taken effect; nothing was stored.
+    ALREADY_SENT = 9
+
+
+class AppendResult(Wire, frozen=True):
+    status: AppendStatus
+    decided: Decided | None = None
+    stored: StoredTransaction | None = None
+
+
+class EpochRecord(Wire, frozen=True):
+    epoch: int
+    record: Record
+
+
+class AppendRequest(Wire, frozen=True):
+    """A batch of records to store.
+
+    The log drops the whole batch if it has already processed the same or a higher sequence from the
+    same incarnation.
+    """
+
+    schema: int
+    shard: int
+    incarnation: str
+    sequence: int
+    records: list[EpochRecord]
+
+
+class Pause(Wire, frozen=True):
+    # The paused saga. Exactly one of `saga` and `service` is non-empty.
+    saga: str
+    service: str
+    who: str
+    reason: str
+    at_ms: int
+
+
+class Pin(Wire, frozen=True):
+    """An operator's choice of the version that a saga's new transactions run."""
+
+    saga: str
+    version: int
+    who: str
+    reason: str
+    at_ms: int
+
+
+class Pauses(Wire, frozen=True):
+    """Everything that is paused or pinned; the version rises with every change."""
+
+    version: int = 0
+    paused: list[Pause] = []  # noqa: RUF012
+    pins: list[Pin] = []  # noqa: RUF012
+    # The times of the losses of commits that operators have closed.
+    closed_losses: list[int] = []  # noqa: RUF012
+
+
+NOTHING_PAUSED = Pauses()
+
+
+class AppendReply(Wire, frozen=True):
+    """The results of an append, in order; records beyond the last result were not processed."""
+
+    schema: int
+    results: list[AppendResult]
+    watermark_ms: int = 0
+    exempt: list[str] = []  # noqa: RUF012
+    # True if the sequence was stale, so that the records were not processed.
+    dropped: bool = False
+    # The version of `Pauses`.
+    pauses: int = 0
+    # The log's sequence after this append: see `Position`.
+    stamp: int = 0
+
+
+class RedoRequest(Wire, frozen=True):
+    """A serializable service's announcement that it has opened its store under a new epoch."""
+
+    service: str
+    epoch: int
+    # The reply has the commits whose decisions follow this sequence.
+    after: int = 0
+
+
+class Redo(Wire, frozen=True):
+    """The carried votes of one commit at one service, which may not have been applied."""
+
+    sequence: int
+    rows: list[bytes]
+
+
+class RedoReply(Wire, frozen=True):
+    """The commits to redo, and the log's retention, which keeps their ledger rows.
+
+    A commit may be exempt from a watermark that other shards still send without that exemption. If
+    the service then purged the commit's rows, its next start would redo the commit again.
+    """
+
+    votes: list[Redo]
+    watermark_ms: int
+    exempt: list[str]
+    # See `DEPLOYMENT_ID`.
+    deployment: str = ""
+
+
+class DueRequest(Wire, frozen=True):
+    """A shard asks which sleepers of its partitions are due."""
+
+    partitions: list[int]
+    # The current time, in Unix ms by the wall clock.
+    now_ms: int
+    # The maximum number of undecided sleepers per saga, earliest first. Decided sleepers do not
+    # count.
+    limit: int
+    # Overrides `limit` for individual sagas, and for the lanes of deferred transactions.
+    limits: dict[str, int] = {}  # noqa: RUF012
+
+
+class DueSleeper(Wire, frozen=True):
+    transaction: str
+    stage: int
+    # Empty for a cancelled sleeper, to which no limit applies. For a deferred one, its lane.
+    saga: str = ""
+
+
+class LoadRequest(Wire, frozen=True):
+    """A shard's request for transactions by key or id; the reply has those that exist."""
+
+    keys: list[str]
+    transactions: list[str]
+    # If true, the reply has only the id of each undecided sleeper. After a start, services ask
+    # about the holds of all sleepers, and reading their records would slow down new transactions.
+    sleepers_by_id: bool = False
+    # If true, the reply omits the stages, wakes and events of flows, which can be numerous.
+    is_brief: bool = False
+
+
+class TakeRequest(Wire, frozen=True):
+    """A shard's request to take its partitions and load their open transactions."""
+
+    schema: int
+    shard: int
+    incarnation: str
+    partitions: list[int]
+    pid: int
+    # The id of the run, which changes at every `raytx up`. Restarts are counted per run.
+    deployment_run: str
+    # The id of the last transaction in the previous reply, if that reply had `has_more` set.
+    after: str = ""
+    # The `Schedule.rule` of each of the app's schedules, by name.
+    schedules: dict[str, str] = {}  # noqa: RUF012
+
+
+class ScheduleState(Wire, frozen=True):
+    """What the log stores about a schedule. Times are in Unix ms."""
+
+    name: str
+    rule: str
+    # Every tick up to this time has been started or skipped.
+    through_ms: int
+    # The last tick that was started, and its transaction.
+    tick_ms: int = 0
+    transaction: str = ""
+    # "COMMITTED", the code of the abort, or "" while the transaction is undecided.
+    outcome: str = ""
+    # An operator has confirmed that the ticks up to this time are really due.
+    confirmed_ms: int = 0
+
+
+class SkipCause(IntEnum):
+    """Why a schedule has dropped ticks. Earlier releases stored no cause."""
+
+    UNKNOWN = 0
+    OPERATOR = 1
+    NEW_RULE = 2
+    MISSED = 3
+    PAUSED = 4
+    # The previous tick was still open, and the schedule skips such ticks.
+    OVERLAP = 5
+    # The ticks waited for the previous one until the `missed` policy dropped them.
+    QUEUED = 6
+
+
+class ScheduleMove(Wire, frozen=True):
+    """A request to advance a schedule's state. A request with only a name just reads the state."""
+
+    name: str
+    through_ms: int = 0
+    # The transaction of the tick at `through_ms`; empty if ticks are skipped.
+    transaction: str = ""
+    confirmed_ms: int = 0
+    # Set if an operator makes the request.
+    act: Act | None = None
+    # Whether a schedule that is ahead of the log's clock first returns to the present.
+    rewinds: bool = False
+    cause: SkipCause = SkipCause.UNKNOWN
+
+
+class TakeReply(Wire, frozen=True):
+    schema: int
+    # The epochs, in the order of the requested partitions. If the shard belongs to a different run
+    # than the log, the shard takes nothing and the list is empty.
+    epochs: list[int]
+    open: list[StoredTransaction]
+    watermark_ms: int
+    # How often this shard has restarted in the current run.
+    restarts: int
+    exempt: list[str] = []  # noqa: RUF012
+    pauses: Pauses = NOTHING_PAUSED
+    # The log's sequence and history: see `Position`.
+    stamp: int = 0
+    history: str = ""
+    # True if more transactions are open than one reply can carry.
+    has_more: bool = False
+    has_sleepers: bool = False
+    # See `DEPLOYMENT_ID`.
+    deployment: str = ""
+    # When the latest loss of commits was noticed, in Unix ms; 0 if it is closed.
+    loss_ms: int = 0
+    # When the earliest period began whose loss is still open.
+    lost_since_ms: int = 0
