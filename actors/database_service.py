@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterable, Mapping
 from inspect import isfunction
 from typing import Any, Final
 
-from raytx.actors.runtime.binding import definition_error
 from raytx.actors.runtime.databases.actor import DatabaseActor
 from raytx.actors.runtime.databases.attributes import value_of, workers_of
-from raytx.actors.runtime.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.handlers.binding import definition_error
+from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.definitions.service_kind import ServiceKind

@@ -19,9 +19,9 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, RootModel, ValidationError
 
-from raytx.actors.runtime.binding import NAME, call_ms_max_of
-from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
-from raytx.actors.runtime.rate_limits import RateLimit
+from raytx.actors.runtime.handlers.binding import NAME, call_ms_max_of
+from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.service import Service
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.rpc.http_connections import (

@@ -7,19 +7,19 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.binding import (
+from raytx.actors.runtime.handlers.binding import (
     bind_operations,
     check_service_name,
     definition_error,
     operation_names,
 )
-from raytx.actors.runtime.local import JournalReader, LocalService, row_history
-from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
-from raytx.actors.runtime.quantities import Hold, TooLittle
-from raytx.actors.runtime.query import Query, bind_queries
-from raytx.actors.runtime.state import State
-from raytx.actors.runtime.state_migrations import StateMigration, check_migrations
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.migrations.state_migrations import StateMigration, check_migrations
+from raytx.actors.runtime.queries.query import Query, bind_queries
+from raytx.actors.runtime.stored_state.quantities import Hold, TooLittle
+from raytx.actors.runtime.stored_state.state import State
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
+from raytx.actors.runtime.under_test.local import JournalReader, LocalService, row_history
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app_loop import with_app_loop

@@ -5,8 +5,8 @@
 from collections.abc import Iterable
 from typing import Any, Final
 
-from raytx.actors.runtime.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit

@@ -26,8 +26,8 @@ from benchmarks.stages import Stages
 from benchmarks.stores import SHOP, BaselineStores
 from benchmarks.systems.floor import write_history
 from raytx import Client, TransactionQuery, connect
-from raytx.actors.runtime.store import Retention
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.stored_state.store import Retention
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load import LoadSession
 from raytx.loadgen.load_plan import LoadPlan

@@ -13,7 +13,7 @@ from benchmarks.orders import place_all
 from benchmarks.run_plan import Measured, Plan, data_directory
 from benchmarks.systems.raytx import deploy, metered
 from raytx import App, Flow, Service, State, Tx
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.loadgen.workloads.workload import Work
 from raytx.orchestrator.storage.engines import place_at
 

@@ -32,9 +32,9 @@ from raytx import (
     State,
     Tx,
 )
-from raytx.actors.runtime.state import encode_value
-from raytx.actors.runtime.store import value_crc
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.state import encode_value
+from raytx.actors.runtime.stored_state.store import value_crc
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.connecting import connect_in_process

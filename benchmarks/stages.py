@@ -31,9 +31,9 @@ from benchmarks.stores import (
     SHOP,
     BaselineStores,
 )
-from raytx.actors.runtime.state import BatchState, OperationState
-from raytx.actors.runtime.store import Retention
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.stored_state.state import BatchState, OperationState
+from raytx.actors.runtime.stored_state.store import Retention
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.client.handle import from_message

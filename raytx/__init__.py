@@ -7,8 +7,8 @@ from raytx import old_names
 if TYPE_CHECKING:
     from raytx.actors.database_service import DatabaseService, DjangoService
     from raytx.actors.http_service import HttpService
-    from raytx.actors.runtime.rate_limits import RateLimit, RateLimited
-    from raytx.actors.runtime.state_migrations import backward_compatible
+    from raytx.actors.runtime.migrations.state_migrations import backward_compatible
+    from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
     from raytx.actors.service import (
         Call,
         Hold,
@@ -143,10 +143,10 @@ _LATER = {
         "raytx.actors.service",
     ),
     **dict.fromkeys(("DatabaseService", "DjangoService"), "raytx.actors.database_service"),
-    **dict.fromkeys(("RateLimit", "RateLimited"), "raytx.actors.runtime.rate_limits"),
+    **dict.fromkeys(("RateLimit", "RateLimited"), "raytx.actors.runtime.providers.rate_limits"),
     "HttpService": "raytx.actors.http_service",
     "SqlService": "raytx.actors.sql_service",
-    "backward_compatible": "raytx.actors.runtime.state_migrations",
+    "backward_compatible": "raytx.actors.runtime.migrations.state_migrations",
     "Operator": "raytx.orchestrator.admin.operator",
     "TransactionQuery": "raytx.orchestrator.transaction_log.queries",
     "TransactionSummary": "raytx.orchestrator.transaction_log.queries",

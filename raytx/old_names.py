@@ -21,6 +21,18 @@ if TYPE_CHECKING:
     from types import CodeType, ModuleType
 
 OLD_NAMES = frozenset({"actors", "loadgen", "orchestrator"})
+# The modules that earlier releases had directly in `actors/runtime/`, by their folder.
+_RUNTIME_FOLDERS = {
+    "handlers": "operation plain_handlers quarantine",
+    "batches": "batch ledger unsynced in_doubt inquirer",
+    "stored_state": "state quantities store store_reader cache open_rows erasure settled_state",
+    "queries": "query query_server views",
+    "migrations": "state_migrations migration_identity migrator held_values",
+    "providers": "async_calls provider",
+    "sql": "sql_methods sql_runner sqlalchemy_adapter",
+    "under_test": "local blocked_connections virtual_time_loop fault_injection",
+    "locking": "claims contests keys_used locks wounds",
+}
 # Old module names without `raytx.`, and where each has moved; submodules move with their package.
 MOVED = {
     "actors.bank_accounts": "actors.bank.accounts",
@@ -36,7 +48,7 @@ MOVED = {
     "actors.shipping": "actors.shop.shipping",
     "actors.store": "actors.runtime.store",
     "loadgen.result": "loadgen.results.schema",
-    "orchestrator.app": "old_app",
+    "orchestrator.app": "orchestrator.compatibility.old_app",
     "orchestrator.audit": "orchestrator.admin.audit",
     "orchestrator.config": "orchestrator.definitions.settings",
     "orchestrator.deployment": "orchestrator.storage.data_directory",
@@ -85,9 +97,14 @@ MOVED = {
     # These modules moved after commit 9ee530c.
     "actors.runtime.serializable": "actors.runtime.locking.runner",
     "orchestrator.core.flows.stages": "orchestrator.core.flows.driver",
+    # These modules moved after commit 2847c9d.
+    "old_app": "orchestrator.compatibility.old_app",
+    "orchestrator.app_code.clauses": "orchestrator.compatibility.clauses",
+    "orchestrator.runtime.client_loops": "orchestrator.compatibility.client_loops",
     **{
-        f"actors.runtime.{name}": f"actors.runtime.locking.{name}"
-        for name in ("claims", "contests", "keys_used", "locks", "wounds")
+        f"actors.runtime.{name}": f"actors.runtime.{folder}.{name}"
+        for folder, names in _RUNTIME_FOLDERS.items()
+        for name in names.split()
     },
 }
 # The packages of the user's project that have one of the old names; see `alias`.

@@ -17,9 +17,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 COVERED = (
     *(f"orchestrator/{name}" for name in ("core/*", "definitions/*", "wire/*", "retry.py")),
-    "actors/runtime/ledger.py",
-    "actors/runtime/batch.py",
-    "actors/runtime/store.py",
+    "actors/runtime/batches/ledger.py",
+    "actors/runtime/batches/batch.py",
+    "actors/runtime/stored_state/store.py",
     *(
         f"orchestrator/transaction_log/{name}.py"
         for name in ("append", "group_commit", "reader", "store", "verify")

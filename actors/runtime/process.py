@@ -3,14 +3,14 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from raytx.actors.runtime.async_calls import CallThread
 from raytx.actors.runtime.databases.jobs import Database
-from raytx.actors.runtime.operation import Operation
-from raytx.actors.runtime.provider import rate_limit_of
-from raytx.actors.runtime.quarantine import Quarantine
-from raytx.actors.runtime.rate_limits import RateLimit
+from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.handlers.quarantine import Quarantine
+from raytx.actors.runtime.providers.async_calls import CallThread
+from raytx.actors.runtime.providers.provider import rate_limit_of
+from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.runtime.service_kinds import operations_of, tables_of
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.runtime.actor import Process
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec

@@ -5,13 +5,13 @@
 from collections.abc import Mapping
 from typing import Any
 
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.ledger import Key
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.ledger import Key
+from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.locking.runner import SerializableRunner
-from raytx.actors.runtime.operation import Operation
-from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.query import Query, bind_queries
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.queries.query import Query, bind_queries
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
@@ -53,7 +53,7 @@ def tables_of(service: Any, spec: ParticipantSpec) -> ServiceTables:
 def operations_of(service: Any) -> Mapping[str, Operation]:
     if service.raytx_kind is not ServiceKind.SQL:
         return dict(service.bound)
-    from raytx.actors.runtime.sql_runner import with_connection
+    from raytx.actors.runtime.sql.sql_runner import with_connection
 
     return with_connection(service.bound)
 
@@ -61,7 +61,7 @@ def operations_of(service: Any) -> Mapping[str, Operation]:
 def queries_of(service: Any, tables: Any) -> Mapping[str, Query]:
     if not service.raytx_kind.uses_sql:
         return bind_queries(service)
-    from raytx.actors.runtime.sql_runner import queries_on
+    from raytx.actors.runtime.sql.sql_runner import queries_on
 
     return queries_on(tables, service)
 
@@ -74,6 +74,6 @@ def runner_of(
 ) -> BatchRunner:
     if (runner := _RUNNERS.get(service.raytx_kind)) is not None:
         return runner(service.name, operations, store, provider)
-    from raytx.actors.runtime.sql_runner import SqlBatchRunner
+    from raytx.actors.runtime.sql.sql_runner import SqlBatchRunner
 
     return SqlBatchRunner(service, operations, store, provider)

@@ -21,8 +21,8 @@ from benchmarks import orders
 from benchmarks.inspection import check_audit, size_of
 from benchmarks.run_plan import Measured, Plan, data_directory
 from benchmarks.stores import BaselineStores
-from raytx.actors.runtime.ledger import Key, Row, RowState
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.batches.ledger import Key, Row, RowState
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.shop import card_fingerprint
 from raytx.loadgen.clients.cpu_usage import CLIENT
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely

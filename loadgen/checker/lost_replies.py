@@ -8,7 +8,7 @@ losses follow from the seed, so they can be recomputed for each transaction.
 from collections import Counter
 from collections.abc import Container, Mapping
 
-from raytx.actors.runtime.fault_injection import Draws
+from raytx.actors.runtime.under_test.fault_injection import Draws
 from raytx.loadgen.checker.stores import LedgerView, Logged
 from raytx.orchestrator.core.service_limits import SLOW_MS_MAX
 from raytx.orchestrator.definitions.settings import FaultSettings

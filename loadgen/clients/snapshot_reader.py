@@ -14,7 +14,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, cast
 
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.loadgen.clients.history import HistoryWriter
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.app import App

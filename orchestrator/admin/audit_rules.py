@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.actors.runtime.ledger import Row
-from raytx.actors.runtime.store import decode_lock
+from raytx.actors.runtime.batches.ledger import Row
+from raytx.actors.runtime.stored_state.store import decode_lock
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Step

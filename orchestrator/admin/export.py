@@ -15,10 +15,10 @@ from typing import Any, Final
 
 import msgspec
 
-from raytx.actors.runtime.batch import why_no_snapshots
-from raytx.actors.runtime.settled_state import settle_copy
-from raytx.actors.runtime.state import decode_value
-from raytx.actors.runtime.state_migrations import pending_migrations
+from raytx.actors.runtime.batches.batch import why_no_snapshots
+from raytx.actors.runtime.migrations.state_migrations import pending_migrations
+from raytx.actors.runtime.stored_state.settled_state import settle_copy
+from raytx.actors.runtime.stored_state.state import decode_value
 from raytx.orchestrator.admin.backup import draft_of
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import config_error, invalid_input

@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from raytx.actors.runtime.store import decode_lock
-from raytx.actors.runtime.store_reader import locked_steps
+from raytx.actors.runtime.stored_state.store import decode_lock
+from raytx.actors.runtime.stored_state.store_reader import locked_steps
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.waits import LockWaiter, awaited, event_name, lock_waiters, wait_json

@@ -16,8 +16,8 @@ from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, overload
 
 from pydantic import BaseModel
 
-from raytx.actors.runtime.operation import Refused
-from raytx.actors.runtime.query import query_named_by
+from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.queries.query import query_named_by
 from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.client.arguments import (
     check_size,

@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.query import Query
+from raytx.actors.runtime.queries.query import Query
 from raytx.actors.service import Refused, Service
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.client.handle import (

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import msgspec
 from pydantic import BaseModel
 
-from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.handlers.operation import Refused
 from raytx.orchestrator.client.follow import RETRY_S_MAX, RETRY_S_MIN, backoff
 from raytx.orchestrator.client.handle import QueryHandle, Snapshot, snapshot_of
 from raytx.orchestrator.errors import (

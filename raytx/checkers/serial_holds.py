@@ -7,8 +7,18 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.quantities import TooLittle, check_amount, check_floor, checked_quantity
-from raytx.actors.runtime.state import BatchState, OperationState, decode_value, encode_quantity
+from raytx.actors.runtime.stored_state.quantities import (
+    TooLittle,
+    check_amount,
+    check_floor,
+    checked_quantity,
+)
+from raytx.actors.runtime.stored_state.state import (
+    BatchState,
+    OperationState,
+    decode_value,
+    encode_quantity,
+)
 
 # A service and one of its keys.
 Place = tuple[str, str]

@@ -23,9 +23,9 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
-from raytx.actors.runtime.quantities import TooLittle, shown
-from raytx.actors.runtime.state import BatchState, Items, QueryState, decode_value
+from raytx.actors.runtime.stored_state.quantities import TooLittle, shown
+from raytx.actors.runtime.stored_state.state import BatchState, Items, QueryState, decode_value
+from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
 from raytx.actors.service import NotYet, Refused, Service
 from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState, removed_by
 from raytx.orchestrator.app_code.cpu_limit import thread_limit

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from raytx.actors.runtime.store_reader import stored_holds
+from raytx.actors.runtime.stored_state.store_reader import stored_holds
 from raytx.cli.options import DATA_DEFAULT, Data, Json
 from raytx.cli.output import make_table, print_note, print_result
 from raytx.orchestrator.admin.deployed import existing

@@ -15,7 +15,7 @@ from pydantic_core.core_schema import StringSchema, WithDefaultSchema
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Response
 
-from raytx.actors.runtime.query import Query
+from raytx.actors.runtime.queries.query import Query
 from raytx.actors.service import Service
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.core.admission import newest

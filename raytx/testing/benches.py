@@ -11,27 +11,27 @@ from typing import Any, Self
 from msgspec.structs import replace
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.invocation import RefusedRequest, call_outside, run_handler
+from raytx.actors.runtime.handlers.invocation import RefusedRequest, call_outside, run_handler
 from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.keys_used import KeysUsed
 from raytx.actors.runtime.locking.locks import Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.locking.runner import lock_row
-from raytx.actors.runtime.lost_changes import reporting_lost_changes
-from raytx.actors.runtime.quantities import AmountError
-from raytx.actors.runtime.query import find_query
-from raytx.actors.runtime.state import BatchState, OperationState, QueryState, State
-from raytx.actors.runtime.state_migrations import migrated_copy
+from raytx.actors.runtime.migrations.state_migrations import migrated_copy
+from raytx.actors.runtime.queries.query import find_query
+from raytx.actors.runtime.stored_state.quantities import AmountError
+from raytx.actors.runtime.stored_state.state import BatchState, OperationState, QueryState, State
+from raytx.actors.runtime.under_test.lost_changes import reporting_lost_changes
 from raytx.actors.service import NotYet, Operation, Refused, Service
 from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.app_code.user_code import fresh_context
+from raytx.orchestrator.compatibility.client_loops import loop_of_clients
 from raytx.orchestrator.definitions.saga import decode_plain, describe
 from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.runtime.app_loop import run_on_app_loop
-from raytx.orchestrator.runtime.client_loops import loop_of_clients
 from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, refuse_in_memory
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
@@ -405,7 +405,7 @@ class SqlServiceBench(ServiceBench):
 
     def __init__(self, service: SqlService, url: str) -> None:
         with from_extra("postgres", "SqlServiceBench"):
-            from raytx.actors.runtime.sql_runner import Savepoint, with_connection  # noqa: PLC0415 - psycopg is an extra
+            from raytx.actors.runtime.sql.sql_runner import Savepoint, with_connection  # noqa: PLC0415 - psycopg is an extra
             from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, begin_test  # noqa: PLC0415 - psycopg is an extra
 
         super().__init__(service)

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import psycopg
 from psycopg.pq import TransactionStatus
 
-from raytx.actors.runtime.blocked_connections import allow
+from raytx.actors.runtime.under_test.blocked_connections import allow
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error, unreachable_error
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables

@@ -12,7 +12,7 @@ import random
 import sqlite3
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
-    from raytx.actors.runtime.store import Store
+    from raytx.actors.runtime.stored_state.store import Store
     from raytx.orchestrator.transaction_log.store import LogStore
     from raytx.testing.disk.simulated_disk import SimulatedDisk
 

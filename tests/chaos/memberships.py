@@ -19,7 +19,7 @@ from pydantic import BaseModel
 
 from raytx import App, Flow, RaytxError, Refused, Schedule, Service, State, Tx, connect
 from raytx.actors import shop
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.testing.postgres_server import PostgresServer

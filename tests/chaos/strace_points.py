@@ -39,7 +39,7 @@ from chaos.disk_story import (
     store_story,
     with_frequent_checkpoints,
 )
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore

@@ -9,10 +9,10 @@ from unittest.mock import patch
 
 from conformance.engines import DAY_MS, HOUR_MS, START_MS, TEXTS, check_successor, same
 from conformance.shelf import SHELF
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.ledger import Key, Row
-from raytx.actors.runtime.store import Retention, Store, row_of
-from raytx.actors.runtime.work import UNASKED, Work
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.ledger import Key, Row
+from raytx.actors.runtime.batches.work import UNASKED, Work
+from raytx.actors.runtime.stored_state.store import Retention, Store, row_of
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.tables import StoreFullError, SupersededError
 from raytx.orchestrator.wire.ids import began_ms_of, make_id
@@ -27,7 +27,7 @@ def run_service(engine, seed: int, *, actions: int = 20, purges: bool = True) ->
     """Run a number of actions on each of several days; without purges, engines get equal input."""
     batches = ServiceBatches(engine, Random(seed))
     # Use small pages, so that unusual keys fall on page boundaries.
-    with patch("raytx.actors.runtime.store.KEYS_PAGE", 7):
+    with patch("raytx.actors.runtime.stored_state.store.KEYS_PAGE", 7):
         try:
             for _ in range(DAYS):
                 for action in batches.rng.choices(list(ACTIONS), list(ACTIONS.values()), k=actions):

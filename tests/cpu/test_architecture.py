@@ -60,7 +60,7 @@ PURE_OWN = frozenset(
     f"orchestrator.{name}"
     for name in (
         *PURE,
-        "app_code.clauses",
+        "compatibility.clauses",
         "app_code.coroutines",
         "errors",
         "app_code.flow_log",
@@ -86,7 +86,7 @@ LAYERS = (
     "orchestrator.app_code.interruption",
     "orchestrator.app_code.cpu_limit",
     "orchestrator.app_code.coroutines",
-    "orchestrator.app_code.clauses",
+    "orchestrator.compatibility.clauses",
     "orchestrator.app_code.flow_log",
     "orchestrator.app_code",
     "orchestrator.retry",
@@ -97,6 +97,7 @@ LAYERS = (
     "orchestrator.storage",
     "orchestrator.rpc",
     "orchestrator.runtime",
+    "orchestrator.compatibility",
     "orchestrator.transaction_log",
     "orchestrator.shard",
     "actors.runtime",
@@ -131,7 +132,6 @@ LAYERS = (
     "loadgen.results",
     "loadgen",
     "cli.main",
-    "old_app",
     "raytx",
     "benchmarks",
 )
@@ -182,7 +182,7 @@ def is_part_of(name: str, modules: frozenset[str]) -> bool:
 
 def is_pure(path: PurePosixPath) -> bool:
     return is_part_of(module_of(path), frozenset(f"orchestrator.{name}" for name in PURE)) or (
-        path == PurePosixPath("actors/runtime/ledger.py")
+        path == PurePosixPath("actors/runtime/batches/ledger.py")
     )
 
 
@@ -423,12 +423,12 @@ def test_every_module_is_named_after_a_concept(found: Findings) -> None:
 @pytest.mark.parametrize(
     ("path", "text"),
     [
-        ("orchestrator/shard/actor.py", "import raytx.actors.runtime.ledger"),
+        ("orchestrator/shard/actor.py", "import raytx.actors.runtime.batches.ledger"),
         ("orchestrator/shard/actor.py", "from raytx.loadgen import cli"),
         ("loadgen/load.py", "from benchmarks.measure.run_plan import Plan"),
         (
             "orchestrator/shard/actor.py",
-            "def late():\n    from raytx.actors.runtime.store import Store",
+            "def late():\n    from raytx.actors.runtime.stored_state.store import Store",
         ),
         ("actors/runtime/actor.py", "from raytx.cli.main import main"),
         ("orchestrator/definitions/saga.py", "from raytx.orchestrator.core import effects"),
@@ -530,5 +530,5 @@ def test_a_module_with_a_meaningless_name_is_caught(path: str) -> None:
 
 def test_the_core_and_the_ledger_must_be_pure() -> None:
     assert is_pure(PurePosixPath("orchestrator/core/coordinator.py"))
-    assert is_pure(PurePosixPath("actors/runtime/ledger.py"))
+    assert is_pure(PurePosixPath("actors/runtime/batches/ledger.py"))
     assert not is_pure(PurePosixPath("orchestrator/client/client.py"))

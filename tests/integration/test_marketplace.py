@@ -30,7 +30,7 @@ from integration.console_browser import (
 )
 from marketplace_example import SOURCE, order, write_copy
 from raytx import connect
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.processes import identify, wait_for_exit

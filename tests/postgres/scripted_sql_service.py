@@ -10,11 +10,11 @@ from psycopg import Connection
 from pydantic import BaseModel
 
 from raytx import FaultSettings, NotYet, Refused, ServiceAudit, SqlService
-from raytx.actors.runtime.batch import run_batch
-from raytx.actors.runtime.fault_injection import FaultyService
-from raytx.actors.runtime.sql_runner import SqlBatchRunner, queries_on, with_connection
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.sql.sql_runner import SqlBatchRunner, queries_on, with_connection
+from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.days import DAY_MS

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 from typer.testing import CliRunner
 
-from raytx.actors.runtime.blocked_connections import allow
+from raytx.actors.runtime.under_test.blocked_connections import allow
 from raytx.cli.main import cli
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables

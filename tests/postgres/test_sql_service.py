@@ -30,7 +30,7 @@ from postgres.scripted_sql_service import (
     work,
 )
 from raytx import DefiniteError, FaultSettings, NotYet, Refused, ServiceAudit
-from raytx.actors.runtime import batch
+from raytx.actors.runtime.batches import batch
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.limits import RESULT_BYTES_MAX

@@ -9,10 +9,10 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from pydantic import BaseModel
 
 from property.memory_directory import RESERVED_BYTES, memory_directory
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.state import BatchState, OperationState
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.stored_state.state import BatchState, OperationState
+from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot

@@ -12,7 +12,7 @@ import pytest
 from starlette.testclient import TestClient
 
 from raytx import Client, DefiniteError, connect
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.wire.records import DEFERRED_STAGE

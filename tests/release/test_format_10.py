@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raytx import connect
-from raytx.actors.runtime import migration_identity
+from raytx.actors.runtime.migrations import migration_identity
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.storage.tables import STATE_MIGRATIONS

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 from typing import Final
 
-from raytx.actors.runtime.ledger import Action, RowState
+from raytx.actors.runtime.batches.ledger import Action, RowState
 from raytx.orchestrator.wire.messages import Kind
 from seeded.patching import Bug, Cell, Edit
 
-_BATCH_RUNNER = "raytx.actors.runtime.batch:BatchRunner"
+_BATCH_RUNNER = "raytx.actors.runtime.batches.batch:BatchRunner"
 _MEMORY_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"
-_STORE = "raytx.actors.runtime.store:Store"
-_INQUIRER = "raytx.actors.runtime.inquirer:Inquirer"
+_STORE = "raytx.actors.runtime.stored_state.store:Store"
+_INQUIRER = "raytx.actors.runtime.batches.inquirer:Inquirer"
 _SERVICE_ACTOR = "raytx.actors.runtime.actor:ServiceActor"
-_ASYNC_CALLS = "raytx.actors.runtime.async_calls:AsyncCalls"
+_ASYNC_CALLS = "raytx.actors.runtime.providers.async_calls:AsyncCalls"
 _KEYS_USED = "raytx.actors.runtime.locking.keys_used:KeysUsed"
 _SERIALIZABLE_RUNNER = "raytx.actors.runtime.locking.runner:SerializableRunner"
 _LOCK_TABLE = "raytx.actors.runtime.locking.locks:LockTable"
-_VIEW = "raytx.actors.runtime.views:View"
-_OPERATION = "raytx.actors.runtime.operation:Operation"
+_VIEW = "raytx.actors.runtime.queries.views:View"
+_OPERATION = "raytx.actors.runtime.handlers.operation:Operation"
 
 SERVICES: Final = (
     Bug(
@@ -121,7 +121,7 @@ SERVICES: Final = (
         "the write-set of a handler that refused is applied",
         (
             Edit(
-                "raytx.actors.runtime.invocation:run_handler",
+                "raytx.actors.runtime.handlers.invocation:run_handler",
                 "return result, None, None",
                 "state.merge(); return result, None, None",
             ),
@@ -315,7 +315,13 @@ SERVICES: Final = (
     Bug(
         "a refusal is final though an earlier call may have authorized",
         "the row says that nothing is held, so that nothing is undone",
-        (Edit("raytx.actors.runtime.batch:_vote_outside", "if not work.is_only:", "if False:"),),
+        (
+            Edit(
+                "raytx.actors.runtime.batches.batch:_vote_outside",
+                "if not work.is_only:",
+                "if False:",
+            ),
+        ),
         "purchase",
     ),
     Bug(

@@ -4,8 +4,8 @@ from typing import Final
 
 from seeded.patching import Bug, Edit
 
-_RUN = "raytx.actors.runtime.batch:BatchRunner.run"
-_UNSYNCED = "raytx.actors.runtime.unsynced"
+_RUN = "raytx.actors.runtime.batches.batch:BatchRunner.run"
+_UNSYNCED = "raytx.actors.runtime.batches.unsynced"
 
 SYNCS: Final = (
     Bug(

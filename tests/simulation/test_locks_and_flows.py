@@ -14,7 +14,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict, Field
 
 from raytx import App, Event
-from raytx.actors.runtime import query_server
+from raytx.actors.runtime.queries import query_server
 from raytx.checkers import list_append
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import load_app

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from raytx import App, Flow, Tx
-from raytx.actors.runtime.migrator import Migrator
+from raytx.actors.runtime.migrations.migrator import Migrator
 from raytx.orchestrator.admin import loss_advice
 from raytx.orchestrator.deploy.check import release_check
 from raytx.orchestrator.deploy.check.migration_check import MigrationTrials

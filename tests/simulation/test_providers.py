@@ -8,9 +8,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.actors.runtime import ledger
-from raytx.actors.runtime.async_calls import AsyncCalls, OutsideCalls
-from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.batches import ledger
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.providers.async_calls import AsyncCalls, OutsideCalls
 from raytx.actors.service import Call
 from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
 from raytx.testing.simulation.guarantees import Guarantee

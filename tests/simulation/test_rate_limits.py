@@ -11,8 +11,8 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import App, Call, Flow, RateLimit, RetryPolicy, SerializableService, Service, State, Tx
-from raytx.actors.runtime.async_calls import OutsideCalls
-from raytx.actors.runtime.rate_limits import Turns
+from raytx.actors.runtime.providers.async_calls import OutsideCalls
+from raytx.actors.runtime.providers.rate_limits import Turns
 from raytx.orchestrator.core.parking import Parking
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, explore, given, provider_books

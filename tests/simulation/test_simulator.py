@@ -15,8 +15,8 @@ import pytest
 from typer.testing import CliRunner
 
 from raytx import Saga
-from raytx.actors.runtime import ledger
-from raytx.actors.runtime.ledger import Action
+from raytx.actors.runtime.batches import ledger
+from raytx.actors.runtime.batches.ledger import Action
 from raytx.actors.shop import app as shop
 from raytx.cli.main import cli
 from raytx.orchestrator.core.fencing import UnknownTransactions
@@ -203,7 +203,7 @@ def test_the_command_prints_how_to_repeat_a_violation() -> None:
 def test_the_command_reports_a_process_that_raises_as_a_violation() -> None:
     # The opening transactions run only once, and must run before the bug is injected.
     Simulator(Workload(trips, "book_trip"))
-    with patch("raytx.actors.runtime.batch.decide", side_effect=LookupError("no row")):
+    with patch("raytx.actors.runtime.batches.batch.decide", side_effect=LookupError("no row")):
         result = CliRunner().invoke(cli, ["test", "simulation.trips:app", "--only", "sweep"])
     assert "guarantee bug (no process raises) was broken" in result.stdout
     assert "LookupError: no row" in result.stdout

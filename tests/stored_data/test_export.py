@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 
 from polling import until
 from raytx import App, Call, DefiniteError, Service, connect
-from raytx.actors.runtime.batch import BatchRunner
+from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.cli.main import cli
 from raytx.orchestrator.admin.export import export
 from raytx.orchestrator.values.exported import JsonValues

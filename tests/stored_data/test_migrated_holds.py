@@ -8,7 +8,7 @@ import pytest
 
 from polling import until
 from raytx import App, DefiniteError, Service
-from raytx.actors.runtime import migrator
+from raytx.actors.runtime.migrations import migrator
 from raytx.orchestrator.core import executions
 from raytx.orchestrator.deploy.check import check_process
 from raytx.orchestrator.storage.engines import place_at

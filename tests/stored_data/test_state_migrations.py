@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from polling import until
 from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_compatible, connect
-from raytx.actors.runtime import migrator
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.store_reader import SnapshotState
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.migrations import migrator
+from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.orchestrator.admin.backup import copy_deployment
 from raytx.orchestrator.deploy.check.migration_check import applied_migrations
 from raytx.orchestrator.deploy.in_process import actor_group, host

@@ -13,15 +13,15 @@ from functools import partial
 from typing import Any, Final
 
 from raytx.actors.runtime.actor import ServiceActor
+from raytx.actors.runtime.batches.ledger import Key
+from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.jobs import Database, JobRunner
 from raytx.actors.runtime.databases.pool import PoolOwner, WorkerPool
 from raytx.actors.runtime.databases.queries import QueryPool
 from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
-from raytx.actors.runtime.ledger import Key
-from raytx.actors.runtime.query import Query
+from raytx.actors.runtime.queries.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
-from raytx.actors.runtime.work import Handled, Work
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import worker_actors
 from raytx.orchestrator.storage.place import Loss, lost_period

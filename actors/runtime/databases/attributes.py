@@ -8,8 +8,8 @@ from contextlib import suppress
 from inspect import isfunction, signature
 from typing import Any, Final
 
-from raytx.actors.runtime.binding import definition_error
-from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.handlers.binding import definition_error
+from raytx.actors.runtime.handlers.operation import Refused
 
 ISOLATION_LEVELS: Final = ("read uncommitted", "read committed", "repeatable read", "serializable")
 QUERIES_MAX: Final = 4

@@ -17,7 +17,7 @@ from psycopg import pq
 from psycopg.conninfo import conninfo_to_dict
 
 from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
-from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.connection import connect

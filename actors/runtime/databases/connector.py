@@ -18,11 +18,11 @@ from typing import Any, Final
 
 import psycopg
 
-from raytx.actors.runtime.binding import definition_error
 from raytx.actors.runtime.databases.attributes import value_of
 from raytx.actors.runtime.databases.connection import link_to, name_of, options_of_parts
 from raytx.actors.runtime.databases.errors import ReadOnlySessionError
-from raytx.actors.runtime.sql_methods import (
+from raytx.actors.runtime.handlers.binding import definition_error
+from raytx.actors.runtime.sql.sql_methods import (
     check_sqlalchemy,
     class_of_connection,
     is_async,
@@ -196,7 +196,7 @@ def _handlers(service: Any) -> Iterator[tuple[str, type]]:
 
 def _opener(engine: Any, *, is_named: bool) -> Callable[[], Link]:
     from raytx.actors.runtime.databases.engine_links import open_engine_link
-    from raytx.actors.runtime.sqlalchemy_adapter import install_hooks
+    from raytx.actors.runtime.sql.sqlalchemy_adapter import install_hooks
 
     install_hooks()
     return partial(open_engine_link, engine, is_named=is_named)

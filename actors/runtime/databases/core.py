@@ -15,14 +15,14 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from raytx.actors.runtime import ledger
+from raytx.actors.runtime.batches import ledger
+from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.crowds import Crowds
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Receipt, Vote
 from raytx.actors.runtime.locking.runner import age_of
-from raytx.actors.runtime.store import Retention
-from raytx.actors.runtime.work import Handled, Work
+from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import (
     NO_FIELDS,

@@ -19,12 +19,16 @@ from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError, atomic
 from psycopg.adapt import AdaptersMap
 
-from raytx.actors.runtime.binding import definition_error
 from raytx.actors.runtime.databases.connection import LIBPQ_OPTIONS
 from raytx.actors.runtime.databases.loan import LOAN, Loan, watched
 from raytx.actors.runtime.databases.session_state import statement_for, without_own
-from raytx.actors.runtime.operation import Refused
-from raytx.actors.runtime.sql_methods import class_of_connection, is_async, methods_with_connection
+from raytx.actors.runtime.handlers.binding import definition_error
+from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.sql.sql_methods import (
+    class_of_connection,
+    is_async,
+    methods_with_connection,
+)
 from raytx.orchestrator.errors import config_error
 
 _LAZY: Final = (QuerySet, RawQuerySet, Iterator)

@@ -20,7 +20,7 @@ from sqlalchemy.util import await_only
 from raytx.actors.runtime.databases.errors import ReadOnlySessionError, database_error
 from raytx.actors.runtime.databases.handler_loop import call_on_loop, is_on_loop
 from raytx.actors.runtime.databases.loan import LOAN
-from raytx.actors.runtime.sqlalchemy_connection import (
+from raytx.actors.runtime.sql.sqlalchemy_connection import (
     CursorProxy,
     LentConnection,
     Proxy,

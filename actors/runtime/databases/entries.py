@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from raytx.actors.runtime import ledger
+from raytx.actors.runtime.batches import ledger
+from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.databases.jobs import Answer, Receipt, Vote
-from raytx.actors.runtime.work import Work
 from raytx.orchestrator.wire.ids import fingerprint_of
 from raytx.orchestrator.wire.messages import BUILT_IN, Command, LockWait, Reply, Status
 from raytx.orchestrator.wire.receipt_names import OrderName

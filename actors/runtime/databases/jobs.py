@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple, Protocol
 
-from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import Command, Wire
 

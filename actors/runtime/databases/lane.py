@@ -12,6 +12,7 @@ import psycopg
 from psycopg.errors import InvalidSavepointSpecification
 from psycopg.pq import TransactionStatus
 
+from raytx.actors.runtime.batches.work import UNASKED
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
 from raytx.actors.runtime.databases.connection import DatabaseConnection
@@ -22,9 +23,13 @@ from raytx.actors.runtime.databases.escapes import EscapedWriteError
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.databases.requirements import without_votes
 from raytx.actors.runtime.databases.session import AppSession
-from raytx.actors.runtime.invocation import RefusedRequest, encode_result, log_failure, read_request
-from raytx.actors.runtime.operation import Operation, Refused
-from raytx.actors.runtime.work import UNASKED
+from raytx.actors.runtime.handlers.invocation import (
+    RefusedRequest,
+    encode_result,
+    log_failure,
+    read_request,
+)
+from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, traceback_end
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped

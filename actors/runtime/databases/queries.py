@@ -8,8 +8,8 @@ from functools import partial
 from typing import Any
 
 from raytx.actors.runtime.databases.attributes import queries_max_of
-from raytx.actors.runtime.query import Query
-from raytx.actors.runtime.query_server import (
+from raytx.actors.runtime.queries.query import Query
+from raytx.actors.runtime.queries.query_server import (
     FULL,
     RETRY_AFTER_MS,
     WAITING_MAX,

@@ -27,7 +27,7 @@ from raytx.actors.runtime.databases.session_state import (
     statement_for,
     without_own,
 )
-from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.handlers.operation import Refused
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.storage.postgres import app_transaction as app
 from raytx.orchestrator.storage.postgres.app_savepoints import SharedSavepoints

@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any, Final
 
-from raytx.actors.runtime import ledger
-from raytx.actors.runtime.async_calls import REPORT_AFTER_MS
+from raytx.actors.runtime.batches import ledger
+from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Blocker, Failure, Vote, Waits
-from raytx.actors.runtime.work import Handled, Work
+from raytx.actors.runtime.providers.async_calls import REPORT_AFTER_MS
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,

@@ -7,8 +7,8 @@ import msgspec
 
 from raytx.actors.runtime.databases.worker import Worker
 from raytx.actors.runtime.databases.worker_messages import MESSAGES, PING_S, REFUSED, SILENT_S, Ping
-from raytx.actors.runtime.fault_injection import FaultyService
 from raytx.actors.runtime.process import ServiceProcess
+from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.actor import Actor
 from raytx.orchestrator.runtime.participant import ParticipantSpec

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.ledger import Row, RowState
+from raytx.actors.runtime.batches.ledger import Row, RowState
 from raytx.actors.runtime.locking.escrow import UNBOUNDED, Amounts
 from raytx.actors.runtime.locking.locks import (
     NOTHING,
@@ -16,8 +16,8 @@ from raytx.actors.runtime.locking.locks import (
     covers,
     net_of,
 )
-from raytx.actors.runtime.quantities import AMOUNT_MAX
-from raytx.actors.runtime.state import decode_value, encode_quantity
+from raytx.actors.runtime.stored_state.quantities import AMOUNT_MAX
+from raytx.actors.runtime.stored_state.state import decode_value, encode_quantity
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import BUILT_IN, HOLD, Committing
 

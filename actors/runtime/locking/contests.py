@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Any
 
 from raytx.actors.runtime.locking.locks import NOTHING, Blocker, Entry, LockTable
-from raytx.actors.runtime.quantities import shown
+from raytx.actors.runtime.stored_state.quantities import shown
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.messages import Inquiry
 

@@ -17,7 +17,7 @@ from typing import Final, Generic, Protocol, TypeVar
 import msgspec
 
 from raytx.actors.runtime.locking.holds import Holds
-from raytx.actors.runtime.quantities import AMOUNT_MAX
+from raytx.actors.runtime.stored_state.quantities import AMOUNT_MAX
 
 Amounts = dict[str, int]
 # A lower bound that any quantity meets. It only keeps writers away from the key.

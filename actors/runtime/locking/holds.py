@@ -7,7 +7,7 @@ is locked. Its rows stay in the store, and are read again only when the flow con
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Mapping
 
-from raytx.actors.runtime.quantities import Hold
+from raytx.actors.runtime.stored_state.quantities import Hold
 
 
 class Holds:

@@ -14,7 +14,8 @@ from typing import Any, NoReturn
 import msgspec
 from pydantic import BaseModel
 
-from raytx.actors.runtime.invocation import RefusedRequest, run_handler
+from raytx.actors.runtime.handlers.invocation import RefusedRequest, run_handler
+from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.locking.escrow import NO_STAKE, UNBOUNDED, Amounts, Stake
 from raytx.actors.runtime.locking.locks import (
     ALL_KEYS,
@@ -28,8 +29,7 @@ from raytx.actors.runtime.locking.locks import (
     Writes,
     covers,
 )
-from raytx.actors.runtime.operation import Operation, Refused
-from raytx.actors.runtime.quantities import (
+from raytx.actors.runtime.stored_state.quantities import (
     AMOUNT_MAX,
     TooLittle,
     check_amount,
@@ -38,7 +38,7 @@ from raytx.actors.runtime.quantities import (
     shown,
     with_lock,
 )
-from raytx.actors.runtime.state import (
+from raytx.actors.runtime.stored_state.state import (
     BatchState,
     Items,
     OperationState,

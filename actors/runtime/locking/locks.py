@@ -24,10 +24,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raytx.actors.runtime.ledger import Key, Row
+from raytx.actors.runtime.batches.ledger import Key, Row
 from raytx.actors.runtime.locking.escrow import NO_STAKE, Amounts, Escrow, KeyUse, Stake
 from raytx.actors.runtime.locking.holds import Holds
-from raytx.actors.runtime.state import decode_value
+from raytx.actors.runtime.stored_state.state import decode_value
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import HOLD, Caution, LockWait
 

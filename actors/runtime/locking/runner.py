@@ -14,10 +14,14 @@ from typing import ClassVar, Final
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime import ledger
-from raytx.actors.runtime.batch import BatchRunner, Runs
-from raytx.actors.runtime.invocation import is_fatal
-from raytx.actors.runtime.ledger import Action, Key, Row, RowState, decide, reply_for
+from raytx.actors.runtime.batches import ledger
+from raytx.actors.runtime.batches.batch import BatchRunner, Runs
+from raytx.actors.runtime.batches.ledger import Action, Key, Row, RowState, decide, reply_for
+from raytx.actors.runtime.batches.service_batch import ServiceBatch
+from raytx.actors.runtime.batches.unsynced import is_lost
+from raytx.actors.runtime.batches.work import UNASKED, Handled, Work
+from raytx.actors.runtime.handlers.invocation import is_fatal
+from raytx.actors.runtime.handlers.operation import Operation, Refused
 from raytx.actors.runtime.locking.built_in_steps import StoredHolds, run_undo
 from raytx.actors.runtime.locking.changes import applied, steps_of
 from raytx.actors.runtime.locking.claims import Claims
@@ -32,13 +36,9 @@ from raytx.actors.runtime.locking.keys_used import (
 )
 from raytx.actors.runtime.locking.locks import NOTHING, Blocker, Entry, LockRow, LockSet, LockTable
 from raytx.actors.runtime.locking.stored_form import shortened
-from raytx.actors.runtime.operation import Operation, Refused
-from raytx.actors.runtime.provider import Provider
-from raytx.actors.runtime.quantities import shown
-from raytx.actors.runtime.service_batch import ServiceBatch
-from raytx.actors.runtime.store import Retention, Store, decode_lock
-from raytx.actors.runtime.unsynced import is_lost
-from raytx.actors.runtime.work import UNASKED, Handled, Work
+from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.stored_state.quantities import shown
+from raytx.actors.runtime.stored_state.store import Retention, Store, decode_lock
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.core.counters import Histogram

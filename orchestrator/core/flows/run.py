@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Collection, Coroutine, Mapping, Sequence
 from typing import Any
 
-from raytx.orchestrator.app_code.clauses import Clause, clauses_around
 from raytx.orchestrator.app_code.coroutines import (
     ASYNCIO_IN_A_FLOW,
     NoEventLoop,
@@ -34,6 +33,7 @@ from raytx.orchestrator.app_code.user_code import (
     fresh_context,
     location_of,
 )
+from raytx.orchestrator.compatibility.clauses import Clause, clauses_around
 from raytx.orchestrator.core.flows.inbox import Inbox
 from raytx.orchestrator.core.flows.moves import (
     Commit,

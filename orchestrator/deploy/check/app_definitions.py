@@ -14,8 +14,8 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.migration_identity import identities_of
-from raytx.actors.runtime.operation import BoundService, Operation
+from raytx.actors.runtime.handlers.operation import BoundService, Operation
+from raytx.actors.runtime.migrations.migration_identity import identities_of
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.definitions.service_kind import ServiceKind

@@ -27,7 +27,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from raytx.actors.runtime.store import decode_lock, intact_locks, row_of
+from raytx.actors.runtime.stored_state.store import decode_lock, intact_locks, row_of
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.deploy.check.app_definitions import (
     is_unchanged,

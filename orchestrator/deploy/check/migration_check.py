@@ -6,16 +6,16 @@ from contextlib import AbstractContextManager, closing
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
-from raytx.actors.runtime.held_values import HeldValues
-from raytx.actors.runtime.migration_identity import decode_identities, identities_of
-from raytx.actors.runtime.state_migrations import (
+from raytx.actors.runtime.migrations.held_values import HeldValues
+from raytx.actors.runtime.migrations.migration_identity import decode_identities, identities_of
+from raytx.actors.runtime.migrations.state_migrations import (
     PROGRESS_EVERY,
     StateMigration,
     migrated_copy,
     pending_migrations,
 )
-from raytx.actors.runtime.store import value_crc
-from raytx.actors.runtime.store_reader import SnapshotState, StoreReader, checked_items
+from raytx.actors.runtime.stored_state.store import value_crc
+from raytx.actors.runtime.stored_state.store_reader import SnapshotState, StoreReader, checked_items
 from raytx.orchestrator.deploy.check.app_definitions import stored_definitions
 from raytx.orchestrator.deploy.check.obstacles import Obstacle
 from raytx.orchestrator.deploy.check.unapplied import PendingChanges, pending_changes

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from pydantic import BaseModel, ValidationError
 
-from raytx.actors.runtime.ledger import Row, RowState
+from raytx.actors.runtime.batches.ledger import Row, RowState
 from raytx.actors.runtime.locking.locks import LockRow
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error

@@ -8,11 +8,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from raytx.actors.runtime.ledger import Row, RowState
+from raytx.actors.runtime.batches.ledger import Row, RowState
 from raytx.actors.runtime.locking.changes import applied, hold_of, steps_of
 from raytx.actors.runtime.locking.locks import LockRow, LockSet, Writes
-from raytx.actors.runtime.settled_state import unapplied_votes
-from raytx.actors.runtime.store import intact_locks
+from raytx.actors.runtime.stored_state.settled_state import unapplied_votes
+from raytx.actors.runtime.stored_state.store import intact_locks
 from raytx.orchestrator.deploy.check.obstacles import CHUNK_SIZE, Obstacle
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.log_rows import load_stored

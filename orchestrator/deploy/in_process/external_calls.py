@@ -10,11 +10,11 @@ import os
 import threading
 from contextlib import suppress
 
-from raytx.actors.runtime.async_calls import CLOSE_S_MAX, CallThread
+from raytx.actors.runtime.providers.async_calls import CLOSE_S_MAX, CallThread
 from raytx.orchestrator.app_code.threads import interrupt_thread
+from raytx.orchestrator.compatibility.client_loops import loop_of_clients
 from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.runtime.app_loop import leave_loop, lend_app_loop, return_app_loop
-from raytx.orchestrator.runtime.client_loops import loop_of_clients
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 
 

@@ -11,12 +11,12 @@ from contextlib import suppress
 from contextvars import Context
 from typing import Any, NoReturn, Protocol
 
-from raytx.actors.runtime.async_calls import CallThread
-from raytx.actors.runtime.lost_changes import reporting_lost_changes
-from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.handlers.quarantine import CALLING, Lane, Quarantine, mark_of
 from raytx.actors.runtime.process import ServiceProcess
-from raytx.actors.runtime.quarantine import CALLING, Lane, Quarantine, mark_of
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.providers.async_calls import CallThread
+from raytx.actors.runtime.stored_state.store import Store
+from raytx.actors.runtime.under_test.lost_changes import reporting_lost_changes
 from raytx.orchestrator.app_code.user_code import is_app_error, use_decimal_context_here
 from raytx.orchestrator.definitions.settings import LogLevel, Transport
 from raytx.orchestrator.deploy.in_process.actor_writer import ActorWriter

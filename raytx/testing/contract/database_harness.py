@@ -13,7 +13,7 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_to_dict
 
-from raytx.actors.runtime.blocked_connections import blocked_in_process
+from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connection import link_to
 from raytx.actors.runtime.databases.connector import has_engine, has_url, usable_engine
@@ -23,7 +23,7 @@ from raytx.actors.runtime.databases.loan import LOAN
 from raytx.actors.runtime.databases.requirements import check_database
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.service_kinds import queries_of
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error

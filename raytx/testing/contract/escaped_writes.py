@@ -12,7 +12,7 @@ from unittest.mock import patch
 import psycopg
 from psycopg.conninfo import make_conninfo
 
-from raytx.actors.runtime.blocked_connections import exempting
+from raytx.actors.runtime.under_test.blocked_connections import exempting
 from raytx.orchestrator.storage.postgres.link import Link
 
 # Every write gives a row another transaction id, or removes the row.

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
+from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep

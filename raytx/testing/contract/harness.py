@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 import msgspec
 from pydantic import BaseModel
 
-from raytx.actors.runtime.blocked_connections import blocked_in_thread
-from raytx.actors.runtime.local import LocalService
 from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
+from raytx.actors.runtime.under_test.local import LocalService
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError
@@ -36,7 +36,7 @@ from raytx.testing.contract.side_effects import HiddenStateCheck, Nondeterminism
 from raytx.testing.simulation.outside import ProviderBooks
 
 if TYPE_CHECKING:
-    from raytx.actors.runtime.operation import BoundService
+    from raytx.actors.runtime.handlers.operation import BoundService
     from raytx.testing.scratch_database import ScratchDatabase
 
 BEGAN_MS = 1_700_000_000_000

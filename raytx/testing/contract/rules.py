@@ -14,7 +14,7 @@ from typing import Any, Final, cast
 
 from pydantic import BaseModel
 
-from raytx.actors.runtime.operation import BoundService
+from raytx.actors.runtime.handlers.operation import BoundService
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped

@@ -52,7 +52,7 @@ _EXEMPT = frozenset({"logging", "loguru", "psycopg"})
 # that they call, such as the default of a column, is not exempt.
 _TIMERS = frozenset(
     {
-        "raytx.actors.runtime.sql_runner",
+        "raytx.actors.runtime.sql.sql_runner",
         "raytx.orchestrator.app_code.cpu_limit",
         "sqlalchemy.engine.default",
         "sqlalchemy.pool.base",

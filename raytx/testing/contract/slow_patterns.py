@@ -5,8 +5,8 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from raytx.actors.runtime.locking.locks import LockRow
-from raytx.actors.runtime.quantities import shown
-from raytx.actors.runtime.state import decode_value
+from raytx.actors.runtime.stored_state.quantities import shown
+from raytx.actors.runtime.stored_state.state import decode_value
 
 
 class PreparedStep(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from raytx.actors.runtime.rate_limits import RateLimit
+from raytx.actors.runtime.providers.rate_limits import RateLimit
 
 
 class CallRates:

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.handlers.operation import Refused
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot
 from raytx.orchestrator.client.connection import Connection, Request
 from raytx.orchestrator.client.handle import Handle

@@ -17,7 +17,7 @@ from functools import partial
 from math import isqrt
 from typing import NamedTuple
 
-from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
+from raytx.actors.runtime.under_test.fault_injection import SIMULATED_DECLINE
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode

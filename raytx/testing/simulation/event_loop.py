@@ -12,7 +12,7 @@ from functools import partial
 from math import ceil
 from typing import Any, NoReturn, Protocol, TypeVar, TypeVarTuple
 
-from raytx.actors.runtime.blocked_connections import blocked_in_process, outside_call
+from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process, outside_call
 from raytx.orchestrator.runtime.app_loop import as_running
 
 T = TypeVar("T")

@@ -6,8 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
 
-from raytx.actors.runtime import in_doubt, inquirer, migrator, query_server, store, unsynced, views
+from raytx.actors.runtime.batches import in_doubt, inquirer, unsynced
 from raytx.actors.runtime.locking import claims, locks, runner
+from raytx.actors.runtime.migrations import migrator
+from raytx.actors.runtime.queries import query_server, views
+from raytx.actors.runtime.stored_state import store
 from raytx.orchestrator.core import (
     coordinator,
     deferrals,

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from enum import StrEnum, auto
 from typing import NamedTuple
 
-from raytx.actors.runtime.operation import Call
+from raytx.actors.runtime.handlers.operation import Call
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.wire.erasure import ERASED_TEXT

@@ -18,8 +18,8 @@ from typing import Any
 
 import psycopg
 
-from raytx.actors.runtime.blocked_connections import allow
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
+from raytx.actors.runtime.under_test.blocked_connections import allow
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.runtime.app import App

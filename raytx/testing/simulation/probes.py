@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Iterator
 
 from raytx.actors.runtime.locking.locks import Entry, LockTable
-from raytx.actors.runtime.store import decode_lock
+from raytx.actors.runtime.stored_state.store import decode_lock
 from raytx.orchestrator.core.flows.parts import StepIdentity
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.erasure import EraseRequest

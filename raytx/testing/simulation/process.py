@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
-from raytx.actors.runtime.blocked_connections import blocked_in_thread
+from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.definitions.settings import (
     FaultSettings,

@@ -12,8 +12,8 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from raytx.actors.runtime.fault_injection import SIMULATED_DECLINE
-from raytx.actors.runtime.operation import Refused
+from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.under_test.fault_injection import SIMULATED_DECLINE
 from raytx.orchestrator.admin.audit_sends import sends_of
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.definitions.event import Event, check_item, encode_again

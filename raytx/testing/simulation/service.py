@@ -13,16 +13,16 @@ from zlib import crc32
 
 from pydantic import BaseModel
 
-from raytx.actors.runtime import inquirer
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, CallThread
-from raytx.actors.runtime.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
-from raytx.actors.runtime.operation import Call, NotYet, Operation, Refused
+from raytx.actors.runtime.batches import inquirer
+from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.process import ServiceProcess
-from raytx.actors.runtime.rate_limits import RateLimit, RateLimited
-from raytx.actors.runtime.state import State
-from raytx.actors.runtime.store import Store
-from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.runtime.providers.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, CallThread
+from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
+from raytx.actors.runtime.stored_state.state import State
+from raytx.actors.runtime.stored_state.store import Store
+from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
+from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.runtime.app import App

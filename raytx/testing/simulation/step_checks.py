@@ -15,14 +15,14 @@ from math import inf
 from operator import attrgetter
 from typing import Any
 
-from raytx.actors.runtime.batch import BatchRunner, Runs
-from raytx.actors.runtime.ledger import Key
+from raytx.actors.runtime.batches.batch import BatchRunner, Runs
+from raytx.actors.runtime.batches.ledger import Key
+from raytx.actors.runtime.batches.service_batch import ServiceBatch
+from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.locking.changes import steps_of
 from raytx.actors.runtime.locking.locks import ALL_KEYS, Entry, KeyRange, LockTable, Writes, covers
-from raytx.actors.runtime.quantities import TooLittle, with_lock
-from raytx.actors.runtime.service_batch import ServiceBatch
-from raytx.actors.runtime.state import State
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.stored_state.quantities import TooLittle, with_lock
+from raytx.actors.runtime.stored_state.state import State
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import ALL_ROWS, key_range

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from raytx.actors.runtime.state import decode_value
-from raytx.actors.runtime.store_reader import SnapshotState
+from raytx.actors.runtime.stored_state.state import decode_value
+from raytx.actors.runtime.stored_state.store_reader import SnapshotState
 from raytx.orchestrator.admin.audit import audit_snapshots
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, StepState

@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.query import Query, bind_queries
+from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.checkers.serial_replay import TakenSnapshot
 from raytx.orchestrator.client.query_sender import SnapshotQuery
 from raytx.orchestrator.core.admission import newest

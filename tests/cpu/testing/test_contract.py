@@ -12,10 +12,10 @@ import msgspec
 import pytest
 from pydantic import SecretStr
 
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.local import LocalService
-from raytx.actors.runtime.store import Store, row_of
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.ledger import RowState
+from raytx.actors.runtime.stored_state.store import Store, row_of
+from raytx.actors.runtime.under_test.local import LocalService
 from raytx.actors.shop import app
 from raytx.actors.shop.inventory import Inventory
 from raytx.orchestrator.errors import DefiniteError

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raytx.actors.runtime.databases.jobs import Receipt
-from raytx.actors.runtime.fault_injection import SIMULATED_FAILURE
+from raytx.actors.runtime.under_test.fault_injection import SIMULATED_FAILURE
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.messages import ActKind

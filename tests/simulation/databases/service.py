@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from raytx.actors.runtime.databases.actor import DatabaseActor
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.jobs import Database, Vote
-from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.service_kinds import operations_of
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec

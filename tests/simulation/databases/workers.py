@@ -10,7 +10,7 @@ from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.jobs import Vote
 from raytx.actors.runtime.databases.worker_actor import DatabaseWorker, WorkerSpec
 from raytx.actors.runtime.databases.worker_messages import MESSAGES, Assignment
-from raytx.actors.runtime.operation import Operation
+from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec

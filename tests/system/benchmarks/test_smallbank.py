@@ -14,7 +14,7 @@ from benchmarks.smallbank import on_postgres
 from benchmarks.smallbank.app import NOT_COVERED, app
 from benchmarks.smallbank.on_raytx import openings, work_of
 from benchmarks.smallbank.workload import MIX, OPENING_MINOR, BankRequest, calls_of, check_run
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
 from raytx.orchestrator.errors import DefiniteError

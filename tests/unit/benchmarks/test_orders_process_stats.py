@@ -17,8 +17,8 @@ from benchmarks.stores import BaselineStores
 from benchmarks.systems import rivals
 from benchmarks.systems.raytx import last_prepared, served_again
 from benchmarks.systems.rivals import AsyncPort, ThreadedPort
-from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.batches.ledger import Row, RowState
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.loadgen.clients.cpu_usage import Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, Answer, Feed

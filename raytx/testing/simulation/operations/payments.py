@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raytx.actors.runtime.operation import Call
+from raytx.actors.runtime.handlers.operation import Call
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.operations.orders import purchase_of
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.operation import Call
+from raytx.actors.runtime.handlers.operation import Call
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.loss_advice import RESOLVE_OTHER_STEPS, AdvisedCommand
 from raytx.orchestrator.admin.reconcile import DoubtfulWork, reconciliation, unfinished_work

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.store import Retention, Store, value_crc
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.stored_state.store import Retention, Store, value_crc
 from raytx.actors.shop import app
 from raytx.orchestrator.admin.audit import AuditReport, audit
 from raytx.orchestrator.admin.timeline import timeline

@@ -13,8 +13,8 @@ import pytest
 from polling import async_until
 from raytx.actors.runtime import actor as host_module
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.batch import run_batch
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.definitions.settings import FaultSettings, make_settings
 from raytx.orchestrator.errors import DefiniteError

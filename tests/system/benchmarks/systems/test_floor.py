@@ -20,10 +20,10 @@ from benchmarks.stores import BaselineStores
 from benchmarks.systems import floor as history_module
 from benchmarks.systems.floor import OrderWriter, write_history
 from benchmarks.systems.rivals import Money, Outbox, Parcels, Stock
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.ledger import Row
-from raytx.actors.runtime.store import Retention, Store, row_of, value_crc
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.ledger import Row
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.stored_state.store import Retention, Store, row_of, value_crc
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain, encode_plain

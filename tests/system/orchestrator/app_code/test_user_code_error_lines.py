@@ -18,7 +18,7 @@ from pydantic import BaseModel
 from typer.testing import CliRunner
 
 from raytx.actors.runtime.process import ServiceProcess
-from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.cli.main import cli
 from raytx.orchestrator.definitions.saga import Context, Saga, Step, decode_plain, encode_plain

@@ -7,8 +7,8 @@ import pytest
 from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor
-from raytx.actors.runtime.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.process import ServiceProcess
+from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.service import Call, Refused, Service, State
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.definitions.settings import make_settings

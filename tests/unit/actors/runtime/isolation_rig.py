@@ -9,7 +9,7 @@ import pytest
 
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.process import ServiceProcess
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError

@@ -2,8 +2,8 @@
 
 import pytest
 
-from raytx.actors.runtime.ledger import prepared
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.batches.ledger import prepared
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

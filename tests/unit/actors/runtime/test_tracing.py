@@ -10,10 +10,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from pydantic import BaseModel
 
 from raytx import FaultSettings
-from raytx.actors.runtime.binding import bind_operations
-from raytx.actors.runtime.fault_injection import FaultyService
+from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.handlers.binding import bind_operations
 from raytx.actors.runtime.tracing import ServiceSpans, open_service_spans
-from raytx.actors.runtime.work import Handled, Work
+from raytx.actors.runtime.under_test.fault_injection import FaultyService
 from raytx.actors.shop import app
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.telemetry.tracer import Tracer, check_tracing, current_traceparent

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.service_kinds import runner_of
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.shop import app as shop
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raytx import DefiniteError, IndefiniteError, Refused
-from raytx.actors.runtime import query_server, views
+from raytx.actors.runtime.queries import query_server, views
 from unit.orchestrator.client.market import (
     Account,
     Change,

@@ -7,7 +7,7 @@ import asyncio
 import msgspec
 import pytest
 
-from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.client.query_sender import (
     QUERY_S_DEFAULT,
     QuerySender,

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict, StrictInt
 
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.ledger import RowState
-from raytx.actors.runtime.operation import NotYet, Refused
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.ledger import RowState
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.handlers.operation import NotYet, Refused
+from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.service import Service, State
 from raytx.cli.submit import Submission, read_submissions
 from raytx.orchestrator.core.operator_actions import check_act

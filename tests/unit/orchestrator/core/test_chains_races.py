@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from raytx import App, Flow, StepError, Tx
-from raytx.actors.runtime.ledger import answer
+from raytx.actors.runtime.batches.ledger import answer
 from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.deploy.check.app_definitions import definitions_of, version_key

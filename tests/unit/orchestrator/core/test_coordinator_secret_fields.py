@@ -10,10 +10,10 @@ import msgspec
 import pytest
 from pydantic import BaseModel, SecretBytes, SecretStr, ValidationError
 
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.state import BatchState, OperationState
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.stored_state.state import BatchState, OperationState
+from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.service import Service, State
 from raytx.orchestrator.admin.timeline import _plain
 from raytx.orchestrator.definitions.saga import Saga, decode_plain, encode_plain

@@ -6,8 +6,8 @@ from datetime import timedelta
 import pytest
 
 from raytx import Flow, StepError, Tx
-from raytx.actors.runtime.batch import run_batch
-from raytx.actors.runtime.store import Retention
+from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.core.effects import ReplyTo
 from raytx.orchestrator.core.executions import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.core.inquiries import answer_unknown

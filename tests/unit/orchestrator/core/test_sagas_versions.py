@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from integration import versions_app
-from raytx.actors.runtime.store import Retention
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.admin.timeline import timeline
 from raytx.orchestrator.core.effects import Effects

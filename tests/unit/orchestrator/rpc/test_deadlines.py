@@ -2,7 +2,7 @@
 
 import asyncio
 
-from raytx.actors.runtime.virtual_time_loop import VirtualTimeLoop
+from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.rpc.deadlines import Deadlines
 
 

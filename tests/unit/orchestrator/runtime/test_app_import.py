@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from raytx.actors.runtime.async_calls import CallThread
+from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.orchestrator.runtime.app import load_app
 
 APP = """

@@ -6,9 +6,9 @@ import itertools
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raytx.actors.runtime.ledger import Row, RowState, finished, prepared
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.batches.ledger import Row, RowState, finished, prepared
+from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from loguru import logger
 
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.shop import app
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.deploy.start_stop import _log_path

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Literal
 
 import pytest
 
-from raytx.actors.runtime.ledger import Row, RowState
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.batches.ledger import Row, RowState
+from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.storage.sqlite.disk import RealFiles
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store

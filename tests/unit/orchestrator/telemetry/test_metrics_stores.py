@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 
 from conformance.flow_log import flow_begun, step, wait
-from raytx.actors.runtime.in_doubt import InDoubtTracker
+from raytx.actors.runtime.batches.in_doubt import InDoubtTracker
 from raytx.actors.runtime.metrics import ServiceMeter
-from raytx.actors.runtime.store import Store
+from raytx.actors.runtime.stored_state.store import Store
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

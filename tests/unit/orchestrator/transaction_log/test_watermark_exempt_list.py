@@ -9,10 +9,10 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import Call, Service, State
-from raytx.actors.runtime.batch import BatchRunner
-from raytx.actors.runtime.quarantine import CrashMarks, Lane, Mark, Quarantine
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.handlers.quarantine import CrashMarks, Lane, Mark, Quarantine
+from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX
 from raytx.orchestrator.storage.tables import StoreFullError

@@ -8,12 +8,12 @@ from itertools import count, cycle, islice
 import pytest
 from msgspec.structs import replace
 
-from raytx.actors.runtime import batch
-from raytx.actors.runtime.batch import run_batch
+from raytx.actors.runtime.batches import batch
+from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.locking.changes import decided_writes
 from raytx.actors.runtime.locking.locks import CHAIN_MAX
 from raytx.actors.runtime.locking.runner import SLICE_MS
-from raytx.actors.runtime.work import Work
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.wire.messages import Caution, Committing, Status, first_execution
 from unit.actors.runtime.locking.locking_rig import chained, rig_with

@@ -8,11 +8,11 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from conformance.engines import MemoryEngine
-from raytx.actors.runtime.batch import run_batch
+from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.locking.runner import SerializableRunner
-from raytx.actors.runtime.state import QueryState
-from raytx.actors.runtime.store import Retention, Store
-from raytx.actors.runtime.work import Work
+from raytx.actors.runtime.stored_state.state import QueryState
+from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.orchestrator.wire.messages import Caution, Reply
 from unit.actors.scripted_services import NOW_MS, Vault, brief, commit, prepare, txn
 

@@ -4,9 +4,9 @@ import pytest
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.reports import HeldRefusals
-from raytx.actors.runtime.work import Handled, Work
 from raytx.orchestrator.wire.messages import Caution, Status
 from unit.actors.runtime.locking.locking_stories import (
     a_hold_is_invisible_survives_a_restart_and_commits_once,

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batch import run_batch
+from raytx.actors.runtime.batches.batch import run_batch
+from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.locking.wounds import WoundSender
-from raytx.actors.runtime.work import Work
 from raytx.orchestrator.wire.messages import Inquiry
 from unit.actors.runtime.locking.locking_rig import chained, rig_with
 from unit.actors.scripted_services import NOW_MS, commit, prepare, rollback, txn

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raytx.actors.runtime.store import Store
-from raytx.actors.runtime.store_reader import StoreReader
+from raytx.actors.runtime.stored_state.store import Store
+from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.sqlite.database import OwnedDatabase, create_database, open_reader
 from raytx.orchestrator.storage.sqlite.migrations import (

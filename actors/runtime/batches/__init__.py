@@ -1,0 +1,1 @@
+"""A service's side of the commit protocol: batches of messages, the ledger, and inquiries."""

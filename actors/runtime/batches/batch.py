@@ -1,0 +1,679 @@
+"""Runs a batch of messages against a service, as one local transaction of its database.
+
+The ledger determines what each message does. Handlers run one at a time in the calling thread. This
+module does not use Ray, read a clock or wait.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from operator import attrgetter
+from typing import Any, ClassVar, Final
+
+from msgspec.structs import replace
+from pydantic import BaseModel
+
+from raytx.actors.runtime.batches import ledger
+from raytx.actors.runtime.batches.ledger import Action, Fence, Key, Row, RowState, decide, reply_for
+from raytx.actors.runtime.batches.service_batch import ServiceBatch
+from raytx.actors.runtime.batches.unsynced import (
+    Ending,
+    asks_for_few_votes,
+    ending_of,
+    is_lost,
+    may_skip_sync,
+    not_yet_durable,
+)
+from raytx.actors.runtime.batches.work import UNASKED, Handled, Work, finish_first
+from raytx.actors.runtime.handlers.invocation import (
+    RefusedRequest,
+    encode_result,
+    is_fatal,
+    log_failure,
+    read_request,
+    run_handler,
+)
+from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
+from raytx.actors.runtime.handlers.quarantine import Lane, Quarantine, mark_of
+from raytx.actors.runtime.locking.holds import Holds
+from raytx.actors.runtime.locking.locks import LockTable
+from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.queries.views import UndoLog
+from raytx.actors.runtime.stored_state.cache import LruCache
+from raytx.actors.runtime.stored_state.state import BatchState, OperationState
+from raytx.actors.runtime.stored_state.store import Retention, Store, decode_lock
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.rpc.batching import BATCH_MAX
+from raytx.orchestrator.storage.tables import StoreFullError
+from raytx.orchestrator.values.added_fields import extends
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.ids import partition_of, partitions_in
+from raytx.orchestrator.wire.log_messages import RedoReply
+from raytx.orchestrator.wire.messages import Command, Inquiry, Kind, Reply, Status
+
+# How many prepared steps keep their decoded request and result in memory for the commit.
+PREPARED_STEPS_MAX = 4_096
+# The answer for the rollback of a prepare whose external call never began.
+NOT_CALLED: Final = object()
+# These members are cached, because looking up an enum member costs as much as a function call.
+_PREPARE = Kind.PREPARE
+_NOTHING, _COMMITS = Ending.NOTHING, (Ending.COMMIT_UNSYNCED, Ending.COMMIT_SYNCED)
+_key_of = attrgetter("command.transaction", "command.step")
+
+
+def run_batch(
+    runner: BatchRunner, store: Store, works: Sequence[Work], retention: Retention, now_ms: int
+) -> list[Handled]:
+    """Run a batch, even if the disk is full.
+
+    If the disk is full, the batch runs again using reserved disk space. Commits and rollbacks then
+    proceed, but new work is refused.
+
+    Raises:
+        StoreError: the outcome is unknown, or the reserved space is used up; the process must exit.
+        SupersededError, DefiniteError: see `BatchRunner.run`.
+    """
+    admitting = store.tables.has_room(now_ms)
+    try:
+        return runner.run(works, retention, now_ms, admitting=admitting)
+    except StoreFullError as error:
+        store.rollback()
+        if not store.tables.make_room(error):
+            raise
+    runner.reload()
+    return runner.run(works, retention, now_ms, admitting=False)
+
+
+def why_no_snapshots(operations: Mapping[str, Operation]) -> str:
+    """Return why the open steps of these operations cannot be undone on a copy, or ""."""
+    calling = [name for name, one in operations.items() if one.calls_outside]
+    if not calling:
+        return ""
+    return (
+        f"its operation {calling[0]!r} makes external calls, and a snapshot cannot undo their "
+        "effects"
+    )
+
+
+class BatchRunner:
+    """Runs the batches of one service; used from one thread.
+
+    The actor sets `quarantine` if the service has crashed before, and `undo` while snapshots are
+    being taken. It sets `announced` to the epochs that the shards have announced. Only a
+    serializable service has `locks`.
+    """
+
+    batch_max = BATCH_MAX
+    locks: LockTable | None = None
+
+    def __init__(
+        self,
+        service: str,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider | None = None,
+    ) -> None:
+        self.fence = Fence(store.epochs())
+        self._service, self.operations, self._store = service, operations, store
+        self._provider = provider
+        self.quarantine: Quarantine | None = None
+        self.undo: UndoLog | None = None
+        self.announced: Mapping[int, int] = {}
+        self._state_of: Callable[[BatchState], OperationState] = OperationState
+        self._outcomes: list[Handled] = []
+        # The row, request and result of each prepared step. The request is None if a handler may
+        # have changed it.
+        self._prepared: LruCache[Key, tuple[Row, BaseModel | None, BaseModel | None] | None]
+        self._prepared = LruCache(PREPARED_STEPS_MAX)
+
+    @property
+    def handled(self) -> int:
+        """The number of finished messages in the latest batch. Any thread may read this number."""
+        return len(self._outcomes)
+
+    def run(
+        self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
+    ) -> list[Handled]:
+        """Handle a batch, make its effects durable, and return an outcome for each message.
+
+        Commits and rollbacks run first, but the messages of one step keep their order. `now_ms` is
+        Unix time. `admitting` is False when the disk is full. Prepares are then refused, and
+        performs are retried later. A batch that skips its sync answers APPLIED; see `unsynced`.
+
+        Raises:
+            SupersededError: another process owns the store; nothing was done.
+            DefiniteError: E_STORE_REFUSED if the store is damaged. Nothing was done.
+            StoreError: the outcome is unknown; the process must exit without replying.
+        """
+        works, tables = list(works), self._store.tables
+        commands = [work.command for work in works]
+        may_skip = self.locks is not None and may_skip_sync(commands, self.locks)
+        # Carried votes write nothing, so such a batch begins its transaction only if it needs one.
+        begins_late = may_skip and asks_for_few_votes(commands) and self._store.has(retention)
+        if not begins_late:
+            self._store.begin()
+        try:
+            retained = not begins_late and self._store.retain(retention)
+            outcomes, batch = self._run(works, now_ms, self._runs if admitting else _RUNS_DISK_FULL)
+            epochs = self.fence.take_raised()
+            if self.undo is not None:
+                self.undo.add(batch.before(self._store), now_ms)
+            ending = ending_of(
+                may_skip=may_skip,
+                writes=retained or bool(batch.changed),
+                # A lock row that changes without its ledger row belongs to a vote or a hold.
+                promises=bool(epochs or batch.stored_locks.keys() - batch.changed.keys()),
+                only_carries=all(map(_is_carried, outcomes)),
+            )
+            if begins_late and ending is not _NOTHING:
+                self._store.begin()
+            if ending in _COMMITS:
+                self._store.write(batch.changed, batch.loaded, batch.state.writes, epochs)
+        except BaseException:
+            self._store.rollback()
+            raise
+        if ending in _COMMITS:
+            self._store.commit(
+                batch.changed, batch.state.writes, sync=ending is Ending.COMMIT_SYNCED
+            )
+        else:
+            self._store.rollback()
+            if ending is not _NOTHING:
+                (tables.sync if ending is Ending.SYNC else tables.confirm)()
+        if self.quarantine is not None:
+            self.quarantine.note_replies(outcome.reply for outcome in outcomes)
+        if tables.is_synced:
+            return outcomes
+        return [Handled(one.work, not_yet_durable(one.reply)) for one in outcomes]
+
+    def holds(self) -> Holds | None:
+        return None if self.locks is None else self.locks.holds
+
+    def open_keys(self, limit: int) -> list[Key]:
+        """Return the oldest steps that await a decision. Newer ones can be read from the store."""
+        return self._store.open_keys(limit=limit)
+
+    def forget(self, keys: Iterable[Key]) -> None:
+        """Evict steps from the caches, because their decision is not expected soon."""
+        for key in keys:
+            self._prepared.forget(key)
+            self._store.forget(key)
+
+    def why_no_snapshots(self) -> str:
+        """Return why this service cannot take part in snapshots, or "" if it can."""
+        return why_no_snapshots(self.operations)
+
+    def still_open(self, keys: Iterable[Key]) -> dict[Key, Inquiry]:
+        """Return those of the given steps that still await a decision, with an inquiry for each."""
+        return self.inquiries(self._store.still_open(keys))
+
+    def inquiries(self, holds: Iterable[Key]) -> dict[Key, Inquiry]:
+        epochs = self.fence.epochs
+        return {key: Inquiry(*key, epochs.get(partition_of(key[0]), 0)) for key in holds}
+
+    def check_kind(self) -> None:
+        """Raise E_SERVICE_DEFINITION if the store has open steps of a different kind of service."""
+        held = [(lock.row.transaction, lock.row.step) for lock in self._store.lock_rows()]
+        self._refuse_other_kind(held, "SerializableService", "Service")
+
+    def check_applied(self, redo: RedoReply) -> None:
+        """Like `check_kind`, for the log's votes, which only a serializable service can redo."""
+        rows = (decode_lock(one.rows[-1]).row for one in redo.votes)
+        keys = [(row.transaction, row.step) for row in rows]
+        applied, own = self._store.load(keys), self._store.retention
+        listed_under = Retention(redo.watermark_ms, frozenset(redo.exempt))
+        unapplied = [
+            key for key in keys if key not in applied and is_lost(key[0], own, listed_under)
+        ]
+        self._refuse_other_kind(unapplied, "SerializableService", "Service")
+
+    def _refuse_other_kind(self, held: list[Key], was: str, now: str) -> None:
+        if held:
+            raise DefiniteError(
+                ErrorCode.SERVICE_DEFINITION,
+                f"service {self._service!r} is now a {now}, but step {held[0][1]!r} of "
+                f"transaction {held[0][0]} is still open from when it was a {was}: deploy the "
+                f"service as a {was} again, pause it, wait until its open steps have ended, and "
+                f"then make it a {now}",
+            )
+
+    def reload(self) -> None:
+        """Reload the stored epochs after a batch has failed.
+
+        The retry of the batch then sees its epochs as new again, and stores them.
+        """
+        self.fence = Fence(self._store.epochs())
+
+    def _run(
+        self, works: list[Work], now_ms: int, runs: Runs
+    ) -> tuple[list[Handled], ServiceBatch]:
+        admitted, outcomes = self._admit(works)
+        self._outcomes = outcomes
+        batch = ServiceBatch(self._store, set(map(_key_of, admitted)), now_ms)
+        if self._store.tables.is_remote:
+            self._store.expect(_requests(admitted, batch.loaded))
+        self._handle_all(finish_first(admitted), batch, runs)
+        if batch.waiting:
+            outcomes[:] = [_with_call(outcome, batch.waiting) for outcome in outcomes]
+        return outcomes, batch
+
+    def _handle_all(self, works: list[Work], batch: ServiceBatch, runs: Runs) -> None:
+        self._outcomes.extend(Handled(work, self._handle(work, batch, runs)) for work in works)
+
+    def _admit(self, works: list[Work]) -> tuple[list[Work], list[Handled]]:
+        """Reject the messages whose epoch is outdated, and return the other messages.
+
+        All epochs in the batch are read first, so that the order of the messages does not matter.
+        """
+        epochs = self.fence.epochs
+        commands = [work.command for work in works]
+        partitions = partitions_in([command.transaction for command in commands])
+        if list(map(epochs.get, partitions)) == [command.epoch for command in commands]:
+            # Usually no message has a new epoch.
+            return works, []
+        for partition, epoch in self.announced.items():
+            self.fence.see(partition, epoch)
+        valid, outcomes = [], []
+        for partition, work in zip(partitions, works, strict=True):
+            if partition >= 0:
+                self.fence.see(partition, work.command.epoch)
+                valid.append((partition, work))
+            else:
+                message = "the transaction id is invalid"
+                reply = ledger.answer(
+                    work.command, Status.VIOLATION, ErrorCode.INVALID_INPUT, message
+                )
+                outcomes.append(Handled(work, reply))
+        admitted = []
+        for partition, work in valid:
+            if self.fence.admits(partition, work.command.epoch):
+                admitted.append(work)
+            else:
+                outcomes.append(Handled(work, ledger.fenced(work.command)))
+        return admitted, outcomes
+
+    def _handle(self, work: Work, batch: ServiceBatch, runs: Runs) -> Reply | None:
+        command = work.command
+        key = (command.transaction, command.step)
+        row = batch.changed.get(key) or batch.loaded.get(key)
+        retention = self._store.retention
+        action = decide(row, command, watermark_ms=retention.watermark_ms, exempt=retention.exempt)
+        if work.answer is not UNASKED and action is Action.RETRY_AWAKE:
+            # The transaction was deferred during the call. Without a row, its wake would repeat it.
+            action = Action.RUN_PERFORM
+        run = runs.get(action)
+        if run is None:
+            return self._answer_from_row(action, work, row, batch, runs)
+        try:
+            if self.quarantine is not None and self._runs_app_code(action, command, row):
+                run = _unless_quarantined(self.quarantine, run)
+            return batch.new_context().run(run, self, work, row, batch)
+        except _NoOperationError as error:
+            return ledger.answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, str(error))
+        except RefusedRequest as error:
+            # The result cannot be stored, and a retry would produce the same result.
+            return self._refuse(command, batch, *error.args)
+        except BaseException as error:
+            # A failing operation must not stop the rest of its batch.
+            if is_fatal(error):
+                raise
+            if isinstance(error, RaytxError):
+                # A handler raised this error deliberately, so a traceback would add nothing.
+                return ledger.answer(
+                    work.command, Status.ERROR, error.code, clipped(redact(error.message))
+                )
+            return self._failed(work, error)
+
+    def _answer_from_row(
+        self, action: Action, work: Work, row: Row | None, batch: ServiceBatch, runs: Runs
+    ) -> Reply | None:
+        """Answer without a handler, unless a prepare differs from its row only by new fields."""
+        command = work.command
+        if (
+            action is Action.OTHER_REQUEST
+            and row is not None
+            and row.request != command.request
+            and (operation := self.operations.get(command.operation))
+            and batch.new_context().run(
+                extends, operation.request_codec, command.request, row.request
+            )
+        ):
+            resent = replace(work, command=replace(command, request=row.request))
+            return self._handle(resent, batch, runs)
+        return reply_for(action, row, command)
+
+    def _runs_app_code(self, action: Action, command: Command, row: Row | None) -> bool:
+        """Whether handling this message runs the app's code.
+
+        No app code runs for a tombstone, or for an external call that an operator has resolved.
+        """
+        if command.resolved and row is not None:
+            return row.state is RowState.PREPARED and not self._operation_of(row).is_async
+        return action is not Action.TOMBSTONE
+
+    def _prepare(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+        command = work.command
+        try:
+            operation, request = self._read(command, accepted=row is not None)
+        except RefusedRequest as error:
+            code, message = error.args
+            # The row is ASKED, so the provider may have a hold. Do not refuse the step, because the
+            # hold would then never be undone.
+            if row is not None:
+                raise _NoOperationError(message) from None
+            return self._refuse(command, batch, code, message)
+        if operation.asks and work.answer is UNASKED:
+            return self._call_first(work, operation, row, batch)
+        if operation.is_async:
+            return _vote_outside(work, operation, batch)
+        state = self._state_of(batch.state)
+        result, encoded, decoded = run_handler(operation, command, state, request, work.answer)
+        if encoded is None:
+            if isinstance(result, NotYet):
+                return _not_yet(command, result)
+            return batch.vote(
+                command, ledger.refused(command, result.code, result.message, batch.now_ms)
+            )
+        row = ledger.prepared(command, encoded, batch.now_ms)
+        self._prepared.put(
+            (row.transaction, row.step),
+            (row, request if operation.request_is_frozen else None, decoded),
+        )
+        return batch.vote(command, row)
+
+    def _prepare_again(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+        """Prepare a step for which an external call may have been made."""
+        assert row is not None
+        self._calling_operation_of(row)
+        return self._prepare(work, row, batch)
+
+    def _call_first(
+        self, work: Work, operation: Operation, row: Row | None, batch: ServiceBatch
+    ) -> Reply | None:
+        """Write a prepare's ASKED row before its external call is made.
+
+        If the provider's circuit breaker is open, the prepare is held back instead.
+        """
+        command = work.command
+        if row is None and operation.calls_outside:
+            if operation.is_async and self._provider and not self._provider.may_begin():
+                return _delayed(command, self._provider)
+            batch.put(ledger.asked(command, batch.now_ms))
+            batch.wait(replace(work, is_only=True))
+        return None
+
+    def _perform(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply | None:
+        command = work.command
+        try:
+            operation, request = self._read(command, accepted=work.answer is not UNASKED)
+        except RefusedRequest as error:
+            return ledger.answer(command, Status.NO, *error.args)
+        if operation.asks and work.answer is UNASKED:
+            return None
+        state = self._state_of(batch.state)
+        result, encoded, _ = run_handler(operation, command, state, request, work.answer)
+        if encoded is not None:
+            return batch.acknowledge(command, ledger.performed(command, encoded, batch.now_ms))
+        if isinstance(result, NotYet):
+            return _not_yet(command, result)
+        return ledger.answer(command, Status.NO, result.code, result.message)
+
+    def _finish(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+        assert row is not None
+        assert row.state is RowState.PREPARED, row.state
+        operation = self._operation_of(row)
+        if operation.is_async:
+            return self._finish_outside(work, row, batch)
+        state = self._state_of(batch.state)
+        operation.finish(work.command, state, *self._request_and_result(operation, row))
+        state.merge()
+        return batch.acknowledge(work.command, ledger.finished(row, work.command, batch.now_ms))
+
+    def _finish_outside(self, work: Work, row: Row, batch: ServiceBatch) -> Reply | None:
+        """Commit or roll back by calling an `async def` handler, then update the row.
+
+        If an operator has resolved the step, the handler is not called, because the operator has
+        done its work by hand.
+        """
+        command = work.command
+        if not command.resolved:
+            if work.answer is UNASKED:
+                call = ledger.call_of(row, command, command.kind)
+                result = row.result if row.state is RowState.PREPARED else None
+                batch.wait(replace(work, call=call, result=result))
+                return None
+            if isinstance(work.answer, Refused):
+                return ledger.answer(command, Status.NO, work.answer.code, work.answer.message)
+        return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
+
+    def _rollback_asked(self, work: Work, row: Row | None, batch: ServiceBatch) -> Reply | None:
+        """Roll back a prepare for which `ask_x` may have had an external effect.
+
+        `ask_x` is called again to find out what happened. The prepare and rollback handlers then
+        run to undo the effect. If an operator has resolved the step, no handler runs, because the
+        effect was undone by hand and nothing is held locally yet.
+        """
+        assert row is not None
+        command = work.command
+        if command.resolved or work.answer is NOT_CALLED:
+            return batch.acknowledge(command, ledger.finished(row, command, batch.now_ms))
+        operation = self._calling_operation_of(row)
+        if operation.is_async:
+            return self._finish_outside(work, row, batch)
+        call = ledger.call_of(row, command)
+        if work.answer is UNASKED:
+            batch.wait(replace(work, call=call))
+            return None
+        state = self._state_of(batch.state)
+        request = operation.read_stored_request(row.request)
+        result = operation.start(call, state, request, work.answer)
+        if isinstance(result, NotYet):
+            message = f"the external operation has not finished yet: {result.reason}"
+            return ledger.answer(
+                work.command, Status.NOT_YET, ErrorCode.SERVICE_UNAVAILABLE, message
+            )
+        if isinstance(result, Refused):
+            return batch.acknowledge(
+                command, ledger.refused(call, result.code, result.message, batch.now_ms)
+            )
+        try:
+            encoded, decoded = encode_result(operation, result)
+        except RefusedRequest:
+            # The row is rolled back immediately, so its result is never read.
+            encoded, decoded = b"", None
+        prepared = ledger.prepared(call, encoded, batch.now_ms)
+        operation.finish(command, state, request, result if decoded is None else decoded)
+        state.merge()
+        return batch.acknowledge(command, ledger.finished(prepared, command, batch.now_ms))
+
+    def _operation_of(self, row: Row) -> Operation:
+        operation = self.operations.get(row.operation)
+        if operation is None or not operation.prepares:
+            raise _NoOperationError(
+                f"service {self._service!r} no longer has the operation {row.operation!r}: deploy "
+                "a version that has it"
+            )
+        return operation
+
+    def _calling_operation_of(self, row: Row) -> Operation:
+        """Return the operation of an ASKED row, and check that it still makes external calls.
+
+        Only an external call can undo the effect of such a row.
+        """
+        operation = self._operation_of(row)
+        if not operation.calls_outside:
+            raise _NoOperationError(
+                f"service {self._service!r}: {row.operation!r} no longer makes external calls: "
+                "deploy a version that does"
+            )
+        return operation
+
+    def _request_and_result(self, operation: Operation, row: Row) -> tuple[BaseModel, BaseModel]:
+        """Return a prepared step's request and result, using the cache if the row is unchanged."""
+        key = (row.transaction, row.step)
+        request = result = None
+        prepared = self._prepared.get(key, None)
+        if prepared is not None:
+            self._prepared.forget(key)
+            if prepared[0] is row:
+                _, request, result = prepared
+        return (request or operation.read_stored_request(row.request)), (
+            result or operation.read_result(row.result)
+        )
+
+    def _leave_tombstone(self, work: Work, _row: Row | None, batch: ServiceBatch) -> Reply:
+        return batch.acknowledge(work.command, ledger.tombstone(work.command, batch.now_ms))
+
+    def _refuse_disk_full(self, work: Work, _row: Row | None, _batch: ServiceBatch) -> Reply:
+        """Refuse new work because the disk is full.
+
+        No ledger row is written, because there is no space for it. Nothing is held for the step.
+        """
+        status = Status.NO if work.command.kind is Kind.PREPARE else Status.ERROR
+        message = f"the disk of service {self._service!r} is full: free some space"
+        return ledger.answer(work.command, status, ErrorCode.DISK_FULL, message)
+
+    def _read(self, command: Command, *, accepted: bool) -> tuple[Operation, BaseModel]:
+        operation = self.operations.get(command.operation)
+        if operation is None or operation.prepares is not (command.kind is _PREPARE):
+            message = (
+                f"service {self._service!r} has no operation {command.operation!r} "
+                f"to {command.kind.name.lower()}"
+            )
+            if command.kind is Kind.PERFORM:
+                raise _NoOperationError(message)
+            raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
+        return operation, read_request(operation, command, accepted=accepted)
+
+    def _refuse(self, command: Command, batch: ServiceBatch, code: str, message: str) -> Reply:
+        """Refuse a request or result that does not fit the service's code."""
+        key = (command.transaction, command.step)
+        # If the step has an ASKED row, replace the row, because the external effect has been
+        # undone.
+        has_row = key in batch.changed or key in batch.loaded
+        is_provisional = command.may_park and code != ErrorCode.TOO_LARGE and not has_row
+        if command.kind is Kind.PREPARE and not is_provisional:
+            return batch.vote(command, ledger.refused(command, code, message, batch.now_ms))
+        return ledger.answer(command, Status.NO, code, message)
+
+    def _failed(self, work: Work, error: BaseException) -> Reply:
+        message = log_failure(self._service, work.command, error)
+        return ledger.answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, message)
+
+    # The method that runs for each action. For actions that are not listed, the reply comes from
+    # the ledger alone.
+    _runs: ClassVar[Runs] = {
+        Action.RUN_PREPARE: _prepare,
+        Action.ASK_AGAIN: _prepare_again,
+        Action.UNDO_ASKED: _rollback_asked,
+        Action.RUN_PERFORM: _perform,
+        Action.RUN_COMMIT: _finish,
+        Action.RUN_ROLLBACK: _finish,
+        Action.TOMBSTONE: _leave_tombstone,
+    }
+
+
+class _NoOperationError(Exception):
+    """The service lacks the operation.
+
+    The message is retried, because a later deployment may add the operation.
+    """
+
+
+# The first argument is the `BatchRunner`.
+_Run = Callable[[Any, Work, "Row | None", ServiceBatch], "Reply | None"]
+Runs = Mapping[Action, _Run]
+# The methods that run while the disk is full.
+_RUNS_DISK_FULL: Final[Runs] = {
+    **BatchRunner._runs,  # noqa: SLF001 - the table of this class's own methods
+    Action.RUN_PREPARE: BatchRunner._refuse_disk_full,  # noqa: SLF001
+    Action.ASK_AGAIN: BatchRunner._refuse_disk_full,  # noqa: SLF001
+    Action.RUN_PERFORM: BatchRunner._refuse_disk_full,  # noqa: SLF001
+}
+
+
+def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
+    """Wrap a method so that it refuses quarantined steps.
+
+    A refusal aborts an undecided transaction. After the decision, a refusal parks the step.
+
+    The refusal changes no row. An ASKED row remains, so that the rollback undoes the external
+    effect.
+    """
+
+    def guarded(
+        runner: BatchRunner, work: Work, row: Row | None, batch: ServiceBatch
+    ) -> Reply | None:
+        mark = mark_of(work.command)
+        if why := quarantine.refusal(mark, retried=work.command.retried):
+            return ledger.answer(work.command, Status.NO, ErrorCode.QUARANTINED, why)
+        return quarantine.run(Lane.BATCHES, mark, run, runner, work, row, batch)
+
+    return guarded
+
+
+def _requests(works: Iterable[Work], rows: Mapping[Key, Row]) -> Iterator[bytes]:
+    """Return each message's request. For a commit or rollback, read the request from its row."""
+    for work in works:
+        row = rows.get((work.command.transaction, work.command.step))
+        yield work.command.request if row is None else row.request
+
+
+def _is_carried(outcome: Handled) -> bool:
+    return outcome.reply is not None and bool(outcome.reply.carried)
+
+
+def _with_call(outcome: Handled, waiting: Mapping[Key, Work]) -> Handled:
+    command, peer = outcome.work.command, outcome.work.peer
+    found = waiting.get((command.transaction, command.step))
+    if outcome.reply is not None or found is None or found.command.kind is not command.kind:
+        return outcome
+    return Handled(replace(found, command=command, peer=peer), None)
+
+
+def _vote_outside(work: Work, operation: Operation, batch: ServiceBatch) -> Reply:
+    """Turn the return value of an `async def prepare_x` into a vote.
+
+    A no vote leaves the row ASKED if there may be an external effect, so that the rollback undoes
+    it. The effect may come from an earlier call, or from this call if its result cannot be stored.
+    """
+    command, result = work.command, work.answer
+    if isinstance(result, NotYet):
+        return _not_yet(command, result)
+    if isinstance(result, Refused):
+        if not work.is_only:
+            return ledger.answer(command, Status.NO, result.code, result.message)
+        return batch.vote(
+            command, ledger.refused(command, result.code, result.message, batch.now_ms)
+        )
+    try:
+        encoded, _ = encode_result(operation, result)
+    except RefusedRequest as error:
+        return ledger.answer(command, Status.NO, *error.args)
+    return batch.vote(command, ledger.prepared(command, encoded, batch.now_ms))
+
+
+def _delayed(command: Command, provider: Provider) -> Reply:
+    """Reply to a new prepare while the provider's circuit breaker is open.
+
+    The prepare either waits for the breaker's probes or is refused. No ledger row is written.
+    """
+    problem = clipped(provider.problem)
+    # Never refuse the first attempt, because a probe that started at the same time may be about to
+    # succeed.
+    if command.attempt > 1 and provider.is_down():
+        return ledger.answer(command, Status.NO, ErrorCode.UNAVAILABLE, problem)
+    return ledger.answer(
+        command,
+        Status.NOT_YET,
+        ErrorCode.UNAVAILABLE,
+        problem,
+        retry_after_ms=provider.retry_after_ms,
+    )
+
+
+def _not_yet(command: Command, reply: NotYet) -> Reply:
+    return ledger.answer(
+        command, Status.NOT_YET, "", reply.reason, retry_after_ms=reply.retry_after_ms
+    )

@@ -1,0 +1,110 @@
+"""Tracks steps that have been prepared for too long, and schedules their inquiries, without I/O."""
+
+from collections.abc import Collection, Iterable
+from heapq import nsmallest
+from itertools import islice
+
+from raytx.actors.runtime.batches.ledger import Key
+from raytx.orchestrator.retry import RetryPolicy
+
+ASK_AGAIN_MS_MAX = 60_000
+
+
+class InDoubtTracker:
+    """Schedules inquiries about the decisions of a service's prepared steps.
+
+    A step is in doubt `after_ms` after its last message. A service never rolls back such a step on
+    its own. Instead, the service asks the shard, with backoff and jitter, until it gets a decision.
+    All times are monotonic.
+    """
+
+    def __init__(self, after_ms: int) -> None:
+        self.after_ms = after_ms
+        self._backoff = RetryPolicy(
+            backoff_ms=after_ms, backoff_ms_max=max(ASK_AGAIN_MS_MAX, after_ms)
+        )
+        # For each step that has had no inquiry yet, the time when its first inquiry is due. The
+        # times increase in insertion order.
+        self._waiting: dict[Key, int] = {}
+        # For each step that has had an inquiry, the number of inquiries and the time of the next
+        # one.
+        self._asked: dict[Key, tuple[int, int]] = {}
+        # The steps whose transaction is waiting on a `NotYet`, according to their shard's latest
+        # answer.
+        self._explained: set[Key] = set()
+
+    def __len__(self) -> int:
+        return len(self._waiting) + len(self._asked)
+
+    def __contains__(self, key: Key) -> bool:
+        return key in self._waiting or key in self._asked
+
+    @property
+    def overdue(self) -> int:
+        """The number of steps that have had an inquiry, or were found open at startup."""
+        return len(self._asked)
+
+    @property
+    def in_doubt(self) -> int:
+        """The number of steps that still have no decision or explanation after an inquiry."""
+        asked = self._asked.items()
+        return sum(1 for key, (times, _) in asked if times and key not in self._explained)
+
+    def asking(self, keys: Iterable[Key]) -> None:
+        """Record that inquiries about these steps are being sent.
+
+        A step does not count as in doubt until its first inquiry has been answered.
+        """
+        self._explained.update(key for key in keys if self._asked[key][0] == 1)
+
+    def answered(self, keys: Iterable[Key], waiting: Collection[Key]) -> list[Key]:
+        """Record which of these steps have a reason to wait, and return the others."""
+        doubted = [key for key in keys if key not in waiting]
+        self._explained = {*self._explained, *waiting}.difference(doubted) & self._asked.keys()
+        return doubted
+
+    def add_recovered(self, keys: Iterable[Key], now_ms: int) -> None:
+        """Add the steps that were found open at startup.
+
+        Their inquiries are due at random times, because all services start together.
+        """
+        for key in keys:
+            self._asked[key] = (0, now_ms + self.after_ms + self._backoff.delay_ms(1, key[0]))
+
+    def refresh(self, key: Key, now_ms: int) -> None:
+        """Add a prepared step, or postpone its inquiry because its prepare was retried."""
+        self._asked.pop(key, None)
+        self._waiting.pop(key, None)
+        self._waiting[key] = now_ms + self.after_ms
+
+    def remove(self, key: Key) -> None:
+        if self._waiting.pop(key, None) is None:
+            self._asked.pop(key, None)
+
+    def remove_unless_refreshed(self, key: Key) -> None:
+        """Stop tracking a step that had no row when its inquiry was due.
+
+        A step that has been refreshed since then is kept, because a later execution may have
+        written a row for it.
+        """
+        self._asked.pop(key, None)
+
+    def due(self, now_ms: int, keys_max: int) -> list[Key]:
+        """Return the `keys_max` steps that have been due longest, and reschedule each one."""
+        repeats = ((key, due_ms) for key, (_, due_ms) in self._asked.items())
+        candidates = (*repeats, *islice(self._waiting.items(), keys_max))
+        since_ms = {key: due_ms for key, due_ms in candidates if due_ms <= now_ms}
+        due = list(since_ms)
+        if len(due) > keys_max:
+            due = nsmallest(keys_max, due, key=since_ms.__getitem__)
+        for key in due:
+            self._waiting.pop(key, None)
+            times = self._asked.get(key, (0, 0))[0] + 1
+            # Wait at least half of the maximum delay, because full jitter could make the delay
+            # almost zero.
+            floor_ms = min(self._backoff.backoff_ms_max, self.after_ms << min(times - 1, 20)) // 2
+            self._asked[key] = (
+                times,
+                now_ms + floor_ms + self._backoff.delay_ms(times, key[0]) // 2,
+            )
+        return due

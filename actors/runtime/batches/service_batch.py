@@ -1,0 +1,55 @@
+"""What one batch has read from a service's store, and what it will write."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from raytx.actors.runtime.batches import ledger
+from raytx.actors.runtime.batches.ledger import Key, Row
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.queries.views import Before
+from raytx.actors.runtime.stored_state.state import BatchState
+from raytx.actors.runtime.stored_state.store import Store
+from raytx.orchestrator.app_code.user_code import context_maker
+from raytx.orchestrator.wire.messages import Command, Reply
+
+
+class ServiceBatch:
+    """The stored ledger rows (`loaded`), and the batch's changes to rows and state.
+
+    `waiting` maps a step to the message that is waiting for the step's external call. `locks` has
+    an entry for each step whose lock row has changed. The entry is the step's lock row from before
+    the batch. `stored_locks` has the lock rows to write, or None for one to delete.
+    """
+
+    def __init__(self, store: Store, keys: set[Key], now_ms: int) -> None:
+        self.loaded = store.load(keys)
+        self.changed: dict[Key, Row] = {}
+        self.waiting: dict[Key, Work] = {}
+        self.locks: Mapping[Key, LockRow | None] = {}
+        self.stored_locks: dict[Key, LockRow | None] = {}
+        self.state = BatchState(
+            store.value, store.sorted_keys, store.tables.key_length_max, store.scan
+        )
+        self.now_ms, self.new_context = now_ms, context_maker()
+
+    def before(self, store: Store) -> Before:
+        """Return the rows and values that this batch is about to overwrite."""
+        rows = {key: self.loaded.get(key) for key in self.changed}
+        holds = {key: row if row and row.is_open else None for key, row in rows.items()}
+        return Before(store.values(self.state.writes), holds, dict(self.locks))
+
+    def put(self, row: Row) -> None:
+        self.changed[row.transaction, row.step] = row
+
+    def wait(self, work: Work) -> None:
+        self.waiting[work.command.transaction, work.command.step] = work
+
+    def vote(self, command: Command, row: Row) -> Reply:
+        self.changed[row.transaction, row.step] = row
+        return ledger.vote(command, row)
+
+    def acknowledge(self, command: Command, row: Row) -> Reply:
+        self.changed[row.transaction, row.step] = row
+        return ledger.ack(command, row)

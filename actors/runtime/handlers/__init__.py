@@ -1,0 +1,1 @@
+"""Finds, checks and calls the handlers that an app defines."""

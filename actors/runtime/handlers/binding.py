@@ -1,0 +1,486 @@
+"""Finds a service's handlers, checks them, and binds them to operations.
+
+Handlers are checked when their class is defined, so that mistakes show immediately. The checks
+raise `DefiniteError` with E_SERVICE_DEFINITION, naming the class and the method.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import typing
+from collections.abc import Iterator, Mapping
+from datetime import date
+from difflib import get_close_matches
+from itertools import islice
+from numbers import Number
+from typing import Any, Optional
+
+from pydantic import BaseModel
+
+from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
+from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box
+from raytx.orchestrator.definitions.service_kind import ServiceKind
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.retry import CALL_MS_MAX
+from raytx.orchestrator.values.annotations import is_union, signature_of, without_aliases
+from raytx.orchestrator.values.boxes import model_for, name_of
+
+# The pattern of a valid service or operation name.
+NAME = re.compile(r"[a-z][a-z0-9_]{0,63}")
+# The order in which methods are checked. Only the first mistake is reported.
+_ORDER = ("prepare", "perform", "ask", "commit", "rollback")
+_FINISHERS = ("commit", "rollback")
+HANDLER = re.compile(r"(prepare|commit|rollback|perform|ask)_([a-z][a-z0-9_]{0,63})")
+_MISNAMED = re.compile(r"(prepare|commit|rollback|perform)_(.+)")
+_POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+_STATE_AND_REQUEST = 2
+_VALUES = (str, bytes, Number, date, list, tuple, set, frozenset, BaseModel)
+_NAME_RULE = "name may contain only lower-case letters, digits and _"
+_BAD_NAME = f"is not a handler: an operation's {_NAME_RULE}"
+_HAS_YIELD = "contains a yield, but raytx does not iterate over handlers: use return instead"
+# For each kind of method that takes the state and a request, this table has the error text for an
+# invalid name, and the reason why the method cannot be `async def`.
+_STATE_METHODS = {
+    "query": (f"is not a query: a query's {_NAME_RULE}", "a query only reads the state"),
+    "transact": (
+        _BAD_NAME,
+        "a serializable service makes no external calls (move them to a Service)",
+    ),
+}
+# A name counts as a misspelling of an expected name if the two are at least this similar, as
+# measured by `difflib.SequenceMatcher.ratio`.
+_SIMILARITY_MIN = 0.8
+
+
+def operation_names(cls: type) -> dict[str, str]:
+    """Find and check the operations of a class.
+
+    The result maps each operation's name to "prepare", "perform" or "transact".
+    """
+    found = _find_handlers(cls)
+    if _kind_of(cls).locks:
+        return dict.fromkeys(_locking_operation_names(cls, found), "transact")
+    for name, parts in found.items():
+        _check_complete(cls, name, parts)
+        is_async = _is_async(cls, f"{_first_part(parts)}_{name}")
+        for part in sorted(parts, key=_ORDER.index):
+            arguments = 1 if part == "ask" else 3 if part in _FINISHERS else 2 + ("ask" in parts)
+            _check_method(cls, part, name, arguments, is_async=is_async)
+    return {name: _first_part(parts) for name, parts in sorted(found.items())}
+
+
+def bind_operations(service: object) -> dict[str, Operation]:
+    cls = type(service)
+    bound = {name: _bind(service, name, part) for name, part in operation_names(cls).items()}
+    if not bound and _kind_of(cls).locks:
+        problem = f"is missing, so the service has no operation: {_write('transact_x')}"
+        raise definition_error(cls, "transact_x", problem)
+    return bound
+
+
+def check_service_name(cls: type, name: object) -> None:
+    if not isinstance(name, str) or not NAME.fullmatch(name):
+        raise definition_error(
+            cls,
+            "name",
+            f"must consist of at most 64 lower-case letters, digits and _; got {name!r}",
+        )
+
+
+def call_ms_max_of(service: object) -> int:
+    allowed: object = getattr(service, "call_ms_max", CALL_MS_MAX)
+    if type(allowed) is not int or not 1 <= allowed <= CALL_MS_MAX:
+        raise definition_error(
+            type(service),
+            "call_ms_max",
+            f"must be a whole number of ms from 1 to {CALL_MS_MAX}; got {allowed!r}",
+        )
+    return allowed
+
+
+def _bind(service: object, name: str, part: str) -> Operation:
+    cls, method, locks = type(service), f"{part}_{name}", part == "transact"
+    is_async, ask = not locks and _is_async(cls, method), getattr(service, f"ask_{name}", None)
+    if locks and NotYet in _members(_annotations(cls, method)[1]):
+        raise definition_error(
+            cls,
+            method,
+            "must not return NotYet: raytx makes a step wait for its locks, "
+            "so return a result or Refused",
+        )
+    request, result = models_of(cls, method, "result", (Refused,) if locks else (Refused, NotYet))
+    arguments, returned = _annotations(cls, method)
+    types = arguments[1], _without(returned, (Refused, NotYet))
+    if ask is not None and _annotations(cls, f"ask_{name}")[0][0] != types[0]:
+        raise definition_error(cls, f"ask_{name}", f"must take the request {request.__name__}")
+    for finisher in _FINISHERS if part == "prepare" else ():
+        _check_finisher(cls, f"{finisher}_{name}", *types, is_async=is_async)
+
+    def handler(prefix: str) -> Any:
+        found = getattr(service, f"{prefix}_{name}", None)
+        if found is None or not has_box(request, result):
+            return found
+        return adapted(
+            found, result if prefix == part else None, is_async=is_async or prefix == "ask"
+        )
+
+    return Operation(
+        name=name,
+        prepares=part != "perform",
+        request=request,
+        result=result,
+        run=handler(part),
+        ask=handler("ask"),
+        commit=handler("commit"),
+        rollback=handler("rollback"),
+        is_async=is_async,
+        call_ms_max=CALL_MS_MAX if locks else call_ms_max_of(service),
+        locks=locks,
+    )
+
+
+def _locking_operation_names(cls: type, others: Mapping[str, set[str]]) -> list[str]:
+    """Find and check the `transact_x` methods; a serializable service has no other handlers."""
+    kind = "SerializableService, where every write takes a lock"
+    if _kind_of(cls) is ServiceKind.DATABASE:
+        kind = "DatabaseService, whose steps raytx commits and rolls back"
+    for name, parts in others.items():
+        raise definition_error(
+            cls,
+            f"{_first_part(parts)}_{name}",
+            f"is not allowed in a {kind}: "
+            f"{_write(f'transact_{name}')}, or move the method to a Service. If the method is not "
+            "a handler, rename it",
+        )
+    names = names_after(cls, "transact_")
+    for name in names:
+        check_state_method(cls, f"transact_{name}")
+    return names
+
+
+def _kind_of(cls: type) -> ServiceKind:
+    return getattr(cls, "raytx_kind", ServiceKind.COMPENSATING)
+
+
+def _first_part(parts: set[str]) -> str:
+    return min(parts, key=_ORDER.index)
+
+
+def _write(method: str) -> str:
+    return f"write `def {method}(self, state: State, request: ...) -> ...`"
+
+
+def models_of(
+    cls: type, method: str, what: str, others: tuple[type, ...]
+) -> tuple[type[BaseModel], type[BaseModel]]:
+    """Return a method's request model and its result model, ignoring the `others` types."""
+    arguments, returned = _annotations(cls, method)
+    exact_arguments, exact_returned = _annotations(cls, method, keeps_constraints=True)
+    one = f"one {what} besides {' and '.join(other.__name__ for other in others)}"
+    return (
+        _expect_model(cls, method, "its request", arguments[1], exact_arguments[1]),
+        _expect_model(
+            cls, method, one, _without(returned, others), _without(exact_returned, others)
+        ),
+    )
+
+
+def check_takes_state(cls: type, method: str) -> None:
+    """Reject a helper method, whose first argument is a value instead of the state."""
+    for member in _members(_annotations(cls, method)[0][0]):
+        kind = typing.get_origin(member) or member
+        if isinstance(kind, type) and issubclass(kind, _VALUES):
+            problem = f"must take the state first, not {name_of(member)}: {_write(method)}"
+            raise definition_error(cls, method, problem)
+
+
+def _without(annotation: Any, others: tuple[type, ...]) -> Any:
+    """Remove members from a union; return None if nothing is left."""
+    left = tuple(member for member in _members(annotation) if member not in (None, *others))
+    if len(left) == 1:
+        # A union would hash the member, which fails for metadata such as a dict.
+        return left[0]
+    return typing.Union[left] if left else None  # noqa: UP007 - the members are in a tuple
+
+
+def _annotations(
+    cls: type, method: str, *, keeps_constraints: bool = False
+) -> tuple[list[Any], Any]:
+    """Resolve the annotations of a method's arguments after self, and of its return value."""
+    function = inspect.getattr_static(cls, method)
+    names = list(signature_of(function).parameters)[1:]
+    try:
+        given = typing.get_type_hints(function, include_extras=keeps_constraints)
+        hints = {
+            name: without_aliases(one, include_extras=keeps_constraints)
+            for name, one in given.items()
+        }
+    except (NameError, TypeError, AttributeError) as error:
+        raise definition_error(
+            cls,
+            method,
+            f"has an annotation that cannot be resolved ({error}): "
+            "import it at the top of the module, not under TYPE_CHECKING or in a function",
+        ) from None
+    return [hints.get(name) for name in names], hints.get("return")
+
+
+def _check_finisher(cls: type, method: str, request: Any, result: Any, *, is_async: bool) -> None:
+    arguments, _ = _annotations(cls, method)
+    # An async rollback gets None as the result if the prepare's external effect is unknown.
+    unknown = is_async and method.startswith("rollback_")
+    expected: Any = Optional[result] if unknown else result  # noqa: UP045 - `|` makes another type
+    if arguments[1] != request or arguments[2] != expected:
+        first, more = ("call", " | None" if unknown else "") if is_async else ("state", "")
+        raise definition_error(
+            cls,
+            method,
+            f"must take ({first}, request: {name_of(request)}, result: {name_of(result)}{more})",
+        )
+
+
+def _members(annotation: Any) -> tuple[Any, ...]:
+    return typing.get_args(annotation) if is_union(annotation) else (annotation,)
+
+
+def _expect_model(cls: type, method: str, what: str, bare: Any, exact: Any) -> type[BaseModel]:
+    """Return the model of an annotation, given without and with its constraints."""
+    if isinstance(bare, type) and issubclass(bare, BaseModel):
+        return bare
+    problem = f"got {'nothing' if bare is None else name_of(bare)}"
+    if bare is not None and not any(one in (Refused, NotYet) for one in _members(bare)):
+        try:
+            return model_for(exact)
+        except TypeError as error:
+            problem = str(error)
+    raise definition_error(
+        cls,
+        method,
+        f"must annotate {what} with a type that pydantic validates, such as str, list[int], a "
+        f"dataclass or a model; {problem}",
+    )
+
+
+def definition_error(cls: type, member: str, problem: str) -> DefiniteError:
+    return DefiniteError(
+        ErrorCode.SERVICE_DEFINITION, f"service {cls.__qualname__}: {member} {problem}"
+    )
+
+
+def _find_handlers(cls: type) -> dict[str, set[str]]:
+    """Return the kinds of handler, such as prepare and ask, that each operation defines."""
+    found: dict[str, set[str]] = {}
+    misnamed: dict[str, set[str]] = {}
+    for attribute in dir(cls):
+        match = HANDLER.fullmatch(attribute) or _MISNAMED.fullmatch(attribute)
+        if match is not None and callable(getattr(cls, attribute)):
+            named = found if match.re is HANDLER else misnamed
+            named.setdefault(match[2], set()).add(match[1])
+    for name, parts in misnamed.items():
+        if parts >= {"prepare", "commit", "rollback"}:
+            raise definition_error(cls, f"prepare_{name}", _BAD_NAME)
+    return found
+
+
+def names_after(cls: type, prefix: str) -> list[str]:
+    """Return the names of the methods that have this prefix, with the prefix removed."""
+    found = [name for name in dir(cls) if name.startswith(prefix) and callable(getattr(cls, name))]
+    return [name.removeprefix(prefix) for name in found]
+
+
+def _check_complete(cls: type, name: str, have: set[str]) -> None:
+    """Reject an operation that lacks a required method, or has a method that is not allowed."""
+    if "prepare" in have and "perform" in have:
+        raise definition_error(
+            cls,
+            f"perform_{name}",
+            f"is not allowed together with prepare_{name}: an operation either prepares or "
+            "performs",
+        )
+    if "prepare" not in have and "perform" not in have:
+        method = f"{min(have)}_{name}"
+        advice = _suggest_rename(cls, f"prepare_{name}", f"perform_{name}")
+        raise definition_error(
+            cls,
+            method,
+            f"has neither prepare_{name} nor perform_{name}: "
+            f"{advice or 'rename it if it is not a handler'}",
+        )
+    wanted = {"prepare", "commit", "rollback"} if "prepare" in have else {"perform"}
+    for part in sorted(wanted - have):
+        advice = (
+            _suggest_rename(cls, f"{part}_{name}")
+            or f"prepare_{name} needs commit_{name} and rollback_{name}"
+        )
+        raise definition_error(cls, f"{part}_{name}", f"is missing: {advice}")
+    for part in sorted(have - wanted - {"ask"}):
+        raise definition_error(
+            cls,
+            f"{part}_{name}",
+            f"is not allowed together with perform_{name}, which is never undone",
+        )
+
+
+def _is_async(cls: type, method: str) -> bool:
+    return any(map(inspect.iscoroutinefunction, _wrapped(inspect.getattr_static(cls, method))))
+
+
+def _check_method(cls: type, part: str, name: str, arguments: int, *, is_async: bool) -> None:
+    """Reject a handler of the wrong kind, or with the wrong number of arguments after self."""
+    method = f"{part}_{name}"
+    function = _plain_method(cls, method)
+    functions = list(_wrapped(function))
+    if part == "ask":
+        if is_async:
+            raise definition_error(
+                cls,
+                method,
+                "is not allowed together with `async def` handlers: make the external call "
+                "in those handlers",
+            )
+        if not any(map(inspect.iscoroutinefunction, functions)):
+            raise definition_error(cls, method, "must be `async def`")
+    elif is_async:
+        _check_asynchronous(cls, method, name, functions)
+    else:
+        _check_synchronous(cls, method, name, functions)
+    _check_arguments(cls, method, name, function, arguments)
+
+
+def _suggest_rename(cls: type, *names: str) -> str:
+    """Return a hint to rename a member that looks like a misspelling of one of these names.
+
+    Returns "" if there is no such member.
+    """
+    others = [
+        member
+        for member in dir(cls)
+        if not member.startswith("_") and HANDLER.fullmatch(member) is None
+    ]
+    for name in names:
+        for found in get_close_matches(name, others, 1, _SIMILARITY_MIN):
+            return f"rename {found} if that is the method you meant"
+    return ""
+
+
+def _plain_method(cls: type, method: str) -> Any:
+    function = inspect.getattr_static(cls, method)
+    if not inspect.isfunction(function):
+        raise definition_error(
+            cls,
+            method,
+            f"must be a plain method, not a {type(function).__name__}: "
+            f"write `def {method}(self, ...)`",
+        )
+    return function
+
+
+def check_state_method(cls: type, method: str) -> None:
+    """Reject a query or transact that is not a plain function of the state and a request."""
+    part, _, name = method.partition("_")
+    (bad_name, why_synchronous), right = _STATE_METHODS[part], _write(method)
+    if not NAME.fullmatch(name):
+        raise definition_error(cls, method, bad_name)
+    function = _plain_method(cls, method)
+    may_await = _kind_of(cls) is ServiceKind.DATABASE
+    for one in _wrapped(function):
+        if not may_await and (inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)):
+            raise definition_error(cls, method, f"is `async def`, but {why_synchronous}: {right}")
+        if inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one):
+            raise definition_error(cls, method, _HAS_YIELD)
+    given = len(signature_of(function).parameters) - 1
+    if given != _STATE_AND_REQUEST:
+        raise definition_error(
+            cls, method, f"takes {given} arguments after self, but must take 2: {right}"
+        )
+    _check_arguments(cls, method, name, function, _STATE_AND_REQUEST)
+
+
+def _check_asynchronous(cls: type, method: str, name: str, functions: list[Any]) -> None:
+    if not any(map(inspect.iscoroutinefunction, functions)):
+        raise definition_error(
+            cls,
+            method,
+            f"must be `async def` and take `call: Call`, since another handler of {name} does: an "
+            "operation cannot mix sync and async handlers",
+        )
+    first = _first_argument(functions[-1])
+    if first is None or not (first.name == "call" or _is_call(first)):
+        raise definition_error(
+            cls,
+            method,
+            f"is `async def`, so it has no state: write `async def {method}(self, call: Call, "
+            f"...)` to call an external system. To work on the state, write `def {method}`; put "
+            f"any code that awaits into `async def ask_{name}(self, request)`, which runs first",
+        )
+
+
+def _first_argument(function: Any) -> inspect.Parameter | None:
+    """The first argument after self."""
+    return next(islice(signature_of(function).parameters.values(), 1, None), None)
+
+
+def _is_call(argument: inspect.Parameter) -> bool:
+    """Whether an argument is annotated as `Call`.
+
+    The name is not enough, because an argument named `call` may still receive the state.
+    """
+    hint = argument.annotation
+    hint = getattr(hint, "__forward_arg__", hint)
+    hint = hint if isinstance(hint, str) else getattr(hint, "__name__", "")
+    return bool(hint.rpartition(".")[2] == "Call")
+
+
+def _check_synchronous(cls: type, method: str, name: str, functions: list[Any]) -> None:
+    asynchronous = any(
+        inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+        for function in functions
+    )
+    first = _first_argument(functions[-1])
+    if asynchronous or (first is not None and _is_call(first)):
+        raise definition_error(
+            cls,
+            method,
+            f"is `async def`, but not all handlers of {name} are: write `def {method}`; put any "
+            f"code that awaits into `async def ask_{name}(self, request)`, which runs first"
+            if asynchronous
+            else f"takes a call, so it must be `async def`, like all handlers of {name}",
+        )
+    if any(map(inspect.isgeneratorfunction, functions)):
+        raise definition_error(cls, method, _HAS_YIELD)
+
+
+def _check_arguments(cls: type, method: str, name: str, function: Any, arguments: int) -> None:
+    given: Mapping[str, inspect.Parameter] = signature_of(function).parameters
+    names = list(given)[1:]
+    if len(names) != arguments:
+        advice = _suggest_rename(cls, f"ask_{name}") if len(names) == arguments + 1 else ""
+        raise definition_error(
+            cls,
+            method,
+            f"takes {len(names)} arguments after self, but must take "
+            f"{arguments}{advice and f': {advice}'}",
+        )
+    for parameter in given.values():
+        if parameter.kind not in _POSITIONAL:
+            raise definition_error(
+                cls,
+                method,
+                f"must take {parameter.name!r} as a positional argument: drop the * before it",
+            )
+    # A decorator that uses `functools.wraps` reports the wrapped function's signature, so also
+    # check the signature of the wrapper itself.
+    try:
+        signature_of(function, follow_wrapped=False).bind(*[None] * (arguments + 1))
+    except TypeError as error:
+        raise definition_error(
+            cls, method, f"has a decorator that does not accept the method's arguments: {error}"
+        ) from None
+
+
+def _wrapped(function: Any) -> Iterator[Any]:
+    """The function, and every function that its decorators wrap."""
+    while function is not None:
+        yield function
+        function = getattr(function, "__wrapped__", None)

@@ -1,0 +1,133 @@
+"""Calls one handler: decodes its request, encodes its result, and classifies its errors."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+from pydantic import BaseModel, ValidationError
+
+from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
+from raytx.actors.runtime.stored_state.quantities import AmountError, TooLittle
+from raytx.actors.runtime.stored_state.state import OperationState
+from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error, traceback_end
+from raytx.orchestrator.definitions.saga import describe
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
+from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
+from raytx.orchestrator.storage.tables import StoreError, SupersededError
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.wire.messages import Command, Kind
+
+_NO_RESULTS: Final = (Refused, NotYet)
+
+
+class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
+    """A request that can never be prepared or performed. Its arguments are (code, message)."""
+
+
+class _WrongResultError(DefiniteError, TypeError):
+    """A handler has returned a value that does not match its annotation."""
+
+
+def log_failure(service: str, command: Command, error: BaseException) -> str:
+    """Log a handler's exception, and return its description."""
+    message = describe_failure(error)
+    log_event(
+        "handler_failed",
+        level="ERROR",
+        transaction=command.transaction,
+        service=service,
+        step=command.step,
+        status=command.kind.name,
+        attempt=command.attempt,
+        code=ErrorCode.SERVICE_ERROR,
+        message=message,
+        traceback=traceback_end(error),
+    )
+    return message
+
+
+def is_fatal(error: BaseException) -> bool:
+    """Whether an error raised by a handler must fail the whole batch."""
+    if isinstance(error, RaytxError):
+        return error.code == ErrorCode.STORE_REFUSED
+    return isinstance(error, StoreError | SupersededError) or not is_app_error(error)
+
+
+def read_request(operation: Operation, command: Command, *, accepted: bool) -> BaseModel:
+    """Decode the request of a prepare or perform; raises `RefusedRequest` if it is invalid.
+
+    `accepted` means that `ask_x` may already have been called with this request. The request then
+    stays valid even if a date that had to be in the future has since passed.
+    """
+    read = operation.read_stored_request if accepted else operation.read_request
+    try:
+        return read(command.request)
+    except ValidationError as error:
+        raise RefusedRequest(
+            ErrorCode.INVALID_INPUT, f"{operation.name}: {describe(error)}"
+        ) from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        message = f"{operation.name}: the request is not msgpack: {error}"
+        raise RefusedRequest(ErrorCode.INVALID_INPUT, message) from None
+
+
+async def call_outside(operation: Operation, command: Command, result: bytes | None) -> Any:
+    """Make the external call; raises `RefusedRequest` if the request no longer fits its model."""
+    request = read_request(operation, command, accepted=True)
+    returned = None if result is None else operation.read_result(result)
+    return await operation.call_external(command, request, returned)
+
+
+def run_handler(
+    operation: Operation, command: Command, state: OperationState, request: BaseModel, answer: Any
+) -> tuple[Any, bytes | None, BaseModel | None]:
+    """Run a prepare or perform, and keep its writes unless it returns `Refused` or `NotYet`.
+
+    Returns:
+        The handler's return value, and what `encode_result` makes of it. The encoding is None for
+        `Refused` and `NotYet`.
+
+    Raises:
+        RefusedRequest: the result cannot be stored, or the handler has used an invalid amount.
+    """
+    try:
+        result = operation.start(command, state, request, answer)
+    except (TooLittle, AmountError) as error:
+        # An external call's effect is undone only after a result, or a refusal by the handler.
+        if operation.calls_outside:
+            raise
+        if isinstance(error, AmountError):
+            raise RefusedRequest(ErrorCode.INVALID_INPUT, describe_failure(error)) from error
+        result = Refused(ErrorCode.TOO_LITTLE, str(error))
+    if isinstance(result, Refused if operation.locks else _NO_RESULTS):
+        return result, None, None
+    try:
+        encoded, decoded = encode_result(operation, result)
+    except RefusedRequest:
+        # The step will be refused, so the effect of its `ask_x` is undone at once.
+        if command.kind is Kind.PREPARE and operation.calls_outside and not operation.is_async:
+            operation.finish(replace(command, kind=Kind.ROLLBACK), state, request, result)
+            state.merge()
+        raise
+    state.merge()
+    return result, encoded, decoded
+
+
+def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:
+    """Encode a result. Return the bytes and, for a prepare, the decoded result for the commit."""
+    try:
+        encoded, decoded = operation.encode_result(result)
+    except TypeError as error:
+        raise _WrongResultError(ErrorCode.SERVICE_ERROR, str(error)) from None
+    except ValueError as error:
+        # A result that cannot be decoded could never be committed.
+        raise RefusedRequest(
+            ErrorCode.SERVICE_DEFINITION,
+            clipped(f"{operation.name} returned a result that cannot be stored: {error}"),
+        ) from None
+    if len(encoded) > RESULT_BYTES_MAX:
+        message = f"{operation.name} returned {len(encoded)} bytes; the limit is {RESULT_BYTES_MAX}"
+        raise RefusedRequest(ErrorCode.TOO_LARGE, message)
+    return encoded, decoded

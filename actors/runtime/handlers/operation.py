@@ -1,0 +1,268 @@
+"""A service's operations, their answers `Refused` and `NotYet`, and the `Call` to a provider."""
+
+from __future__ import annotations
+
+import inspect
+import types
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field, fields
+from secrets import token_hex
+from typing import Any, Protocol
+
+from pydantic import BaseModel
+
+from raytx.actors.runtime.stored_state.state import State
+from raytx.orchestrator.definitions.tx import NoResult
+from raytx.orchestrator.limits import (
+    CODE_CHARS_MAX,
+    clipped,
+    escape_control_characters,
+    has_control_characters,
+)
+from raytx.orchestrator.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
+from raytx.orchestrator.values.codec import Codec, codec_of
+from raytx.orchestrator.wire.messages import Command, Kind
+
+_GENERATORS = (types.GeneratorType, types.AsyncGeneratorType)
+
+
+@dataclass(frozen=True, slots=True)
+class Refused(NoResult):
+    """A refusal for a business reason, which a handler returns instead of a result.
+
+    A refusal aborts the transaction, unless its flow catches the `StepError`. If a `perform_`
+    handler refuses, its step is parked for an operator.
+
+    Args:
+        code: a stable identifier such as OUT_OF_STOCK, at most 64 characters. The code appears in
+            the transaction's outcome.
+        message: human-readable text, which is truncated to 1,000 characters. The message is stored
+            and displayed, so leave secrets out.
+
+    Raises:
+        ValueError: the code is empty, too long or has control characters.
+    """
+
+    code: str
+    message: str = ""
+
+    def __post_init__(self) -> None:
+        if not 1 <= len(self.code) <= CODE_CHARS_MAX or has_control_characters(self.code):
+            raise ValueError(
+                f"a refusal's code must be a plain word of 1 to {CODE_CHARS_MAX} characters"
+            )
+        # Convert to a plain string, because an enum member would print its name instead of its
+        # value.
+        object.__setattr__(self, "code", str.__str__(self.code))
+        object.__setattr__(self, "message", clipped(escape_control_characters(self.message)))
+
+
+@dataclass(frozen=True, slots=True)
+class NotYet(NoResult):
+    """A handler's reply that it cannot decide yet. Nothing is written, and the step is retried.
+
+    Args:
+        reason: shown to operators while the step waits.
+        retry_after_ms: the minimum delay, up to an hour; by default the step's `RetryPolicy`
+            decides.
+
+    Raises:
+        ValueError: the delay is not a non-negative integer.
+    """
+
+    reason: str = ""
+    retry_after_ms: int = 0
+
+    def __post_init__(self) -> None:
+        if type(self.retry_after_ms) is not int or self.retry_after_ms < 0:
+            raise ValueError("`retry_after_ms` must be a whole number of ms, at least 0")
+        object.__setattr__(self, "retry_after_ms", min(self.retry_after_ms, RETRY_AFTER_MS_MAX))
+        object.__setattr__(self, "reason", clipped(escape_control_characters(self.reason)))
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """The identifiers that an `async def` handler receives instead of the state.
+
+    Attributes:
+        key: identifies the step, as `TRANSACTION-STEP`. The key is the same in all of the step's
+            calls. In a tick or a started transaction, the first part is not the id but a value that
+            stays the same if a restore or failover makes the transaction begin again.
+        request_key: the idempotency key to send to the provider. Prepare, commit, rollback and
+            perform each have their own key, which stays the same across retries. The exception is a
+            rollback that receives None as the result. Such a rollback gets a new key each time,
+            because the provider must execute it again.
+        attempt: the attempt number, from 1. Counting starts again when a shard restarts, so attempt
+            1 may not be the first call.
+        transaction: the transaction's id.
+        step: the step's name.
+    """
+
+    key: str
+    request_key: str
+    attempt: int
+    transaction: str
+    step: str
+
+    @classmethod
+    def of(cls, command: Command, *, undoes_unknown: bool = False) -> Call:
+        """Build the `Call` for a message.
+
+        `undoes_unknown` marks the rollback of a prepare whose result is unknown.
+        """
+        key = f"{command.identity or command.transaction}-{command.step}"
+        again = f"-{token_hex(4)}" if undoes_unknown else ""
+        return cls(
+            key,
+            f"{key}-{command.kind.name.lower()}{again}",
+            # Replies to the service's own inquiries have attempt 0.
+            max(1, command.attempt),
+            command.transaction,
+            command.step,
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Operation:
+    """The handlers of one operation, bound to their service; `name` has no prefix."""
+
+    name: str
+    # True if the operation votes before the decision (prepare or transact), and False for a
+    # perform.
+    prepares: bool
+    request: type[BaseModel]
+    result: type[BaseModel]
+    # The prepare, perform or transact handler. If the operation has an `ask`, this handler also
+    # receives the answer of `ask`.
+    run: Callable[..., Any]
+    commit: Callable[..., Any] | None = None
+    rollback: Callable[..., Any] | None = None
+    ask: Callable[[Any], Awaitable[Any]] | None = None
+    # Whether the handlers are `async def`, and take a `Call` instead of the state.
+    is_async: bool = False
+    call_ms_max: int = CALL_MS_MAX
+    # Whether the operation is a `transact_x`, which has no commit and no rollback.
+    locks: bool = False
+    # If the request is frozen, the commit can reuse the request object of its prepare.
+    request_is_frozen: bool = field(init=False)
+    request_codec: Codec = field(init=False, repr=False)
+    _result_codec: Codec = field(init=False, repr=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "request_is_frozen", bool(self.request.model_config.get("frozen")))
+        object.__setattr__(self, "request_codec", codec_of(self.request))
+        object.__setattr__(self, "_result_codec", codec_of(self.result))
+
+    def parts(self) -> dict[str, Any]:
+        """Return this operation's constructor arguments, so that a subclass can wrap it."""
+        return {one.name: getattr(self, one.name) for one in fields(Operation) if one.init}
+
+    @property
+    def asks(self) -> bool:
+        """Whether `call_external` must return an answer before `start`."""
+        return self.is_async or self.ask is not None
+
+    @property
+    def calls_outside(self) -> bool:
+        """Whether `call_external` may have an effect that a rollback has to undo."""
+        return self.prepares and (self.is_async or self.ask is not None)
+
+    async def call_external(
+        self, command: Command, request: BaseModel, result: BaseModel | None = None
+    ) -> Any:
+        """Call `ask`, or the `async def` handler of this message, and return its answer.
+
+        For a rollback, `result` is None if the effect of the prepare is unknown. Raises `TypeError`
+        if a commit or rollback returns an invalid value.
+        """
+        if not self.is_async:
+            assert self.ask is not None
+            return await self.ask(request)
+        unknown = command.kind is Kind.ROLLBACK and result is None
+        call = Call.of(command, undoes_unknown=unknown)
+        if command.kind not in (Kind.COMMIT, Kind.ROLLBACK):
+            return await self.run(call, request)
+        commits = command.kind is Kind.COMMIT
+        returned = await self._finisher(command)(call, request, result)
+        if returned is not None and not (commits and isinstance(returned, Refused)):
+            raise TypeError(
+                f"{command.kind.name.lower()}_{self.name} returned a {type(returned).__name__}, "
+                f"not None{' or Refused' if commits else ''}"
+            )
+        return returned
+
+    def start(self, command: Command, state: State, request: BaseModel, answer: Any) -> Any:  # noqa: ARG002 - for wrappers
+        """Run the prepare or perform, and return its result, `Refused` or `NotYet`."""
+        if self.is_async:
+            return answer
+        return self.run(state, request) if self.ask is None else self.run(state, request, answer)
+
+    def finish(self, command: Command, state: State, request: BaseModel, result: BaseModel) -> None:
+        returned = self._finisher(command)(state, request, result)
+        if returned is not None and (problem := _check_ran(returned)):
+            raise TypeError(f"{command.kind.name.lower()}_{self.name} {problem}")
+
+    def _finisher(self, command: Command) -> Callable[..., Any]:
+        handler = self.commit if command.kind is Kind.COMMIT else self.rollback
+        assert handler is not None
+        return handler
+
+    def read_request(self, payload: bytes) -> BaseModel:
+        """Decode a request; raises `ValidationError` if it does not fit the model."""
+        request: BaseModel = self.request_codec.decode(payload, is_new=True)
+        return request
+
+    def read_stored_request(self, payload: bytes) -> BaseModel:
+        """Decode a request that was accepted before.
+
+        The request stays valid even if a date that had to be in the future has since passed.
+        """
+        request: BaseModel = self.request_codec.decode(payload)
+        return request
+
+    def read_result(self, payload: bytes) -> BaseModel:
+        """Decode the result of a prepare, for its commit or rollback."""
+        result: BaseModel = self._result_codec.decode(payload)
+        return result
+
+    def encode_result(self, result: Any) -> tuple[bytes, BaseModel | None]:
+        """Encode a result. A prepare's result is also decoded, for commit and rollback.
+
+        Returns:
+            The encoded result, and the value that `read_result` decodes from those bytes. For a
+            perform, the decoded value is None.
+
+        Raises:
+            TypeError: the value is not a result of this operation.
+            ValueError: the result cannot be encoded or decoded; the message names the field.
+        """
+        if not isinstance(result, self.result):
+            raise TypeError(
+                f"{self.name} returned a {type(result).__name__}, not a {self.result.__name__}"
+            )
+        if self.prepares:
+            return self._result_codec.encode(result, is_result=True)
+        return self._result_codec.encode_shown(result), None
+
+
+class BoundService(Protocol):
+    """The interface that the runtime needs from a service."""
+
+    name: str
+
+    @property
+    def bound(self) -> Mapping[str, Operation]:
+        """The operations by name."""
+
+
+def _check_ran(returned: object) -> str:
+    """Describe the mistake if a handler returned a coroutine or generator, or return ""."""
+    if not (inspect.isawaitable(returned) or isinstance(returned, _GENERATORS)):
+        return ""
+    if inspect.iscoroutine(returned):
+        # Close the coroutine, or Python would warn that it was never awaited.
+        returned.close()
+    return (
+        f"returned a {type(returned).__name__} and did nothing: "
+        "write it with `def`, without await and yield"
+    )

@@ -1,0 +1,1 @@
+"""Runs a service's `state_migrations` on its state and on its holds."""

@@ -1,0 +1,1 @@
+"""Calls to external providers, with their rate limits and circuit breaker."""

@@ -1,0 +1,1 @@
+"""Queries and snapshots, which read a service's state without a transaction."""

@@ -1,0 +1,204 @@
+"""A query of a service: reads the state, and answers without a transaction."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import lru_cache
+from typing import Any, cast
+
+import msgspec
+from pydantic import BaseModel, ValidationError
+
+from raytx.actors.runtime.handlers.binding import (
+    check_state_method,
+    check_takes_state,
+    definition_error,
+    models_of,
+    names_after,
+)
+from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box
+from raytx.actors.runtime.stored_state.state import State
+from raytx.orchestrator.app_code.user_code import (
+    describe_failure,
+    fresh_context,
+    is_app_error,
+    location_of,
+)
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
+from raytx.orchestrator.storage.tables import StoreError, SupersededError
+from raytx.orchestrator.values.boxes import unboxed
+from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.readers import misfit
+from raytx.orchestrator.values.redaction import redact
+
+
+@dataclass(frozen=True, slots=True)
+class Query:
+    """One query, bound to its service. `name` omits the prefix `query_`."""
+
+    name: str
+    request: type[BaseModel]
+    answer: type[BaseModel]
+    run: Callable[[Any, Any], Any]
+
+    def read_request(self, payload: bytes) -> BaseModel:
+        """Decode a request; raises E_INVALID_INPUT, naming the field."""
+        try:
+            return cast("BaseModel", codec_of(self.request).decode(payload, is_new=True))
+        except ValidationError as error:
+            raise misfit(self.name, error) from None
+        except RecursionError:
+            problem = "it is nested too deeply"
+        except (msgspec.DecodeError, ValueError) as error:
+            problem = f"it is not msgpack: {error}"
+        raise invalid_input(f"{self.name}: {problem}")
+
+    def ask(self, state: State, request: BaseModel, *, is_typed: bool = False) -> tuple[Any, bytes]:
+        """Run the query, and return its answer both as a value and encoded.
+
+        The encoding of a `Refused` is b"". If `is_typed` is true, the encoding reads back as an
+        equal model.
+
+        Raises:
+            TypeError: the query's return value does not match its annotation.
+            ValueError: the answer cannot be encoded.
+            DefiniteError: E_TOO_LARGE.
+        """
+        answer = self.run(state, request)
+        if isinstance(answer, Refused):
+            return answer, b""
+        if not isinstance(answer, self.answer):
+            raise TypeError(
+                f"query_{self.name} returned a {type(answer).__name__}, "
+                f"not a {self.answer.__name__}{location_of(self.run)}"
+            )
+        codec = codec_of(self.answer)
+        encoded = codec.encode(answer)[0] if is_typed else codec.encode_shown(answer)
+        if len(encoded) > RESULT_BYTES_MAX:
+            raise DefiniteError(
+                ErrorCode.TOO_LARGE,
+                f"query_{self.name} returned {len(encoded)} bytes; the limit is "
+                f"{RESULT_BYTES_MAX}: return less data per query",
+            )
+        return unboxed(answer), encoded
+
+    def reply(self, state: State, payload: bytes, *, is_typed: bool = False) -> bytes:
+        """Answer an encoded request, and return the encoded answer.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT or E_TOO_LARGE; E_SERVICE_ERROR, with the file and line,
+                if the query raised an exception; E_NOT_READY if the database failed; or the
+                refusal's code if the query returned a `Refused`.
+        """
+        context = fresh_context()
+        request = context.run(self.read_request, payload)
+        try:
+            answer, encoded = context.run(self.ask, state, request, is_typed=is_typed)
+        except DefiniteError as error:
+            raise DefiniteError(error.code, clipped(redact(error.message))) from None
+        except BaseException as error:
+            if not is_app_error(error):
+                raise
+            raise failed_read(f"query_{self.name}", error) from None
+        if isinstance(answer, Refused):
+            raise DefiniteError(answer.code, answer.message)
+        return encoded
+
+
+def failed_read(what: str, error: BaseException) -> DefiniteError:
+    """Make the error for an exception from app code that only reads.
+
+    If the exception came from the store, the error tells clients to retry.
+    """
+    if isinstance(error, StoreError | SupersededError):
+        problem = f"the service cannot read its database: {clipped(redact(str(error)))}"
+        return DefiniteError(ErrorCode.NOT_READY, problem)
+    return DefiniteError(ErrorCode.SERVICE_ERROR, f"{what}: {describe_failure(error)}")
+
+
+class Queries(dict[str, Query]):
+    """The queries of a service by name.
+
+    A method named `query_x` may just be a helper. A method that is not a valid query therefore
+    causes an error only when a client calls it. `misfits` stores these errors.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.misfits: dict[str, DefiniteError] = {}
+
+
+def bind_queries(service: object) -> Queries:
+    queries = Queries()
+    cls: type = type(service)
+    for name in names_after(cls, "query_"):
+        try:
+            models, run = _models(cls, name), getattr(service, f"query_{name}")
+            queries[name] = Query(
+                name, *models, adapted(run, models[1]) if has_box(*models) else run
+            )
+        except DefiniteError as error:
+            queries.misfits[name] = error
+        except Exception as error:  # noqa: BLE001 - a helper's annotations may be anything
+            problem = f"has an annotation that pydantic cannot use: {describe_failure(error)}"
+            queries.misfits[name] = definition_error(cls, f"query_{name}", problem)
+    return queries
+
+
+@lru_cache(maxsize=256)
+def _query_names(cls: type) -> list[str]:
+    return list(names_after(cls, "query_"))
+
+
+@lru_cache(maxsize=256)
+def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
+    """Check a query's signature.
+
+    The result is cached, because `raytx test` starts a service thousands of times.
+    """
+    check_state_method(cls, f"query_{name}")
+    models = models_of(cls, f"query_{name}", "answer", (Refused,))
+    if has_box(*models):
+        # Before queries had plain types, such a method could only be a helper.
+        check_takes_state(cls, f"query_{name}")
+    return models
+
+
+def find_query(queries: Mapping[str, Query], service: str, name: str) -> Query:
+    """Return a query by its name.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT if there is no such query (the message lists the existing
+            queries); E_SERVICE_DEFINITION if the method is not a valid query (the message explains
+            how to fix the method).
+    """
+    found = queries.get(name)
+    if found is None:
+        if isinstance(queries, Queries) and name in queries.misfits:
+            raise queries.misfits[name]
+        known = f"it has {', '.join(queries)}" if queries else "it has none"
+        raise invalid_input(
+            f"service {service!r} has no query {name!r}: {known}", "name", is_missing=True
+        )
+    return found
+
+
+def query_named_by(handler: Any) -> tuple[str, str, type[BaseModel], type[BaseModel]]:
+    """Return the names of a query's service and of the query, and its request and answer models.
+
+    Raises:
+        DefiniteError: E_INVALID_INPUT if this is not a query of a service instance;
+            E_SERVICE_DEFINITION if the method is not a valid query.
+    """
+    service = getattr(handler, "__self__", None)
+    cls: type = type(service)
+    if isinstance(service_name := getattr(service, "name", None), str):
+        # The function's own name is not used, because a decorator may have changed it.
+        for name in _query_names(cls):
+            if getattr(service, f"query_{name}") == handler:
+                return service_name, name, *_models(cls, name)
+    raise invalid_input(
+        "handler: must be a query of a service instance, such as orders.query_mine; got "
+        f"{getattr(handler, '__qualname__', type(handler).__name__)}"
+    )

@@ -1,0 +1,227 @@
+"""Runs a `SqlService`: a batch is one PostgreSQL transaction, and a step is one savepoint."""
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial, wraps
+from typing import Any, Final, Protocol, cast
+
+from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.actors.runtime.batches.ledger import Key, answer
+from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.queries.query import Query, bind_queries
+from raytx.actors.runtime.queries.query_server import QUERY_S_MAX
+from raytx.actors.runtime.stored_state.state import BatchState, OperationState
+from raytx.actors.runtime.stored_state.store import Retention, Store
+from raytx.orchestrator.app_code.user_code import describe_failure
+from raytx.orchestrator.definitions.service_kind import ServiceKind
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.postgres.app_tables import AppTables
+from raytx.orchestrator.storage.postgres.app_transaction import (
+    AppTransaction,
+    Timeouts,
+    TransactionLostError,
+    TransactionMisusedError,
+    is_conflict,
+)
+from raytx.orchestrator.storage.postgres.tables import RETRY_S_MAX, RETRY_S_MIN
+from raytx.orchestrator.wire.messages import Reply, Status
+
+# After a lock wait times out, steps do not wait for locks for a while. That period is
+# `lock_timeout_ms` times this factor.
+NO_WAIT_FACTOR: Final = 10
+# The shortest possible `lock_timeout`, since 0 disables the timeout.
+NO_WAIT_MS: Final = 1
+# If the connection is lost this many times during one step, that step is assumed to be the cause.
+LOSSES_MAX: Final = 2
+# This timeout is shorter than the query time limit, so that the server cancels a slow statement
+# before the connection has to be closed.
+QUERY_STATEMENT_MS_MAX: Final = int(QUERY_S_MAX * 900)
+
+
+class SqlLimits(Protocol):
+    """The class attributes of a `SqlService`."""
+
+    name: str
+    lock_timeout_ms: int
+    statement_timeout_ms: int
+    batch_max: int
+    raytx_kind: ServiceKind
+
+
+class SqlBatchRunner(BatchRunner):
+    """Runs the batches of a `SqlService`, on `AppTables` and operations from `with_connection`."""
+
+    def __init__(
+        self,
+        service: SqlLimits,
+        operations: Mapping[str, Operation],
+        store: Store,
+        provider: Provider | None = None,
+    ) -> None:
+        super().__init__(service.name, operations, store, provider)
+        self.batch_max, self._state_of = service.batch_max, self._new_savepoint
+        self._tables = cast("AppTables", store.tables)
+        self._usual = Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
+        # The batch's start time, and the period during which steps do not wait for locks, in Unix
+        # ms.
+        self._now_ms, self._no_wait_ms = 0, range(0)
+        self._savepoint: Savepoint | None = None
+        # These two attributes count how often the database transaction was lost during each step of
+        # this batch, and list the steps that are skipped as a result.
+        self._losses: Counter[Key] = Counter()
+        self._left_out: dict[Key, Reply] = {}
+
+    def run(
+        self, works: Iterable[Work], retention: Retention, now_ms: int, *, admitting: bool = True
+    ) -> list[Handled]:
+        """See `BatchRunner`. If the database transaction is lost, the batch runs again."""
+        works, pause_s = list(works), 0.0
+        self._now_ms, self._losses, self._left_out = now_ms, Counter(), {}
+        while True:
+            blamed = self._losses.total()
+            try:
+                return super().run(works, retention, now_ms, admitting=admitting)
+            except TransactionLostError:
+                self._store.rollback()
+            if self._losses.total() == blamed:
+                # The commit failed. Pause before retrying, because commits will keep failing while
+                # the server's disk is full.
+                time.sleep(pause_s)
+                pause_s = min(max(2 * pause_s, RETRY_S_MIN), RETRY_S_MAX)
+            self.reload()
+
+    def why_no_snapshots(self) -> str:
+        return "it is a SqlService, whose data is in the app's own tables"
+
+    def _handle(self, work: Work, batch: Any, runs: Any) -> Reply | None:
+        command = work.command
+        key = (command.transaction, command.step)
+        if failed := self._left_out.get(key):
+            return answer(command, failed.status, failed.code, failed.message)
+        try:
+            reply = super()._handle(work, batch, runs)
+            self._undo_unless_kept()
+        except TransactionLostError as error:
+            self._losses[key] += 1
+            if self._losses[key] >= LOSSES_MAX or isinstance(error, TransactionMisusedError):
+                text = f"the {command.kind.name.lower()} of step {command.step!r} {error}"
+                self._left_out[key] = super()._failed(work, type(error)(text))
+            raise
+        finally:
+            self._savepoint = None
+        return reply
+
+    def _new_savepoint(self, batch: BatchState) -> OperationState:
+        self._savepoint = Savepoint(
+            batch, partial(self._tables.transaction, self._timeouts()), self._timeouts_after
+        )
+        return self._savepoint
+
+    def _undo_unless_kept(self) -> None:
+        savepoint = self._savepoint
+        if savepoint is None or savepoint.unsettled is None:
+            return
+        savepoint.unsettled.timeouts = self._timeouts_after(savepoint.began_s)
+        savepoint.unsettled.undo()
+
+    def _timeouts_after(self, began_s: float) -> Timeouts:
+        """Return the timeouts to use after a handler that started at this monotonic time."""
+        # Detect a lock timeout from the elapsed time, since the handler may have caught the error.
+        if (time.monotonic() - began_s) * 1_000 >= self._usual.lock_ms:
+            self._stop_waiting()
+        return self._timeouts()
+
+    def _failed(self, work: Work, error: BaseException) -> Reply:
+        if is_conflict(error):
+            if self._now_ms in self._no_wait_ms:
+                # The first conflict has already been logged, so do not log this one.
+                text = describe_failure(error)
+                return answer(work.command, Status.ERROR, ErrorCode.SERVICE_ERROR, text)
+            self._stop_waiting()
+        return super()._failed(work, error)
+
+    def _stop_waiting(self) -> None:
+        self._no_wait_ms = range(self._now_ms, self._now_ms + NO_WAIT_FACTOR * self._usual.lock_ms)
+
+    def _timeouts(self) -> Timeouts:
+        waits = self._now_ms not in self._no_wait_ms
+        return self._usual if waits else self._usual._replace(lock_ms=NO_WAIT_MS)
+
+
+def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]:
+    """Wrap a `SqlService`'s operations in the form that `SqlBatchRunner` calls."""
+    return {
+        name: one
+        if one.is_async
+        else replace(
+            one,
+            run=partial(_in_savepoint, one.run),
+            commit=one.commit and partial(_in_savepoint, one.commit),
+            rollback=one.rollback and partial(_in_savepoint, one.rollback),
+        )
+        for name, one in operations.items()
+    }
+
+
+def queries_on(tables: AppTables, service: SqlLimits) -> Mapping[str, Query]:
+    """Return the queries of a `SqlService` or a `DatabaseService`.
+
+    Each query receives a read-only transaction instead of the state.
+    """
+    statement_ms = service.statement_timeout_ms
+    if service.raytx_kind is not ServiceKind.DATABASE:
+        # Only the queries of a `SqlService` hold up its steps.
+        statement_ms = min(statement_ms, QUERY_STATEMENT_MS_MAX)
+    timeouts = Timeouts(service.lock_timeout_ms, statement_ms)
+
+    def bind(query: Query) -> Query:
+        @wraps(query.run)
+        def run(_state: object, request: object) -> Any:
+            try:
+                return tables.read(timeouts, query.run, request)
+            except TransactionLostError as error:
+                # The client retries after E_NOT_READY.
+                raise DefiniteError(ErrorCode.NOT_READY, f"query_{query.name} {error}") from None
+
+        return replace(query, run=run)
+
+    queries = bind_queries(service)
+    queries.update({name: bind(query) for name, query in queries.items()})
+    return queries
+
+
+class Savepoint(OperationState):
+    """Takes the place of the state for one step of a `SqlService`.
+
+    `unsettled` holds the database transaction from the moment a handler is called until the
+    handler's writes are kept. `began_s` is the monotonic time at which the handler was called.
+    """
+
+    def __init__(
+        self,
+        batch: BatchState,
+        transaction: Callable[[], AppTransaction],
+        timeouts_after: Callable[[float], Timeouts],
+    ) -> None:
+        super().__init__(batch)
+        self._transaction, self._timeouts_after = transaction, timeouts_after
+        self.unsettled: AppTransaction | None = None
+        self.began_s = 0.0
+
+    def call(self, handler: Callable[..., Any], *arguments: Any) -> Any:
+        self.unsettled, self.began_s = self._transaction(), time.monotonic()
+        return self.unsettled.call(handler, *arguments)
+
+    def merge(self) -> None:
+        if self.unsettled is not None:
+            self.unsettled.timeouts = self._timeouts_after(self.began_s)
+            self.unsettled.keep()
+            self.unsettled = None
+
+
+def _in_savepoint(handler: Callable[..., Any], savepoint: Savepoint, *arguments: Any) -> Any:
+    return savepoint.call(handler, *arguments)

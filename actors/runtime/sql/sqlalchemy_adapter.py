@@ -1,0 +1,261 @@
+"""Runs a handler's SQLAlchemy code in its step's database transaction.
+
+SQLAlchemy believes that it opens connections, and runs transactions on them. During a step, the
+service's engine gets `LentConnection`s instead. A service that names no engine gets one from raytx.
+"""
+
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import fields, is_dataclass
+from functools import cache, partial, wraps
+from inspect import isawaitable
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+import psycopg
+from psycopg.types import TypeInfo
+from psycopg.types.hstore import register_hstore
+from pydantic import BaseModel
+from sqlalchemy import Connection, Engine, NullPool, Pool, create_engine, event, inspect
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.util import await_only
+
+from raytx.actors.runtime.databases.engine_links import EngineLink
+from raytx.actors.runtime.databases.errors import unwrapped, without_values
+from raytx.actors.runtime.databases.handler_loop import with_time_limit
+from raytx.actors.runtime.databases.loan import HAS_RETURNED, LOAN, Loan
+from raytx.actors.runtime.handlers.operation import NotYet, Refused
+from raytx.actors.runtime.sql.sqlalchemy_connection import LentConnection
+from raytx.orchestrator.app_code.user_code import app_line
+from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
+from raytx.orchestrator.storage.postgres.link import PsycopgLink
+from raytx.orchestrator.telemetry.event_log import log_event
+
+# An engine holds the cache of compiled statements, and what it has learned about its database.
+_ENGINES: Final[WeakKeyDictionary[psycopg.Connection[Any], Engine]] = WeakKeyDictionary()
+_INSTALLING: Final = threading.Lock()
+
+
+def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
+    """Call a handler with a session or connection of this class, in place of the step's `db`."""
+    install_hooks()
+    if (loan := LOAN.get()) is not None:
+        with loan.for_orm():
+            return loan.link.call(partial(_sessions_of(loan).call, kind, handler))
+    loan = Loan(link := PsycopgLink(db), SharedSavepoints(link))
+    try:
+        with without_values():
+            return loan.run(partial(call_with, kind, db, handler), _is_kept)
+    except DBAPIError as error:
+        # A `SqlService` recognizes lock timeouts and lost connections by psycopg's errors.
+        raise unwrapped(error) from None
+
+
+def install_hooks() -> None:
+    """Hook into all pools and sessions. The hooks do nothing outside a step."""
+    with _INSTALLING:
+        _install_hooks()
+
+
+class StepSessions:
+    """The sessions and connections that take part in one step."""
+
+    def __init__(self, loan: Loan) -> None:
+        self._loan = loan
+        # Those that raytx has passed to the handler, and those that the app has opened.
+        self._given: list[Session | Connection] = []
+        self._joined: dict[Session, Borrower | None] = {}
+
+    def call(self, kind: type, handler: Callable[[Any], Any]) -> Any:
+        link = self._loan.link
+        engine = link.engine if isinstance(link, EngineLink) else _engine_for(link.driver)
+        db, own = self._open(kind, engine)
+        if isawaitable(result := handler(db)):
+            result = await_only(with_time_limit(result) if self._loan.is_query else result)
+        if not _is_kept(result) or (isinstance(own, Connection) and own.closed):
+            return result
+        if isinstance(own, Session) and next(_objects_in(result, set()), None) is not None:
+            own.expire_on_commit = False
+        # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
+        own.commit()
+        _load(result)
+        return result
+
+    def join(self, session: Session, borrower: Borrower | None = None) -> None:
+        self._joined[session] = borrower or self._joined.get(session)
+
+    def separate(self, session: Session) -> None:
+        """Give a session with `bind=db.connection()` a transaction of its own, as on an engine."""
+        bind = session.bind
+        if (
+            isinstance(bind, Connection)
+            and session.join_transaction_mode == "conditional_savepoint"
+        ):
+            for db in self._given:
+                # A session that a flush listener opens is meant to be a part of that flush.
+                if isinstance(db, Session) and db.bind is bind and not db._flushing:  # noqa: SLF001
+                    session.bind = bind.engine
+                    vars(session)["close"] = partial(self._close_bound, session)
+
+    def finish(self, result: object) -> None:
+        loan = self._loan
+        _load(result)
+        with loan.link.turn():
+            if loan.plain is not None:
+                loan.savepoints.commit(loan.plain)
+            is_named = isinstance(loan.link, EngineLink) and loan.link.is_named
+            if is_named and loan.savepoints.discard_open() and loan.warn:
+                loan.warn(
+                    "a handler returned while a session had written or locked rows without a "
+                    "commit, so that session was rolled back: commit or close it"
+                )
+            loan.savepoints.finish()
+
+    def close(self) -> None:
+        """End the sessions, because a `scoped_session` would carry its objects into later steps."""
+        # A task that the handler has left behind may be in the middle of a statement.
+        with self._loan.link.turn():
+            used = [*self._joined, *reversed(self._given)]
+        for db in used:
+            db.close()
+
+    def _close_bound(self, session: Session) -> None:
+        """Warn of discarded writes, because the code may expect `db` to commit them."""
+        loan, borrower = self._loan, self._joined.get(session)
+        if borrower and not (loan.has_ended or sys.exception()):
+            with loan.link.turn():
+                if loan.savepoints.has_written(borrower):
+                    (loan.warn or _warn_once)(
+                        "a session with bind=db.connection() was closed without a commit, so its "
+                        f"writes were undone{app_line(traceback.extract_stack())}: call its "
+                        "commit() or rollback()"
+                    )
+        type(session).close(session)
+
+    def _open(self, kind: type[Any], engine: Engine) -> tuple[Any, Session | Connection]:
+        """Return the handler's `db`, and its synchronous form."""
+        self._given.append(connection := engine.connect())
+        if issubclass(kind, Connection):
+            return connection, connection
+        if issubclass(kind, Session):
+            self._given.append(session := kind(connection, join_transaction_mode="control_fully"))
+            return session, session
+        from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine  # noqa: PLC0415 - needs greenlet
+
+        outer = AsyncEngine._retrieve_proxy_for_target(engine)  # noqa: SLF001 - the app's own object
+        db: Any = AsyncConnection(outer, connection)
+        if issubclass(kind, AsyncConnection):
+            return db, connection
+        # Asynchronous code cannot load an expired attribute by reading it.
+        db = kind(db, join_transaction_mode="control_fully", expire_on_commit=False)
+        self._given.append(db.sync_session)
+        return db, db.sync_session
+
+
+@cache
+def _install_hooks() -> None:
+    own_connect, own_initialize = Pool.connect, Session.__init__
+
+    @wraps(own_connect)
+    def connect(pool: Pool) -> Any:
+        loan = LOAN.get()
+        if loan and isinstance(loan.link, EngineLink) and pool is loan.link.engine.pool:
+            _sessions_of(loan)
+            pool = loan.link.pool
+        return own_connect(pool)
+
+    @wraps(own_initialize)
+    def initialize(session: Session, /, *arguments: Any, **options: Any) -> None:
+        own_initialize(session, *arguments, **options)
+        if (loan := LOAN.get()) and loan.orm:
+            loan.orm.separate(session)
+
+    # Copies of an engine share its pool, and `dispose` replaces the pool, so the class is changed.
+    Pool.connect = connect  # type: ignore[method-assign,assignment]
+    Session.__init__ = initialize  # type: ignore[method-assign,assignment]
+    event.listen(Session, "after_transaction_create", _on_transaction)
+    event.listen(Session, "after_begin", _on_connection)
+
+
+def _on_transaction(session: Session, _transaction: SessionTransaction) -> None:
+    if (loan := LOAN.get()) is None:
+        return
+    link = loan.link
+    binds = filter(None, (session.bind, *getattr(session, "binds", {}).values()))
+    if isinstance(link, EngineLink) and any(bind.engine.pool is link.engine.pool for bind in binds):
+        _sessions_of(loan).join(session)
+
+
+def _on_connection(session: Session, _transaction: SessionTransaction, used: Connection) -> None:
+    if (loan := LOAN.get()) and hasattr(used.connection, "borrower"):
+        _sessions_of(loan).join(session, used.connection.borrower)
+
+
+def _sessions_of(loan: Loan) -> StepSessions:
+    sessions: StepSessions = loan.orm or StepSessions(loan)
+    loan.orm = sessions
+    return sessions
+
+
+@cache
+def _warn_once(text: str) -> None:
+    log_event("database_warning", level="WARNING", message=text)
+
+
+def _is_kept(result: object) -> bool:
+    return not isinstance(result, Refused | NotYet)
+
+
+def _load(result: object) -> None:
+    """Read the fields of ORM objects. SQLModel would encode the default of an unloaded field."""
+    list(_objects_in(result, set()))
+
+
+def _objects_in(value: object, seen: set[InstanceState[Any]]) -> Iterator[InstanceState[Any]]:
+    """Yield each ORM object in a result once, before reading its fields."""
+    if isinstance(state := inspect(value, raiseerr=False), InstanceState):
+        if state in seen:
+            return
+        seen.add(state)
+        yield state
+    for part in _parts_of(value):
+        yield from _objects_in(part, seen)
+
+
+def _parts_of(value: object) -> Iterable[object]:
+    if isinstance(value, BaseModel):
+        return [getattr(value, name, None) for name in type(value).model_fields]
+    if is_dataclass(value):
+        return [getattr(value, one.name, None) for one in fields(value)]
+    if isinstance(value, dict):
+        return value.values()
+    return value if isinstance(value, list | tuple | set | frozenset) else ()
+
+
+def _engine_for(driver: Any) -> Engine:
+    if driver not in _ENGINES:
+        _ENGINES[driver] = _new_engine(TypeInfo.fetch(driver, "hstore"))
+    return _ENGINES[driver]
+
+
+def _new_engine(hstore: TypeInfo | None) -> Engine:
+    def lend() -> Any:
+        if (loan := LOAN.get()) is None:
+            raise RuntimeError(HAS_RETURNED)
+        if hstore is not None:
+            # Adapters last only until the handler returns.
+            register_hstore(hstore, loan.link.driver)
+        return LentConnection(loan, loan.link.driver)
+
+    return create_engine(
+        "postgresql+psycopg://",
+        creator=lend,
+        poolclass=NullPool,
+        # The garbage collector may return a connection in the middle of another statement.
+        pool_reset_on_return=None,
+        hide_parameters=True,
+        use_native_hstore=hstore is not None,
+    )

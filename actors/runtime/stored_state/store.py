@@ -1,0 +1,442 @@
+"""A service's store, which holds the ledger, state, lock rows and highest known epochs.
+
+The store adds checksums and caches to the tables of any database engine. A batch is one write
+transaction, which calls `begin`, reads, and then calls `write` and `commit`. The caches hold only
+committed data, because the process exits if a commit fails.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+from raytx.actors.runtime.batches.ledger import Key, Row, RowState
+from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.locking.stored_form import completed
+from raytx.actors.runtime.stored_state.cache import KeyGuesser, LruCache, RecentIds
+from raytx.actors.runtime.stored_state.open_rows import OpenRows
+from raytx.actors.runtime.stored_state.state import Items, paged
+from raytx.orchestrator.storage.tables import (
+    ALL_ROWS,
+    Columns,
+    ServiceChanges,
+    ServiceTables,
+    StoreFullError,
+    is_whole_lock,
+    lock_row,
+)
+from raytx.orchestrator.wire.ids import began_ms_of, kept_from_ms
+
+# The size limits of the caches.
+STATE_ENTRIES_MAX = 50_000
+PREPARED_ROWS_MAX = 50_000
+NEW_IDS_MAX = 40_000
+READ_TRANSACTIONS_MAX = 10_000
+# How many state keys are read in one query.
+KEYS_PAGE = 1_000
+# The maximum number of values that are read ahead at once. The cache must be large enough to keep
+# the values until the batch uses them.
+READ_AHEAD_MAX = 12_000
+# These members are cached, because looking them up for every row would be slower.
+_ASKED, _PREPARED = RowState.ASKED, RowState.PREPARED
+# This sentinel cannot be an encoded value, because msgpack never uses this byte.
+_MISS: Final = b"\xc1"
+
+_encode = msgspec.msgpack.Encoder().encode
+decode_lock = msgspec.msgpack.Decoder(LockRow).decode
+
+
+class Retention(msgspec.Struct, frozen=True):
+    """Which ledger rows may be purged, as determined by the log. The watermark only rises.
+
+    Attributes:
+        watermark_ms: transactions that began before this time (Unix ms) have ended.
+        exempt: older transactions that have not ended; none of their rows is purged. One entry
+            may stand for all deferred transactions; see `kept_from_ms`.
+    """
+
+    watermark_ms: int = 0
+    exempt: frozenset[str] = frozenset()
+
+    def has_expired(self, transaction: str) -> bool:
+        return began_ms_of(transaction) < self.watermark_ms and transaction not in self.exempt
+
+    def joined(self, watermark_ms: int, exempt: Iterable[str]) -> Retention:
+        """Merge another sender's retention into this one; the newer watermark wins.
+
+        If the watermarks are equal, the exempt sets are combined. This is needed because a shard
+        whose clock is behind may begin a transaction below the watermark, and the other shards
+        learn of that transaction only later.
+        """
+        if watermark_ms > self.watermark_ms:
+            return Retention(watermark_ms, frozenset(exempt))
+        if watermark_ms < self.watermark_ms or self.exempt.issuperset(exempt):
+            return self
+        return Retention(watermark_ms, self.exempt.union(exempt))
+
+
+def row_crc(row: Row) -> int:
+    return zlib.crc32(_encode(row))
+
+
+def value_crc(key: str, value: bytes) -> int:
+    return zlib.crc32(value, zlib.crc32(key.encode()))
+
+
+def row_of(columns: tuple[object, ...]) -> Row | None:
+    """Build a row from its ledger columns, or return None if they are damaged."""
+    *content, crc = columns
+    try:
+        row = msgspec.convert(content, Row)
+    except msgspec.ValidationError:
+        return None
+    return row if row_crc(row) == crc else None
+
+
+def lock_of(columns: Columns) -> LockRow | None:
+    """Decode the columns of a lock row, or return None if they are damaged."""
+    try:
+        return decode_lock(columns[4]) if is_whole_lock(columns) else None
+    except msgspec.MsgspecError:
+        return None
+
+
+def intact_locks(rows: Iterable[Columns]) -> list[LockRow]:
+    """Decode and complete all lock rows of some transactions, leaving out damaged ones."""
+    return completed(filter(None, map(lock_of, rows)))
+
+
+class Store:
+    """A service's store, open for its only writer; used from one thread.
+
+    The store owns `tables`, and closes them. Opening the store raises E_STORE_REFUSED, or a
+    `StoreError` after which the caller may try again. Reads raise E_STORE_REFUSED if the data is
+    damaged.
+    """
+
+    def __init__(self, tables: ServiceTables) -> None:
+        self.tables = tables
+        self._values: LruCache[str, bytes | None] = LruCache(STATE_ENTRIES_MAX)
+        self._prepared: LruCache[Key, Row | None] = LruCache(PREPARED_ROWS_MAX)
+        # For each transaction whose rows have been read, the names of all its stored steps. Without
+        # this cache, every step of a saga would reread the rows of all earlier steps.
+        self._steps: dict[str, set[str]] = {}
+        self._guesser: KeyGuesser | None = None
+        self._locks: Mapping[Key, LockRow | None] = {}
+        self.open_rows = OpenRows()
+        # The change that the current batch makes to the number of open rows.
+        self._open_change = 0
+        try:
+            self.retention = self._stored_retention = _retention(tables)
+            self._new = RecentIds(tables.newest_transaction(), NEW_IDS_MAX)
+        except BaseException:
+            # Close the tables, because the caller may try to open them again.
+            tables.close()
+            raise
+
+    def epochs(self) -> dict[int, int]:
+        return self.tables.epochs()
+
+    def open_keys(self, after: Key = ("", ""), limit: int = ALL_ROWS) -> list[Key]:
+        """A page of the rows that are PREPARED or ASKED, oldest first."""
+        return self.tables.open_keys(after, limit)
+
+    def count_open_rows(self, limit: int) -> bool:
+        """Count one more page of open rows between batches; return True when all are counted."""
+        if (after := self.open_rows.counted_to) is not None:
+            self.open_rows.add_page(self.open_keys(after, limit), limit)
+        return self.open_rows.counted_to is None
+
+    def lock_rows(self, transactions: Sequence[str] | None = None) -> list[LockRow]:
+        return completed(self.stored_lock_rows(transactions))
+
+    def stored_lock_rows(self, transactions: Sequence[str] | None) -> list[LockRow]:
+        found = []
+        for columns in self.tables.lock_rows(transactions):
+            lock = lock_of(columns)
+            if lock is None:
+                raise self.tables.damaged(f"the lock row of {columns[0]} {columns[1]} is damaged")
+            found.append(lock)
+        return found
+
+    def change_locks(self, locks: Mapping[Key, LockRow | None]) -> None:
+        """Add lock rows to the next `write`; None deletes a row."""
+        self._locks = locks
+
+    def still_open(self, keys: Iterable[Key]) -> list[Key]:
+        """Return the given keys whose rows are PREPARED or ASKED."""
+        return [key for key, row in self.load(keys).items() if row.is_open]
+
+    def forget(self, key: Key) -> None:
+        """Drop a ledger row from the caches."""
+        self._prepared.forget(key)
+        self._steps.pop(key[0], None)
+
+    def begin(self) -> None:
+        """Begin a batch; raises `SupersededError` if a successor has opened the store."""
+        self.tables.begin()
+
+    def rollback(self) -> None:
+        """Roll back the open transaction, if any, and restore the stored retention."""
+        self.retention, self._locks = self._stored_retention, {}
+        self.tables.rollback()
+
+    def expect(self, requests: Iterable[bytes]) -> None:
+        """Record a batch's requests, so that a remote store can prefetch the keys they need."""
+        self._guesser = KeyGuesser(requests)
+
+    def load(self, keys: Iterable[Key]) -> dict[Key, Row]:
+        """Load the rows that exist for these keys, in at most one query."""
+        found: dict[Key, Row] = {}
+        missing: set[str] = set()
+        for key in keys:
+            transaction = key[0]
+            if self._new.absent(transaction):
+                continue
+            row = self._prepared.get(key, None)
+            if row is not None:
+                found[key] = row
+            elif (steps := self._steps.get(transaction)) is None or key[1] in steps:
+                missing.add(transaction)
+        if missing:
+            self._load_missing(missing, found)
+        return found
+
+    def value(self, key: str) -> bytes | None:
+        """Return the encoded value of a key, or None."""
+        # Check the cache inline first, because handlers call this method most often.
+        value = self._values.young.get(key, _MISS)
+        if value is _MISS:
+            value = self._values.get(key, _MISS)
+            if value is _MISS:
+                value = (
+                    self._read_value(key)
+                    if self._guesser is None
+                    else self._read_ahead(key, self._guesser)
+                )
+                self._values.put(key, value)
+        return value
+
+    def values(self, keys: Iterable[str]) -> dict[str, bytes | None]:
+        """Return the encoded values of several keys, in at most one query."""
+        found = {key: self._values.peek(key, _MISS) for key in keys}
+        if missing := [key for key, value in found.items() if value is _MISS]:
+            found.update(dict.fromkeys(missing))
+            found.update({row[0]: self._checked(*row) for row in self.tables.values(missing)})
+        return found
+
+    def value_for_query(self, key: str) -> bytes | None:
+        """Like `value`, but without changing the cache that the handlers use."""
+        value = self._values.peek(key, _MISS)
+        return self._read_value(key) if value is _MISS else value
+
+    def sorted_keys(self) -> Iterator[str]:
+        """Yield all keys of the state in order, reading them on demand."""
+        start = ""
+        while True:
+            page = self.tables.keys_from(start, KEYS_PAGE)
+            yield from page
+            if len(page) < KEYS_PAGE:
+                return
+            # This is the smallest string that sorts after the last key.
+            start = page[-1] + "\0"
+
+    def scan(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
+        """See `state.Scan`. Scanned values are cached, because handlers often update them."""
+        return paged(self._cache_page)(prefix, after, limit, reverse=reverse)
+
+    def scan_for_query(self, prefix: str, after: str | None, limit: int, *, reverse: bool) -> Items:
+        return paged(self._read_page)(prefix, after, limit, reverse=reverse)
+
+    def write(
+        self,
+        rows: Mapping[Key, Row],
+        was: Mapping[Key, Row],
+        values: Mapping[str, bytes | None],
+        epochs: Mapping[int, int],
+    ) -> None:
+        """Write the changes of a batch.
+
+        `was` has the ledger rows as they were stored before the batch. A value of None deletes its
+        key.
+        """
+        # Binary values are passed as bytearrays. For bytes, Python's sqlite3 looks for an adapter
+        # first, which takes much longer than the copy.
+        new = [_columns(row) for key, row in rows.items() if key not in was]
+        changed, voted = [], []
+        for key in filter(was.__contains__, rows):
+            if was[key].state is _ASKED:
+                voted.append(_columns(rows[key]))
+            else:
+                changed.append(_transition(rows[key]))
+        # Writing in key order is faster, and `value_crc` is inlined for speed.
+        put = [
+            (key, bytearray(value), zlib.crc32(value, zlib.crc32(key.encode())))
+            for key in sorted(values)
+            if (value := values[key]) is not None
+        ]
+        has_deletions = len(put) < len(values)
+        gone = [(key,) for key, value in values.items() if value is None] if has_deletions else []
+        changes = ServiceChanges(new, voted, changed, put, gone, list(epochs.items()))
+        if self.retention is not self._stored_retention:
+            retention = self.retention.watermark_ms, sorted(self.retention.exempt)
+            changes.meta.append(("retention", _encode(retention)))
+        for key, lock in self._locks.items():
+            if lock is None:
+                changes.unlocked.append(key)
+            else:
+                changes.locked.append(lock_columns(lock))
+        self._locks = {}
+        self._open_change = self.open_rows.change(rows, was)
+        self.tables.write(changes)
+
+    def commit(
+        self, rows: Mapping[Key, Row], values: Mapping[str, bytes | None], *, sync: bool = True
+    ) -> None:
+        """Commit the batch, and update the caches. See `Tables.commit` for `sync`.
+
+        Raises:
+            StoreError, SupersededError: the outcome is unknown; the process must exit.
+        """
+        self.tables.commit(sync=sync)
+        self._stored_retention = self.retention
+        self.open_rows.count += self._open_change
+        self._values.update(values)
+        transactions = {transaction for transaction, _ in rows}
+        self._new.stored(transactions)
+        if not self._steps.keys().isdisjoint(transactions):
+            for transaction, step in rows:
+                if transaction in self._steps:
+                    self._steps[transaction].add(step)
+        held = {
+            key: row for key, row in rows.items() if row.state is _PREPARED or row.state is _ASKED
+        }
+        # A serializable service has no open ledger rows.
+        if held or self._prepared:
+            self._prepared.update(held)
+            for key in rows.keys() - held.keys():
+                self._prepared.forget(key)
+
+    def has(self, retention: Retention) -> bool:
+        """Whether `retain` would store nothing new."""
+        return self.retention.joined(retention.watermark_ms, retention.exempt) is self.retention
+
+    def retain(self, retention: Retention) -> bool:
+        """Store the retention and purge some rows. Return whether a commit is needed."""
+        self.retention = joined = self.retention.joined(retention.watermark_ms, retention.exempt)
+        purged = self.tables.purge(kept_from_ms(joined.watermark_ms, joined.exempt), joined.exempt)
+        return purged or joined is not self._stored_retention
+
+    def save_meta(self, name: str, value: bytes) -> None:
+        """Store a named metadata value in a separate commit, unless the disk is full.
+
+        The errors are the same as for `commit`.
+        """
+        for _ in range(2):
+            try:
+                self.tables.begin()
+                self.tables.write(ServiceChanges(meta=[(name, value)]))
+                self.tables.commit()
+            except StoreFullError as error:
+                self.tables.rollback()
+                if self.tables.make_room(error):
+                    continue
+            return
+
+    def close(self) -> None:
+        self.tables.close()
+
+    def _load_missing(self, transactions: set[str], found: dict[Key, Row]) -> None:
+        steps: dict[str, set[str]] = {transaction: set() for transaction in transactions}
+        for columns in self.tables.ledger_rows(sorted(transactions)):
+            row = row_of(columns)
+            if row is None:
+                raise self.tables.damaged(f"the ledger row of {columns[0]} {columns[1]} is damaged")
+            key = (row.transaction, row.step)
+            found[key] = row
+            steps[row.transaction].add(row.step)
+            if row.is_open and self._prepared.peek(key, None) is None:
+                self._prepared.put(key, row)
+        if len(self._steps) >= READ_TRANSACTIONS_MAX:
+            self._steps.clear()
+        self._steps.update(steps)
+
+    def _read_page(
+        self, prefix: str, after: str | None, limit: int, *, reverse: bool
+    ) -> list[tuple[str, bytes]]:
+        return [
+            (row[0], self._checked(*row))
+            for row in self.tables.scan(prefix, after, limit, reverse=reverse)
+        ]
+
+    def _cache_page(
+        self, prefix: str, after: str | None, limit: int, *, reverse: bool
+    ) -> list[tuple[str, bytes]]:
+        page = self._read_page(prefix, after, limit, reverse=reverse)
+        self._values.update(dict(page))
+        return page
+
+    def _read_value(self, key: str) -> bytes | None:
+        rows = self.tables.values((key,))
+        return self._checked(*rows[0]) if rows else None
+
+    def _read_ahead(self, key: str, guesser: KeyGuesser) -> bytes | None:
+        """Read a value, along with the values that the rest of the batch will probably need."""
+        if len(key) > self.tables.key_length_max:
+            return self._read_value(key)
+        peek = self._values.peek
+        missing = (one for one in guesser.like(key) if peek(one, _MISS) is _MISS)
+        found: dict[str, bytes | None] = dict.fromkeys([key, *islice(missing, READ_AHEAD_MAX)])
+        for row in self.tables.values(list(found)):
+            found[row[0]] = self._checked(*row)
+        self._values.update(found)
+        return found[key]
+
+    def _checked(self, key: str, value: object, crc: object) -> bytes:
+        if type(value) is not bytes or value_crc(key, value) != crc:
+            raise self.tables.damaged(f"the state's value of {key!r} is damaged")
+        return value
+
+
+def lock_columns(lock: LockRow) -> tuple[object, ...]:
+    row = lock.row
+    return lock_row(row.transaction, row.step, lock.execution, lock.position, _encode(lock))
+
+
+def _retention(tables: ServiceTables) -> Retention:
+    stored = tables.meta("retention")
+    if stored is None:
+        return Retention()
+    try:
+        watermark_ms, exempt = msgspec.msgpack.decode(stored, type=tuple[int, list[str]])
+    except (msgspec.MsgspecError, TypeError) as error:
+        raise tables.damaged(
+            f"it is damaged: its meta value 'retention' is unreadable: {error}"
+        ) from error
+    return Retention(watermark_ms, frozenset(exempt))
+
+
+def _columns(row: Row) -> tuple[object, ...]:
+    return (
+        row.transaction,
+        row.step,
+        row.operation,
+        int(row.state),
+        bytearray(row.fingerprint),
+        bytearray(row.request),
+        bytearray(row.result),
+        row.code,
+        row.message,
+        row.attempts,
+        row.prepared_ms,
+        row.finished_ms,
+        row_crc(row),
+    )
+
+
+def _transition(row: Row) -> tuple[object, ...]:
+    return (int(row.state), row.attempts, row.finished_ms, row_crc(row), row.transaction, row.step)

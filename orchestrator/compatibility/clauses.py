@@ -1,0 +1,197 @@
+"""Finds the clauses around a suspended await that the manual forbids in a flow.
+
+Flows written for 2762885 and 9ee530c need this. Those releases had no `StepError`, and a failed
+locking step always aborted its flow, so a bare `except:` from that time must not turn the abort
+into a commit. This module reads Python's own table of exception handlers, and runs none of the
+app's code. A clause that it cannot read counts as `DELIBERATE`, which leaves the decision to
+Python.
+"""
+
+import dis
+import gc
+import inspect
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from enum import IntEnum
+from functools import lru_cache
+from itertools import pairwise
+from types import CodeType, FrameType, FunctionType
+from typing import Any, Final
+
+Expression = Sequence[dis.Instruction]
+_VARIABLES: Final = ("LOAD_GLOBAL", "LOAD_DEREF", "LOAD_FAST")
+_WRAPPERS: Final = ("async_generator_asend", "coroutine_wrapper")
+
+
+class Clause(IntEnum):
+    """What an error would meet. Of several clauses, the highest counts."""
+
+    NONE = 0
+    FINALLY = 1
+    # Catches BaseException.
+    CATCH_ALL = 2
+    # Catches the error for what it is, or may do so.
+    DELIBERATE = 3
+
+
+def clauses_around(
+    awaitable: Any,
+    error: type[BaseException],
+    branches_of: Callable[[FrameType], Sequence[Any]],
+    outer: Clause = Clause.NONE,
+) -> Iterator[tuple[Any, Clause]]:
+    """Yield each awaitable that this one waits for, with the clause that its error would meet."""
+    while awaitable is not None and outer is not Clause.DELIBERATE:
+        if type(awaitable).__name__ in _WRAPPERS:
+            awaitable = gc.get_referents(awaitable)[0]
+        frame, awaited = _state_of(awaitable)
+        if frame is None:
+            return
+        yield awaitable, outer
+        if branches := branches_of(frame):
+            for branch in branches:
+                yield from clauses_around(branch, error, branches_of, outer)
+            return
+        outer, awaitable = max(outer, _clause_in(awaitable, frame, error)), awaited
+
+
+def _state_of(one: Any) -> tuple[FrameType | None, Any]:
+    """Return the frame of a coroutine or generator, and the object that it awaits."""
+    if inspect.iscoroutine(one):
+        return one.cr_frame, one.cr_await
+    if inspect.isasyncgen(one):
+        return one.ag_frame, one.ag_await
+    return (one.gi_frame, one.gi_yieldfrom) if inspect.isgenerator(one) else (None, None)
+
+
+def _clause_in(owner: Any, frame: FrameType, error: type[BaseException]) -> Clause:
+    handlers = _handlers_at(frame.f_code, frame.f_lasti, error.__name__)
+    found = [handlers.clause]
+    found += [_clause_of_types(_value_of(one, frame), error) for one in handlers.expressions]
+    if handlers.managers:
+        exits = list(_exits_of(owner))
+        found += [_clause_of_manager(*one, error) for one in exits]
+        if len(exits) != handlers.managers:
+            return Clause.DELIBERATE
+    return max(found)
+
+
+def _clause_of_types(types: Any, error: type[BaseException]) -> Clause:
+    if type(types) is tuple:
+        return max((_clause_of_types(one, error) for one in types), default=Clause.NONE)
+    if types is BaseException:
+        return Clause.CATCH_ALL
+    return Clause.NONE if isinstance(types, type) and types is not error else Clause.DELIBERATE
+
+
+def _value_of(expression: Expression, frame: FrameType) -> Any:
+    """Evaluate variables, attributes and tuples; return None for anything else."""
+    stack: list[Any] = []
+    for one in expression:
+        if one.opname.startswith(_VARIABLES) and isinstance(one.argval, str):
+            scope = frame.f_globals if one.opname == "LOAD_GLOBAL" else frame.f_locals
+            stack.append(scope.get(one.argval, frame.f_builtins.get(one.argval)))
+        elif one.opname == "LOAD_ATTR":
+            stack.append(inspect.getattr_static(stack.pop(), one.argval, None))
+        elif one.opname == "BUILD_TUPLE" and one.argval:
+            stack[-one.argval :] = [tuple(stack[-one.argval :])]
+        elif one.opname != "EXTENDED_ARG":
+            return None
+    return stack.pop() if stack else None
+
+
+def _exits_of(owner: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the exit method and the manager of each open `with`, from the frame's stack."""
+    for one, following in pairwise([*gc.get_referents(owner), None]):
+        is_routine = type(one).__module__ == "builtins" and inspect.isroutine(one)
+        if is_routine and getattr(one, "__name__", "") in ("__exit__", "__aexit__"):
+            # Since Python 3.14, the stack has the unbound method and then the manager.
+            yield getattr(one, "__func__", one), getattr(one, "__self__", following)
+
+
+def _clause_of_manager(leave: Any, manager: Any, error: type[BaseException]) -> Clause:
+    if not isinstance(leave, FunctionType):
+        return Clause.NONE
+    if leave is suppress.__exit__:
+        return _clause_of_types(vars(manager).get("_exceptions"), error)
+    if leave.__module__ == "contextlib":
+        generator = vars(manager).get("gen")
+        if frame := _state_of(generator)[0]:
+            return _clause_in(generator, frame, error)
+    return _clause_of_exit(leave.__code__)
+
+
+@lru_cache(maxsize=256)
+def _clause_of_exit(code: CodeType) -> Clause:
+    """An exit method makes no choice if it always returns the same constant."""
+    results = set()
+    for before, one in pairwise(dis.get_instructions(code)):
+        if one.opname == "RETURN_CONST":
+            results.add(bool(one.argval))
+        elif one.opname == "RETURN_VALUE" and before.opname == "LOAD_CONST":
+            results.update({True, False} if one.is_jump_target else {bool(before.argval)})
+        elif one.opname in ("RETURN_VALUE", "RAISE_VARARGS"):
+            return Clause.DELIBERATE
+    if len(results) != 1:
+        return Clause.DELIBERATE
+    return Clause.CATCH_ALL if True in results else Clause.NONE
+
+
+class _Handlers:
+    """The exception handlers around one instruction.
+
+    Attributes:
+        clause: the highest of those that need no evaluation.
+        expressions: the code of each expression after an `except`.
+        managers: the number of open `with` blocks.
+    """
+
+    def __init__(self, code: CodeType, offset: int, error_name: str) -> None:
+        self.clause, self.managers, self._error_name = Clause.NONE, 0, error_name
+        self.expressions: list[Expression] = []
+        bytecode: Any = dis.Bytecode(code)
+        self._code: list[dis.Instruction] = [one for one in bytecode if one.opname != "NOP"]
+        self._targets = {
+            at: entry.target
+            for entry in bytecode.exception_entries
+            for at in range(entry.start, entry.end)
+        }
+        while offset := self._targets.get(offset, 0):
+            if self._between(offset)[0].opname == "PUSH_EXC_INFO":
+                self.clause = max(self.clause, self._read(offset))
+
+    def _read(self, offset: int) -> Clause:
+        code, cleanup = self._between(offset + 1), self._targets[offset]
+        # The statements nested in a handler have another cleanup block.
+        own = [pair for pair in pairwise(code) if self._targets.get(pair[0].offset) == cleanup]
+        if code[0].opname == "WITH_EXCEPT_START":
+            self.managers += 1
+            return Clause.NONE
+        if any(one.opname == "CHECK_EG_MATCH" for one, _ in own):
+            return Clause.DELIBERATE
+        matches = [one.offset for one, _ in own if one.opname == "CHECK_EXC_MATCH"]
+        if matches or code[0].opname == "POP_TOP":
+            return self._read_excepts(offset + 1, matches)
+        # A `return`, `break` or `continue` in a `finally` block discards any exception.
+        discards = any(
+            after.opname == "POP_EXCEPT" and self._targets.get(after.offset) != cleanup
+            for _, after in own
+        )
+        return Clause.CATCH_ALL if discards else Clause.FINALLY
+
+    def _read_excepts(self, start: int, matches: list[int]) -> Clause:
+        for match in matches:
+            expression = self._between(start, match)
+            self.expressions.append(expression)
+            start = next(one.argval for one in self._between(match) if "JUMP" in one.opname)
+            # Release 0.2.0 let `except BaseException` test for the error with `isinstance`.
+            names = [one.argval for one in (*expression, *self._between(match, start))]
+            if names[0] == "BaseException" and self._error_name in names:
+                return Clause.DELIBERATE
+        return Clause.CATCH_ALL if self._between(start)[0].opname == "POP_TOP" else Clause.NONE
+
+    def _between(self, start: int, end: float = float("inf")) -> list[dis.Instruction]:
+        return [one for one in self._code if start <= one.offset < end]
+
+
+_handlers_at = lru_cache(maxsize=256)(_Handlers)

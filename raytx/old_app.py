@@ -1,6 +1,0 @@
-"""The first release's module `orchestrator.app`, whose names are now in two modules."""
-
-from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
-
-__all__ = ["App", "LedgerRow", "ServiceAudit", "load_app"]

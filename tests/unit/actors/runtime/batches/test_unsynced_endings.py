@@ -1,0 +1,25 @@
+"""The whole table of the decision whether a batch is synced."""
+
+from itertools import product
+
+from raytx.actors.runtime.batches.unsynced import ending_of
+
+# may_skip, writes, promises, only_carries; "-" stands for both values.
+TABLE = {
+    "--1-": "COMMIT_SYNCED",
+    "010-": "COMMIT_SYNCED",
+    "110-": "COMMIT_UNSYNCED",
+    "000-": "SYNC",
+    "1000": "CONFIRM",
+    "1001": "NOTHING",
+}
+
+
+def test_every_batch_has_the_ending_of_exactly_one_row():
+    for bits in product("01", repeat=4):
+        (row,) = (
+            one for one in TABLE if all(a in ("-", b) for a, b in zip(one, bits, strict=True))
+        )
+        may_skip, writes, promises, carries = (bit == "1" for bit in bits)
+        found = ending_of(may_skip=may_skip, writes=writes, promises=promises, only_carries=carries)
+        assert found.name == TABLE[row], bits

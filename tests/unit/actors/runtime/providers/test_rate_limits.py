@@ -1,0 +1,158 @@
+"""The order and the times of a service's calls under a rate limit, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from email.message import Message
+from types import SimpleNamespace
+
+import pytest
+from pydantic import BaseModel
+
+from raytx import Call, DefiniteError, RateLimit, RateLimited, Service
+from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
+from raytx.actors.runtime.providers.provider import Delay, Provider, requested_delay
+from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
+from raytx.orchestrator.admin.health import Observed, advise
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.rpc.http_connections import HttpAnswer, UnknownEffectError
+from raytx.orchestrator.wire.messages import Command, Kind
+
+EMPTY = encode_plain({})
+
+
+class Blank(BaseModel): ...
+
+
+class Metered(Service):
+    """Records its calls, and rejects those for which `rejects(step, time)` is true."""
+
+    name = "metered"
+
+    def __init__(self, rejects: Callable[[str, float], bool] = lambda *_: False) -> None:
+        self.rejects, self.served, self.rejected = rejects, {}, 0
+        super().__init__()
+
+    async def prepare_pay(self, call: Call, request: Blank) -> Blank:
+        now_s = asyncio.get_running_loop().time()
+        if self.rejects(call.step, now_s):
+            self.rejected += 1
+            await asyncio.sleep(0.02)
+            raise RateLimited
+        self.served[call.step] = now_s
+        return request
+
+    async def commit_pay(self, call: Call, request: Blank, result: Blank) -> None:
+        await self.prepare_pay(call, request)
+
+    async def rollback_pay(self, call: Call, request: Blank, result: Blank | None) -> None:
+        await self.prepare_pay(call, request)
+
+
+def serve(service: Metered, kinds: list[Kind], limit: RateLimit | None, for_s: int = 100) -> dict:
+    """Send one message of each kind, retry failures at once, and return the final report."""
+
+    async def run() -> dict:
+        def retry(failures: list[Handled]) -> None:
+            for failure in failures:
+                calls.start(failure.work)
+
+        provider, crashes = Provider(service.name, BreakerPolicy()), []
+        options = {"thread": CallsOnSameLoop(), "provider": provider, "rate_limit": limit}
+        calls = AsyncCalls(service.name, service.bound, len, retry, crashes.append, **options)
+        for number, kind in enumerate(kinds):
+            command = Command(f"t{number}", str(number), kind, 1, 1, "pay", EMPTY)
+            calls.start(Work(command, "shard-0", result=EMPTY))
+        await asyncio.sleep(for_s)
+        assert (crashes, provider.report()) == ([], {})
+        return calls.rate_report()
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        return runner.run(run())
+
+
+def test_commits_and_rollbacks_overtake_more_prepares_than_there_are_slots() -> None:
+    serve(service := Metered(), [*[Kind.PREPARE] * 300, Kind.COMMIT, Kind.ROLLBACK], RateLimit(20))
+    assert list(map(int, service.served)) == [0, 300, 301, *range(1, 300)]
+    assert 15 < max(service.served.values()) < 16
+
+
+def test_a_service_without_a_limit_has_no_limiter() -> None:
+    assert serve(service := Metered(), [Kind.PREPARE] * 50, None) == {}
+    assert list(service.served.values()) == [0] * 50
+
+
+def test_the_end_of_a_pause_does_not_release_every_call_at_once() -> None:
+    per_second = Counter()
+
+    def is_third(_step: str, now_s: float) -> bool:
+        per_second[int(now_s)] += 1
+        return per_second[int(now_s)] > 2
+
+    serve(service := Metered(is_third), [Kind.PREPARE] * 60, None)
+    assert len(service.served) == 60
+    assert service.rejected <= 60 + 30
+
+
+def test_a_commit_that_is_always_rejected_does_not_starve_the_others() -> None:
+    service = Metered(lambda step, _: step == "0")
+    serve(service, [Kind.COMMIT, *[Kind.PREPARE] * 9], RateLimit(5), for_s=10)
+    assert len(service.served) == 9
+
+
+def test_status_names_the_limit_and_the_waiting_calls() -> None:
+    report = serve(Metered(), [Kind.PREPARE] * 30, RateLimit(1), for_s=10)
+    actor = {"name": "service-cards", "role": "cards", "state": "serving", "restarts": 0}
+    (advice,) = advise(Observed(actors=[actor | {"rate_limit": report}]))
+    assert advice.what == "cards has 20 calls waiting for a rate limit of 1 per second"
+
+
+def error_with(**attributes: object) -> Exception:
+    error = RuntimeError()
+    for name, value in attributes.items():
+        setattr(error, name, value)
+    return error
+
+
+def test_the_delay_is_found_wherever_http_clients_keep_it() -> None:
+    headers, message = {"retry-after": "7"}, Message()
+    message["Retry-After"] = "Sun, 06 Nov 1994 08:49:37 GMT"
+    message["Date"] = "Sun, 06 Nov 1994 08:49:30 GMT"
+    for error in (
+        RateLimited(retry_after_ms=7_000.0),
+        UnknownEffectError("", HttpAnswer(429, headers, b"")),
+        error_with(response=SimpleNamespace(status_code=429, headers=headers)),
+        error_with(status=403, headers=headers),
+        error_with(code=429, headers=message),
+    ):
+        for raised in (error, error_with(__cause__=error), ExceptionGroup("", [KeyError(), error])):
+            assert requested_delay(raised) == Delay(7_000, pauses=True, is_rate_limit=True)
+
+
+@pytest.mark.parametrize(
+    ("status", "headers", "delay"),
+    [
+        (429, {}, (1_000, True, True)),
+        (429, {"Retry-After": "-5"}, (1_000, True, True)),
+        (429, {"Retry-After": "9" * 400}, (3_600_000, True, True)),
+        (429, {"Idempotent-Replayed": "true"}, (0, False, False)),
+        (503, {"Retry-After": "2"}, (2_000, True, False)),
+        (202, {"Retry-After": "2"}, (2_000, False, False)),
+        (503, {}, (0, False, False)),
+        (403, {}, (0, False, False)),
+    ],
+)
+def test_only_an_answer_about_the_whole_provider_pauses_it(status, headers, delay) -> None:
+    assert requested_delay(error_with(status=status, headers=headers)) == delay
+
+
+@pytest.mark.parametrize("wrong", [-1, "20", None, float("nan")])
+def test_wrong_numbers_are_refused_by_name(wrong) -> None:
+    with pytest.raises(DefiniteError, match="calls_per_s"):
+        RateLimit(wrong)
+    with pytest.raises(ValueError, match="retry_after_ms"):
+        RateLimited(wrong)
