@@ -45,7 +45,7 @@ from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.tracer import Tracer
 from raytx.orchestrator.transaction_log.queries import buckets_with
 from raytx.orchestrator.transaction_log.store import LogStore
-from raytx.orchestrator.wire import messages, records
+from raytx.orchestrator.wire import log_messages, messages, records
 from raytx.orchestrator.wire.ids import make_id, partition_of_key
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Ended, Record
 from raytx.testing.postgres_server import PostgresServer
@@ -238,14 +238,16 @@ def _write_log(place: Place, count: int, history: Callable[[int, Begun], list[Re
     place.create_stores([])
     payload = encode_plain(orders.workload_of(Plan(orders=1)).work(0).input)
     with closing(LogStore(place.open_log(""), "", DAY_MS)) as log:
-        (epoch,) = log.take(records.TakeRequest(1, 0, "filler", [0], 0, ""), MIDNIGHT_MS).epochs
+        (epoch,) = log.take(
+            log_messages.TakeRequest(1, 0, "filler", [0], 0, ""), MIDNIGHT_MS
+        ).epochs
         for first in range(0, count, GROUP):
             batch = []
             for number in range(first, min(first + GROUP, count)):
                 txn = make_id(at_ms := MIDNIGHT_MS + number, 0, epoch, number)
                 begun = Begun(txn, txn, b"", PLACE_ORDER, 1, payload, at_ms, at_ms, 1, txn)
-                batch += [records.EpochRecord(epoch, one) for one in history(number, begun)]
-            log.append([records.AppendRequest(1, 0, "filler", first + 1, batch)], at_ms)
+                batch += [log_messages.EpochRecord(epoch, one) for one in history(number, begun)]
+            log.append([log_messages.AppendRequest(1, 0, "filler", first + 1, batch)], at_ms)
 
 
 def _ended(begun: Begun, decision: Decision) -> list[Record]:
@@ -354,7 +356,9 @@ class _TracedStages(Stages):
         submits = [(ReplyTo(batch.client, x.number), x) for x in self._spans.rooted(batch.submits)]
         return self._applied(self._core.submit(submits, _now_ms()))
 
-    def _stored(self, stored: Sequence[Record], results: Sequence[records.AppendResult]) -> Effects:
+    def _stored(
+        self, stored: Sequence[Record], results: Sequence[log_messages.AppendResult]
+    ) -> Effects:
         self._spans.appended(zip(stored, results, strict=True))
         return self._applied(super()._stored(stored, results))
 

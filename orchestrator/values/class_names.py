@@ -15,6 +15,8 @@ from typing import Any, Final
 
 from pydantic import BaseModel
 
+from raytx.old_names import current_name
+
 MAIN: Final = "__main__"
 # multiprocessing runs the script under the second name in the processes that it spawns.
 SCRIPT_NAMES: Final = (MAIN, "__mp_main__")
@@ -114,6 +116,8 @@ def _twin_in(module: str, kind: type) -> type:
 
 def _member(module: str, name: str) -> Any:
     found: Any = sys.modules.get(module)
+    if found is None and module.startswith("raytx."):
+        found = sys.modules.get(current_name(module))
     for part in name.split("."):
         found = getattr(found, part, None)
     return found

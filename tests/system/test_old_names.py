@@ -13,6 +13,7 @@ import raytx
 from raytx import testing
 from raytx.old_names import MOVED
 from raytx.orchestrator.runtime.app import same_app
+from raytx.orchestrator.values.class_names import class_named
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -162,3 +163,9 @@ def test_commands_import_neither_ray_nor_a_web_server(tmp_path: Path) -> None:
     slow = "{'ray', 'uvicorn', 'starlette', 'httpx2', 'matplotlib'}"
     code = f"import sys, raytx.loadgen.cli; print(sorted({slow} & sys.modules.keys()))"
     assert run(code, tmp_path) == "[]"
+
+
+def test_a_stored_value_finds_a_class_of_raytx_whose_module_has_moved(monkeypatch) -> None:
+    old = "raytx.actors.runtime.quantities"
+    monkeypatch.delitem(sys.modules, old, raising=False)
+    assert class_named(old, "Hold") is raytx.Hold
