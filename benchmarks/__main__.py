@@ -30,7 +30,10 @@ HELP = (
     "Benchmarks of raytx. The sides run alternately (A B B A ...), each run in its own processes "
     "on its own data directory, with fsync, and is audited; the result has medians and ratios. "
     "Nothing else should use the machine meanwhile.\n\n"
-    + "\n\n".join(f"{name}: {str(one.__doc__).splitlines()[0]}" for name, one in BENCHMARKS.items())
+    + "\n\n".join(
+        f"{name}: {str(benchmark.__doc__).splitlines()[0]}"
+        for name, benchmark in BENCHMARKS.items()
+    )
 )
 # The benchmarks that also show values per actor or database, and the name prefixes of those values.
 DETAILED = frozenset({"memory", "recovery", "history"})
@@ -75,14 +78,16 @@ def render(name: str, comparison: Comparison, rounds: Rounds, once: Rounds) -> R
     roles = (role for run in every_run for role in run.cpu_us_per_order)
     parts.append(_medians(rounds, roles, "CPU µs/order", prefix="cpu_us_per_order."))
     if name in DETAILED:
-        figures = (one for run in every_run for one in sorted(run.figures))
-        names = (one for one in figures if one.startswith(_DETAILS))
+        figures = (figure for run in every_run for figure in sorted(run.figures))
+        names = (figure for figure in figures if figure.startswith(_DETAILS))
         parts.append(_medians(rounds, names, "by actor or database"))
     if once:
-        names = (one for runs in once.values() for one in runs[0].figures)
+        names = (figure for runs in once.values() for figure in runs[0].figures)
         parts.append(_medians(once, names, "before and after the rounds"))
     rounds = rounds | once
-    notes = (f"note: {side}: {one}" for side in rounds for run in rounds[side] for one in run.notes)
+    notes = (
+        f"note: {side}: {note}" for side in rounds for run in rounds[side] for note in run.notes
+    )
     good = "[bold green]every run is valid[/bold green]"
     bad = "[bold red]a run is NOT VALID: ignore these results[/bold red]"
     return Group(*parts, *dict.fromkeys(notes), good if all_ok(rounds) else bad)
@@ -125,8 +130,8 @@ def _ratios(comparison: Comparison, rounds: Rounds) -> Table:
     table = Table("", *others, title=title, title_justify="left")
     for figure in comparison.shown:
         found = [ratio(rounds, side, comparison.base, figure) for side in others]
-        if any(one is not None for one in found):
-            table.add_row(figure, *(_ratio(one) for one in found))
+        if any(quotient is not None for quotient in found):
+            table.add_row(figure, *(_ratio(quotient) for quotient in found))
     return table
 
 

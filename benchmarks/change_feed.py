@@ -81,7 +81,9 @@ def backlog(folder: Path, options: argparse.Namespace) -> None:
         place(healthy, options.orders, fails=False)
         for size in (options.backlog // 5, options.backlog - options.backlog // 5):
             place(dead, size, fails=True)
-            (shard,) = (one for one in dead.deployment.statuses() if one["name"] == "shard-0")
+            (shard,) = (
+                status for status in dead.deployment.statuses() if status["name"] == "shard-0"
+            )
             with open_log(dead.deployment.place) as log:
                 deferred = sum(log.backlog(0).deferred.values())
             in_memory = shard["detail"]["open"]

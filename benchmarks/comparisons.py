@@ -229,8 +229,10 @@ def smallbank(asked: BenchmarkOptions, _undo: ExitStack) -> Comparison:
     plan = replace(asked.plan, scenario=LoadKind.SMALLBANK)
     others = _others(asked, (System.POSTGRES, System.POSTGRES_FUNCTIONS))
     sides = {"raytx": _fastest(plan, asked.in_flight or IN_FLIGHT_TRIED)}
-    for one in others:
-        sides[one.value] = _fastest(replace(plan, system=one), asked.in_flight or CONNECTIONS_TRIED)
+    for system in others:
+        sides[system.value] = _fastest(
+            replace(plan, system=system), asked.in_flight or CONNECTIONS_TRIED
+        )
     shown = ("in_flight", "business_aborts", "conflict_aborts")
     locks = ("lock_waits_per_order", "lock_restarts_per_order")
     return Comparison(sides, "raytx", ("commits_per_s", *THROUGHPUT, *shown, *locks))
@@ -251,7 +253,7 @@ def sleepers(asked: BenchmarkOptions, undo: ExitStack) -> Comparison:
     plans = {"no sleepers": without, f"{asked.sleepers:,} sleepers": with_them}
 
     def in_scenario(scenario: LoadKind, prefix: str) -> dict[str, Plan]:
-        return {prefix + name: replace(one, scenario=scenario) for name, one in plans.items()}
+        return {prefix + name: replace(plan, scenario=scenario) for name, plan in plans.items()}
 
     shown = ("orders_per_s", "latency_ms.p99", "cpu_us_per_order.total", "inquiries_per_order")
     return Comparison(

@@ -85,7 +85,7 @@ def listing(folder: Path, scaled: Scaled) -> str:
         with open_log(place) as log:
             found = log.find(TransactionQuery(saga=PLACE_ORDER, state="aborted"))
         times_s.append(time.perf_counter() - began_s)
-        assert [one.began_ms for one in found] == [MIDNIGHT_MS]
+        assert [summary.began_ms for summary in found] == [MIDNIGHT_MS]
     return f"{median(times_s) * 1e6 / count:.2f} s per million transactions, scaled from {count:,}"
 
 
@@ -154,7 +154,10 @@ def tracing(folder: Path, scaled: Scaled) -> str:
                 stages.place(_inputs(workload, first, min(first + GROUP, count)))
     assert all(stages.committed == count for stages in variants.values())
     assert counter.roots == count, "exactly the sampled orders must have a trace"
-    costs = [f"{one.cpu_s['shard'] * 1e6 / count:,.0f} µs {name}" for name, one in variants.items()]
+    costs = [
+        f"{variant.cpu_s['shard'] * 1e6 / count:,.0f} µs {name}"
+        for name, variant in variants.items()
+    ]
     return f"{', '.join(costs)} ({counter.spans / count:.0f} spans) of the shard's CPU per order"
 
 
@@ -246,7 +249,9 @@ def _write_log(place: Place, count: int, history: Callable[[int, Begun], list[Re
             for number in range(first, min(first + GROUP, count)):
                 txn = make_id(at_ms := MIDNIGHT_MS + number, 0, epoch, number)
                 begun = Begun(txn, txn, b"", PLACE_ORDER, 1, payload, at_ms, at_ms, 1, txn)
-                batch += [log_messages.EpochRecord(epoch, one) for one in history(number, begun)]
+                batch += [
+                    log_messages.EpochRecord(epoch, record) for record in history(number, begun)
+                ]
             log.append([log_messages.AppendRequest(1, 0, "filler", first + 1, batch)], at_ms)
 
 
@@ -257,7 +262,7 @@ def _ended(begun: Begun, decision: Decision) -> list[Record]:
 
 def _restart_cpu_s(client: Client, name: str) -> float:
     def serving_pid() -> int | None:
-        (status,) = (one for one in client.deployment.statuses() if one["name"] == name)
+        (status,) = (status for status in client.deployment.statuses() if status["name"] == name)
         return status["pid"] if status["state"] == "serving" else None
 
     killed = serving_pid()
@@ -289,7 +294,7 @@ def _during_backup(data: Path, to: Path, stored: int, placed: Iterator[Interval]
     assert process.returncode == 0
     assert made["transactions"] > stored
     from_s = made["taken_ms"] / 1_000
-    return [one for one in times_s if one[1] >= from_s and one[0] <= from_s + made["seconds"]]
+    return [span for span in times_s if span[1] >= from_s and span[0] <= from_s + made["seconds"]]
 
 
 def _latency(times_s: Sequence[Interval]) -> str:
@@ -302,12 +307,12 @@ def _prepare(stores: BaselineStores, inputs: Sequence[dict[str, Any]]) -> None:
     saga, now_ms = stores.app.saga(PLACE_ORDER), stores.now_ms()
     begun = [stores.begun(saga, x["order_id"], saga.encode_input(x), "", now_ms) for x in inputs]
     stores.append(begun)
-    results: dict[str, dict[str, Any]] = {one.transaction: {} for one in begun}
+    results: dict[str, dict[str, Any]] = {begin.transaction: {} for begin in begun}
     for step in (step for step in saga.steps if not step.is_performed):
         works = []
-        for one in begun:
-            txn, epoch = one.transaction, stores.epochs[partition_of_key(one.key)]
-            request = step.request(Context(txn, saga.decode_input(one.input), results[txn]))
+        for record in begun:
+            txn, epoch = record.transaction, stores.epochs[partition_of_key(record.key)]
+            request = step.request(Context(txn, saga.decode_input(record.input), results[txn]))
             fields = messages.Kind.PREPARE, 1, epoch, step.operation, encode_plain(request)
             works.append(Work(messages.Command(txn, step.name, *fields), ""))
         for outcome in stores.runners[step.service].run(works, Retention(), now_ms):

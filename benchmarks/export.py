@@ -32,7 +32,9 @@ def export_until(done: threading.Event, folder: Path) -> int:
     while not done.is_set():
         command = [sys.executable, "-m", "raytx.cli.main", "export", str(out)]
         subprocess.run([*command, "--data", str(folder / "data")], check=True, capture_output=True)  # noqa: S603 - raytx
-        first, *others = (orders_in(out / f"{name}.jsonl", one) for name, one in PREFIXES.items())
+        first, *others = (
+            orders_in(out / f"{name}.jsonl", prefix) for name, prefix in PREFIXES.items()
+        )
         assert all(other == first for other in others), "the services disagree"
         shutil.rmtree(out)
         count += 1

@@ -57,7 +57,9 @@ def rate(client: Client, workload: ShopWorkload, firsts: Iterator[int], size: in
 
 
 def inventory_mb(client: Client) -> int:
-    (pid,) = (one["pid"] for one in client.deployment.statuses() if one["role"] == "inventory")
+    (pid,) = (
+        status["pid"] for status in client.deployment.statuses() if status["role"] == "inventory"
+    )
     return int(psutil.Process(pid).memory_info().rss >> 20)
 
 
@@ -74,8 +76,8 @@ def main() -> None:
             for name in ("without", "with")
         ]
         loads = [
-            partial(rate, one, workload, count(0, options.orders), options.orders)
-            for one in clients
+            partial(rate, client, workload, count(0, options.orders), options.orders)
+            for client in clients
         ]
         for client, load in zip(clients, loads, strict=True):
             Driver(client, workload.opening(), concurrency=8, patience_s=orders.PATIENCE_S).run()

@@ -37,7 +37,7 @@ def fill(place: Place, count: int) -> None:
                 labels = (("customer", str(number % (count // PER_CUSTOMER))), ("shop", "one"))
                 begun = Begun(txn, txn, b"", "order", 1, b"", now_ms, now_ms, 1, labels=labels)
                 records += [begun, Decided(txn, Decision.COMMIT, now_ms), Ended(txn, now_ms)]
-            batch = [EpochRecord(epoch, one) for one in records]
+            batch = [EpochRecord(epoch, record) for record in records]
             log.append([AppendRequest(1, 0, "filler", first + 1, batch)], now_ms)
 
 

@@ -167,7 +167,7 @@ def _wait_until_idle(client: Client, open_max: int = 0) -> None:
 
 def _rss(client: Client) -> dict[str, int]:
     statuses = client.deployment.statuses(WAIT_S_MAX)
-    return {one["name"]: psutil.Process(one["pid"]).memory_info().rss for one in statuses}
+    return {status["name"]: psutil.Process(status["pid"]).memory_info().rss for status in statuses}
 
 
 if __name__ == "__main__":

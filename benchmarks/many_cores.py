@@ -33,7 +33,7 @@ def rate_with(shards: int, plan: Plan, share: float) -> Figures:
         connect(Path(folder, "shop"), app=SERIALIZABLE_FLOW_SHOP, settings=settings) as client,
     ):
         orders.warm_up(client, workload, plan)
-        with throttled([one["pid"] for one in client.deployment.statuses()], share):
+        with throttled([status["pid"] for status in client.deployment.statuses()], share):
             tally = orders.measure(client, workload, plan)
     assert tally.orders.committed == plan.orders
     return {"orders/s": plan.orders / tally.wall_s}

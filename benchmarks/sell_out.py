@@ -33,7 +33,7 @@ def sell(client: Client, orders: int, early_birds: int, seeds: Iterator[int]) ->
     ]
     outcomes = [handle.outcome(PATIENCE_S) for handle in handles]
     took_s = time.monotonic() - began_s
-    counts = Counter(one.code or one.value for one in outcomes)
+    counts = Counter(outcome.code or outcome.value for outcome in outcomes)
     say(f"{early_birds} early-bird tickets: {dict(counts)}")
     return {"seconds": took_s}
 

@@ -92,7 +92,7 @@ class Stages:
             effects = waiting.popleft()
             records = [*self._lazy, *effects.records]
             early = set(effects.early)
-            if all(isinstance(one, Ended) or one.transaction in early for one in records):
+            if all(isinstance(record, Ended) or record.transaction in early for record in records):
                 self._lazy = records
             else:
                 self._lazy = []
@@ -125,7 +125,7 @@ class Stages:
     def _submit(self, payload: bytes) -> Effects:
         batch = _decode(payload, type=ClientBatch)
         return self._core.submit(
-            [(ReplyTo(batch.client, one.number), one) for one in batch.submits],
+            [(ReplyTo(batch.client, submit.number), submit) for submit in batch.submits],
             self._stores.now_ms(),
         )
 
@@ -141,7 +141,9 @@ class Stages:
         ]
         outcomes = self._stores.runners[service].run(works, Retention(), self._stores.now_ms())
         return encode(
-            ReplyBatch(SCHEMA_VERSION, [one.reply for one in outcomes if one.reply is not None])
+            ReplyBatch(
+                SCHEMA_VERSION, [outcome.reply for outcome in outcomes if outcome.reply is not None]
+            )
         )
 
     def _replies_received(self, payload: bytes) -> Effects:
@@ -206,7 +208,10 @@ def _staged(
                 collect_garbage_rarely()
                 stages.cpu_s.clear()
             stages.place(
-                [workload.work(one).input for one in range(number * group, (number + 1) * group)]
+                [
+                    workload.work(index).input
+                    for index in range(number * group, (number + 1) * group)
+                ]
             )
     assert stages.committed == (WARM_UP_GROUPS + groups) * group, "an order has not committed"
     return {stage: cpu_s * 1e6 / (groups * group) for stage, cpu_s in stages.cpu_s.items()}

@@ -105,10 +105,15 @@ class BaselineStores:
     def append(self, records: Sequence[Record]) -> list[AppendResult]:
         """Append records to the log; they are durable when this returns."""
         self._sequence += 1
-        fenced = [EpochRecord(self.epochs[int(one.transaction[12:14], 16)], one) for one in records]
+        fenced = [
+            EpochRecord(self.epochs[int(record.transaction[12:14], 16)], record)
+            for record in records
+        ]
         request = AppendRequest(SCHEMA_VERSION, SHARD, self._incarnation, self._sequence, fenced)
         (reply,) = self.log.append([request], self.now_ms())
-        assert all(one.status is AppendStatus.STORED for one in reply.results), reply.results[:1]
+        assert all(result.status is AppendStatus.STORED for result in reply.results), reply.results[
+            :1
+        ]
         return reply.results
 
     def seed(self, workload: ShopWorkload) -> None:

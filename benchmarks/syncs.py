@@ -54,7 +54,7 @@ def run_load(program: Path, setup: argparse.Namespace) -> Figures:
             raise SystemExit(done.returncode)
         with closing(place_at(data).read_log()) as log:
             ((first_ms, last_ms),) = log.rows(ORDERS_WINDOW)
-        counts = count_by_store(one for one in shim.syncs() if first_ms <= one.at_ms <= last_ms)
+        counts = count_by_store(sync for sync in shim.syncs() if first_ms <= sync.at_ms <= last_ms)
     result = json.loads(done.stdout)
     figures = {f"{name} ms": result["latency_ms"][name] for name in ("p50", "p99")}
     figures |= {

@@ -86,9 +86,9 @@ def is_deeper(value: Any, levels: int = NESTING_MAX) -> bool:
     for _ in range(levels + 1):
         level = [
             item
-            for one in level
-            if isinstance(one, (dict, list, tuple))
-            for item in (one.values() if isinstance(one, dict) else one)
+            for container in level
+            if isinstance(container, (dict, list, tuple))
+            for item in (container.values() if isinstance(container, dict) else container)
         ]
         if not level:
             return False
@@ -119,15 +119,17 @@ def _is_bounded(node: Any, definitions: Mapping[str, Any], known: dict[str, bool
             known[name] = False
             known[name] = _is_bounded(definitions.get(name), definitions, known)
         return known[name]
-    alternatives = [one for word in ("anyOf", "oneOf", "allOf") for one in node.get(word, ())]
+    alternatives = [
+        alternative for word in ("anyOf", "oneOf", "allOf") for alternative in node.get(word, ())
+    ]
     if alternatives:
-        return all(_is_bounded(one, definitions, known) for one in alternatives)
+        return all(_is_bounded(alternative, definitions, known) for alternative in alternatives)
     if node.get("type") == "object":
         # A map without a schema for its values accepts any value.
         others = node.get("additionalProperties", "properties" not in node)
         parts = [*node.get("properties", {}).values(), *([] if others is False else [others])]
-        return all(_is_bounded(one, definitions, known) for one in parts)
+        return all(_is_bounded(part, definitions, known) for part in parts)
     if node.get("type") == "array":
         parts = [*node.get("prefixItems", ()), *([node["items"]] if "items" in node else ())]
-        return bool(parts) and all(_is_bounded(one, definitions, known) for one in parts)
+        return bool(parts) and all(_is_bounded(part, definitions, known) for part in parts)
     return "type" in node or "enum" in node or "const" in node

@@ -191,7 +191,7 @@ class ServiceActor(Actor):
     async def _answer(self, batch: QueryBatch) -> list[QueryReply]:
         if self._state != "serving" and not await self._serves():
             refusals = refuse_all(batch.queries, *self._why_not_serving())
-            return [replace(one, is_migrating=self._is_migrating) for one in refusals]
+            return [replace(reply, is_migrating=self._is_migrating) for reply in refusals]
         if self._query_server is None:
             self._query_server = QueryServer(
                 self._spec.name,
@@ -234,7 +234,7 @@ class ServiceActor(Actor):
             lock_waits=self._oldest_waits() if opened else [],
             **self._locks_in_memory(),
             is_migrating=self._is_migrating,
-            breakers={name: one._asdict() for name, one in self._provider.report().items()},
+            breakers={name: report._asdict() for name, report in self._provider.report().items()},
             rate_limit=self._async_calls.rate_report() if opened else {},
         )
 
@@ -479,10 +479,14 @@ class ServiceActor(Actor):
 
         The rollback of an earlier execution does not remove the rows of a later execution.
         """
-        rollbacks = [one.work.command for one in outcomes if one.work.command.kind is _ROLLBACK]
+        rollbacks = [
+            outcome.work.command for outcome in outcomes if outcome.work.command.kind is _ROLLBACK
+        ]
         if not rollbacks:
             return
-        for key in self._runner.still_open((one.transaction, one.step) for one in rollbacks):
+        for key in self._runner.still_open(
+            (command.transaction, command.step) for command in rollbacks
+        ):
             self._in_doubt.refresh(key, _in_ms(self._monotonic_s()))
 
     def _report(self, outcomes: list[Handled]) -> None:
@@ -616,7 +620,9 @@ class ServiceActor(Actor):
     def _obey(self, answers: list[CommandBatch]) -> None:
         """Queue the commits and rollbacks that the shards sent in reply to inquiries."""
         for batch in answers:
-            if decided := [one for one in batch.commands if one.kind in (Kind.COMMIT, _ROLLBACK)]:
+            if decided := [
+                command for command in batch.commands if command.kind in (Kind.COMMIT, _ROLLBACK)
+            ]:
                 # A flow that has woken is exempt again, and its finished rows must not be purged.
                 self._note_retention(batch)
                 self._stamps.note(batch)

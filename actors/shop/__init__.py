@@ -297,7 +297,9 @@ def _first_version(saga: Saga, step_name: str, *fields: str) -> Saga:
         lines = [(line.sku, line.quantity) for line in context.input.lines]
         return {name: getattr(context.input, name) for name in fields} | {"lines": lines}
 
-    steps = [replace(one, request=request) if one.name == step_name else one for one in saga.steps]
+    steps = [
+        replace(step, request=request) if step.name == step_name else step for step in saga.steps
+    ]
     return replace(saga, version=1, steps=steps)
 
 

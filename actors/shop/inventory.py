@@ -337,7 +337,7 @@ def _refuse_shortage(state: State, units: Mapping[str, int]) -> Refused:
     This function makes a second pass over the lines, which only orders with a shortage need.
     """
     stock = {sku: state.get(f"sku/{sku}") for sku in units}
-    return refuse_stock(units, {sku: one and one[0] - one[1] for sku, one in stock.items()})
+    return refuse_stock(units, {sku: level and level[0] - level[1] for sku, level in stock.items()})
 
 
 def refuse_stock(units: Mapping[str, int], stock: Mapping[str, Any]) -> Refused:

@@ -203,18 +203,20 @@ class PaymentIntents:
         return refund
 
     async def _find_refund(self, key: str, payment: str) -> dict[str, Any] | None:
-        refunds = [one async for one in self._pages("refunds", payment_intent=payment)]
-        return next((one for one in refunds if (one.get("metadata") or {}).get("key") == key), None)
+        refunds = [refund async for refund in self._pages("refunds", payment_intent=payment)]
+        return next(
+            (refund for refund in refunds if (refund.get("metadata") or {}).get("key") == key), None
+        )
 
     async def _pages(self, path: str, **query: str) -> AsyncIterator[dict[str, Any]]:
         cursor: dict[str, str] = {}
         while True:
             page = await self._send(f"{path}?{urlencode({**query, 'limit': 100, **cursor})}")
             listed = page.get("data")
-            if not isinstance(listed, list) or not all(isinstance(one, dict) for one in listed):
+            if not isinstance(listed, list) or not all(isinstance(entry, dict) for entry in listed):
                 raise UnknownEffectError(f"{path}: the answer does not contain a list")
-            for one in listed:
-                yield one
+            for item in listed:
+                yield item
             if not page.get("has_more"):
                 return
             previous = cursor

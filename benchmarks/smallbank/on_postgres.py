@@ -212,15 +212,17 @@ def _run_clients(server: PostgresServer, plan: Plan, calls: Sequence[BankRequest
         start.wait()
         server_s = server.cpu_s()
         reports = [client.result() for client in clients]
-    tally, penalties = Tally(frozenset(MIX), repeats=sum(one.retries for one in reports)), 0
-    tally.wall_s = max(one.ended_s for one in reports) - min(one.began_s for one in reports)
-    for kind, result, latency_us in (one for report in reports for one in report.outcomes):
+    tally, penalties = Tally(frozenset(MIX), repeats=sum(report.retries for report in reports)), 0
+    tally.wall_s = max(report.ended_s for report in reports) - min(
+        report.began_s for report in reports
+    )
+    for kind, result, latency_us in (outcome for report in reports for outcome in report.outcomes):
         tally.by_saga[kind].add(
             Answer.ABORTED if result == ABORTED else Answer.COMMITTED, NOT_COVERED
         )
         tally.latencies.record_value(latency_us)
         penalties += result == OVERDRAWN
-    cpu_s = {"server": server.cpu_s() - server_s, CLIENT: sum(one.cpu_s for one in reports)}
+    cpu_s = {"server": server.cpu_s() - server_s, CLIENT: sum(report.cpu_s for report in reports)}
     return _Load(tally, penalties, cpu_s)
 
 

@@ -67,7 +67,7 @@ def check_run(
     measured.require(not conflicts, f"transactions aborted: {dict(tally.orders.aborted_by_code)}")
     expected_minor = 2 * plan.customers * OPENING_MINOR - penalties * PENALTY_MINOR
     for kind, sign in _SIGNS.items():
-        commits = sum(one.by_saga[kind].committed for one in (warm_up, tally))
+        commits = sum(phase.by_saga[kind].committed for phase in (warm_up, tally))
         expected_minor += sign * commits * AMOUNTS_MINOR[kind]
     problem = f"the accounts hold {held_minor}, but the commits add up to {expected_minor}"
     measured.require(held_minor == expected_minor, problem)

@@ -141,20 +141,20 @@ class OrderWriter:
         """
         stores, now_ms = self._stores, self._stores.now_ms()
         begun = [
-            stores.begun(self._saga, one["order_id"], _encode(one), one["order_id"], now_ms)
-            for one in orders
+            stores.begun(self._saga, order["order_id"], _encode(order), order["order_id"], now_ms)
+            for order in orders
         ]
         placed = [_Placed(*both) for both in zip(begun, orders, strict=True)]
         stores.append([*self._ended, *begun])
         reserved = self._insert(placed, RESERVE, PREPARED, self._reserved(placed))
         authorized = self._insert(placed, AUTHORIZE, PREPARED, self._authorized(placed))
         created = self._insert(placed, SHIP, PREPARED, _shipments(placed, "CREATED"))
-        stores.append([Decided(one.transaction, Decision.COMMIT, now_ms) for one in begun])
+        stores.append([Decided(record.transaction, Decision.COMMIT, now_ms) for record in begun])
         self._commit(RESERVE, reserved, self._sold(placed))
         self._commit(AUTHORIZE, authorized, self._captured(placed))
         self._commit(SHIP, created, _shipments(placed, "DISPATCHED"))
         self._insert(placed, NOTIFY, DONE, _outbox(placed))
-        self._ended = [Ended(one.transaction, now_ms) for one in begun]
+        self._ended = [Ended(record.transaction, now_ms) for record in begun]
 
     def finish(self) -> None:
         if self._ended:
@@ -164,7 +164,7 @@ class OrderWriter:
     def _insert(
         self, placed: Sequence[_Placed], step: str, state: RowState, values: Values
     ) -> Rows:
-        rows = {(one.transaction, step): _row(one, step, state) for one in placed}
+        rows = {(order.transaction, step): _row(order, step, state) for order in placed}
         self._store(step, rows, {}, values)
         return rows
 
@@ -184,47 +184,47 @@ class OrderWriter:
 
     def _reserved(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, list[int]] = {}
-        for one in placed:
-            for sku, quantity in one.units.items():
+        for order in placed:
+            for sku, quantity in order.units.items():
                 stock = touched[f"sku/{sku}"] = self._stock[f"sku/{sku}"]
                 stock[1] += quantity
         return {key: _encode(stock) for key, stock in touched.items()} | {
-            f"order/{one.order_id}": _RESERVED for one in placed
+            f"order/{other.order_id}": _RESERVED for other in placed
         }
 
     def _sold(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, list[int]] = {}
         values: Values = {}
-        for one in placed:
-            for sku, quantity in one.units.items():
+        for order in placed:
+            for sku, quantity in order.units.items():
                 stock = touched[f"sku/{sku}"] = self._stock[f"sku/{sku}"]
                 stock[0] -= quantity
                 stock[1] -= quantity
                 stock[2] += quantity
-            values[f"order/{one.order_id}"] = _encode(one.sold)
+            values[f"order/{order.order_id}"] = _encode(order.sold)
         return values | {key: _encode(stock) for key, stock in touched.items()}
 
     def _authorized(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, dict[str, Any]] = {}
         values: Values = {}
-        for one in placed:
-            key = f"account/{one.customer}"
+        for order in placed:
+            key = f"account/{order.customer}"
             account = touched[key] = self._accounts[key]
-            account["held_minor"] += one.amount_minor
-            values[f"payment/{one.order_id}"] = _encode({"phase": "HELD", **one.payment})
+            account["held_minor"] += order.amount_minor
+            values[f"payment/{order.order_id}"] = _encode({"phase": "HELD", **order.payment})
         return values | {key: _encode(account) for key, account in touched.items()}
 
     def _captured(self, placed: Sequence[_Placed]) -> Values:
         touched: dict[str, dict[str, Any]] = {}
         values: Values = {}
-        for one in placed:
-            amount = one.amount_minor
-            key = f"account/{one.customer}"
+        for order in placed:
+            amount = order.amount_minor
+            key = f"account/{order.customer}"
             account = touched[key] = self._accounts[key]
             account["held_minor"] -= amount
             account["balance_minor"] -= amount
             account["captured_minor"] += amount
-            values[f"payment/{one.order_id}"] = _encode({"phase": "CAPTURED", **one.payment})
+            values[f"payment/{order.order_id}"] = _encode({"phase": "CAPTURED", **order.payment})
         return values | {key: _encode(account) for key, account in touched.items()}
 
 
@@ -232,14 +232,17 @@ _RESERVED = _encode("RESERVED")
 
 
 def _shipments(placed: Sequence[_Placed], phase: str) -> Values:
-    return {f"shipment/{one.order_id}": _encode({"phase": phase, **one.shipment}) for one in placed}
+    return {
+        f"shipment/{order.order_id}": _encode({"phase": phase, **order.shipment})
+        for order in placed
+    }
 
 
 def _outbox(placed: Sequence[_Placed]) -> Values:
     return {
-        f"outbox/{one.order_id}/{channel}": _encode(message)
-        for one in placed
-        for channel, message in one.messages.items()
+        f"outbox/{order.order_id}/{channel}": _encode(message)
+        for order in placed
+        for channel, message in order.messages.items()
     }
 
 

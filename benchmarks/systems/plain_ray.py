@@ -80,10 +80,14 @@ class PlainSaga:
 
 def _measure(plan: Plan) -> Measured:
     options = {"num_cpus": 0, "enable_task_events": False}
-    actors = {name: ray.remote(one).options(**options).remote() for name, one in SERVICES.items()}
+    actors = {
+        name: ray.remote(service).options(**options).remote() for name, service in SERVICES.items()
+    }
 
     def start_meter() -> Callable[[], Usage]:
-        servers = [one.pid for one in psutil.Process().children() if one.name() in _SERVERS]
+        servers = [
+            process.pid for process in psutil.Process().children() if process.name() in _SERVERS
+        ]
         pids = {name: ray.get(actor.__ray_call__.remote(_pid)) for name, actor in actors.items()}
         statuses = [*(status_of(name, name, pid) for name, pid in pids.items()), *daemons(servers)]
         return Meter(lambda: statuses).stop

@@ -99,7 +99,9 @@ class ChaosSummary:
         times = "  ".join(f"{name} {value}" for name, value in data["recovery_ms"].items())
         text = f"chaos seed {data['seed']}: {data['kills']} kills ({kills_by_role(self.faults)})"
         waited = f"ms from the kill of a log or shard to the first outcome: {times}"
-        return "\n".join([text, waited, *(f"[red]{escape(one)}[/red]" for one in self.failures)])
+        return "\n".join(
+            [text, waited, *(f"[red]{escape(failure)}[/red]" for failure in self.failures)]
+        )
 
 
 class InProcessLoad(Load):

@@ -234,7 +234,7 @@ class PlannedFaults(Fault):
             yield from self._deploys.problems()
         if self._databases is not None:
             with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
-                yield from self._databases.problems(one.record for one in log.records())
+                yield from self._databases.problems(stored.record for stored in log.records())
         if self._losses is not None:
             yield from self._losses.problems()
         if self.options.postgres and self.campaign.deployed.place.losses():
@@ -340,9 +340,9 @@ class Failovers(Fault):
             history.signals.clear()
         with closing(LogReader(place.read_log())) as log:
             decided_ms = {
-                one.record.transaction: one.at_ms
-                for one in log.records()
-                if isinstance(one.record, Decided)
+                stored.record.transaction: stored.at_ms
+                for stored in log.records()
+                if isinstance(stored.record, Decided)
             }
         self._compared = settle_losses(history, decided_ms, self._failovers, place.losses())
 
@@ -352,8 +352,10 @@ class Failovers(Fault):
             self.campaign.view.say(line)
             if problem:
                 yield f"failover {number}: {problem}"
-        self.counts["outcomes_lost"] = lost = sum(one.lost for one in self._compared)
-        self.counts["decisions_reported_lost"] = sum(one.reported for one in self._compared)
+        self.counts["outcomes_lost"] = lost = sum(comparison.lost for comparison in self._compared)
+        self.counts["decisions_reported_lost"] = sum(
+            comparison.reported for comparison in self._compared
+        )
         if self.options.lag_ms and not lost:
             yield "no outcome was lost, so the run proves nothing: raise --lag-ms"
         if not self.options.lag_ms and (lost or self.campaign.deployed.place.losses()):

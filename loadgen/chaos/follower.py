@@ -76,11 +76,15 @@ class FeedFollower:
         """Let the follower catch up with an idle log; return its number of changes and faults."""
         self._is_calm = True
         with closing(LogReader(self._place.read_log())) as log:
-            decisions = (one.record for one in log.records() if isinstance(one.record, Decided))
-            commits = [one.transaction for one in decisions if one.decision is Decision.COMMIT]
+            decisions = (
+                stored.record for stored in log.records() if isinstance(stored.record, Decided)
+            )
+            commits = [
+                decided.transaction for decided in decisions if decided.decision is Decision.COMMIT
+            ]
         seen, undone = poll(
             lambda: read_seen(self._path),
-            lambda found: [one.transaction for one in found[0][-1:]] == commits[-1:],
+            lambda found: [seen.transaction for seen in found[0][-1:]] == commits[-1:],
             CATCH_UP_S_MAX,
             every_s=0.5,
         )
@@ -105,18 +109,18 @@ class FeedFollower:
 
 def feed_problems(seen: Sequence[Seen], commits: Sequence[str]) -> Iterator[str]:
     """Compare what a follower has seen with the ids of the log's commits, in the log's order."""
-    ids = [one.transaction for one in seen]
+    ids = [sighting.transaction for sighting in seen]
     known, counts = set(commits), Counter(ids)
     wrong = {
-        "were never seen": [one for one in commits if one not in counts],
-        "were seen more than once": [one for one, count in counts.items() if count > 1],
-        "were seen, but are not commits": [one for one in counts if one not in known],
-        "lacked results": [one.transaction for one in seen if not one.has_results],
+        "were never seen": [txn for txn in commits if txn not in counts],
+        "were seen more than once": [txn for txn, count in counts.items() if count > 1],
+        "were seen, but are not commits": [txn for txn in counts if txn not in known],
+        "lacked results": [sighting.transaction for sighting in seen if not sighting.has_results],
     }
     for what, found in wrong.items():
         if found:
             yield f"{len(found)} transactions {what}, such as {found[0]}"
-    if [one for one in counts if one in known] != [one for one in commits if one in counts]:
+    if [txn for txn in counts if txn in known] != [txn for txn in commits if txn in counts]:
         yield "the commits were not seen in the log's order"
 
 
@@ -135,14 +139,16 @@ def read_seen(path: Path) -> tuple[list[Seen], int]:
 
 
 def follow(place: Place, path: Path) -> None:
-    positions = [one.position for one in read_seen(path)[0]]
+    positions = [seen.position for seen in read_seen(path)[0]]
     with path.open("r+b", buffering=0) as file:
         file.seek(file.truncate(file.read().rfind(b"\n") + 1))
         while True:
             try:
-                for one in Changes(place, positions[-1] if positions else None, follow=True):
-                    positions.append(one.position)
-                    line = f"{one.position} {one.transaction} {not one.results_missing:d}\n"
+                for change in Changes(place, positions[-1] if positions else None, follow=True):
+                    positions.append(change.position)
+                    line = (
+                        f"{change.position} {change.transaction} {not change.results_missing:d}\n"
+                    )
                     file.write(line.encode())
             except DefiniteError as error:
                 if error.code != ErrorCode.POSITION_LOST:

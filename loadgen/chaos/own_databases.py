@@ -61,7 +61,9 @@ def compare_appends(records: Iterable[Record], found: Iterable[str]) -> Iterator
         elif isinstance(record, Decided) and record.decision is Decision.COMMIT:
             operations = codec_of(Operations).decode(inputs[record.transaction]).operations
             balance.subtract(
-                f"{one.key} {one.value}" for one in operations if one.value is not None
+                f"{operation.key} {operation.value}"
+                for operation in operations
+                if operation.value is not None
             )
     for wrong, what in (
         (-balance, "committed appends are missing"),

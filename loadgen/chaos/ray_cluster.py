@@ -65,7 +65,9 @@ class RayCluster:
     """
 
     def __init__(self) -> None:
-        inherited = {name: one for name, one in os.environ.items() if not name.startswith("RAY_")}
+        inherited = {
+            name: value for name, value in os.environ.items() if not name.startswith("RAY_")
+        }
         self.environment = inherited | ENVIRONMENT | {"RAY_AUTH_TOKEN": secrets.token_hex(32)}
         self.address = ""
         self.nodes: dict[str, RayNode] = {}

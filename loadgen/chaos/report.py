@@ -194,8 +194,8 @@ def kills_by_role(faults: Iterable[InjectedFault]) -> str:
 def _worst(check: Checked) -> list[str]:
     data = check.to_json()
     broken = [
-        f"{name} {one['first']} (worst: {one['worst']})"
-        for name, one in data.get("findings", {}).items()
+        f"{name} {finding['first']} (worst: {finding['worst']})"
+        for name, finding in data.get("findings", {}).items()
     ]
     return broken + [
         str(data[name]) for name in ("first_violation", "worst_violation") if data.get(name)

@@ -292,7 +292,9 @@ def check_states(
     if expected.is_bank:
         money = sum(states.check(bank, ledgers[bank].state()) for bank in BANKS)
         if not any(expected.open_balances.values()):
-            opened = sum(one.received for bank in BANKS for one in expected.totals[bank].values())
+            opened = sum(
+                totals.received for bank in BANKS for totals in expected.totals[bank].values()
+            )
             report.equal(Invariant.CONSERVED, "all accounts", "money of both banks", money, opened)
         report.counts["accounts"] = states.kinds["account"]
     elif not expected.is_shop:

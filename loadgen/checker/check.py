@@ -80,7 +80,9 @@ def check_liveness(
     `delays_of` returns the additional milliseconds that transactions get for lost replies.
     """
     healed_ms = max((note.wall_ms for note in history.noted(HEALED)), default=0)
-    delays = delays_of({name: one for name, one in found.by_id.items() if one.ended_ms > healed_ms})
+    delays = delays_of(
+        {name: logged for name, logged in found.by_id.items() if logged.ended_ms > healed_ms}
+    )
     longest_ms = 0
     for logged in found.by_id.values():
         violated = partial(report.add, Invariant.LIVE, logged.transaction)

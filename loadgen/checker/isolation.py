@@ -236,7 +236,8 @@ def _within(value: Value, before: Value, changes: list[Value]) -> bool:
 def _after(value: Value, change: Value) -> Value:
     if isinstance(change, str):
         return change
-    return tuple(one + more for one, more in zip(value or (0,) * len(change), change, strict=True))  # type: ignore[operator]
+    pairs = zip(value or (0,) * len(change), change, strict=True)
+    return tuple(amount + more for amount, more in pairs)  # type: ignore[operator]
 
 
 def _writers(service: str, chains: Mapping[str, _Chain]) -> Iterator[ObservedTransaction]:

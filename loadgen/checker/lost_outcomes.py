@@ -48,38 +48,46 @@ def settle_losses(
     This function modifies `history`, so that the other checks judge only the surviving outcomes.
     `decided_ms` has the time of each transaction's decision in the log.
     """
-    safe_ms, stopped_ms = [one.safe_ms for one in failovers], [one.stopped_ms for one in failovers]
+    safe_ms, stopped_ms = (
+        [failover.safe_ms for failover in failovers],
+        [failover.stopped_ms for failover in failovers],
+    )
     # Lost outcomes by failover index, where -1 stands for the time before the first failover.
     lost: defaultdict[int, list[RecordedOperation]] = defaultdict(list)
     waiting: defaultdict[int, set[str]] = defaultdict(set)
     reported: defaultdict[int, list[Loss]] = defaultdict(list)
-    for one in history.operations:
-        if one.transaction and one.ended_ms < decided_ms.get(one.transaction, math.inf):
-            lost[bisect_right(safe_ms, one.ended_ms) - 1].append(one)
-        end = bisect_right(stopped_ms, one.ended_ms or math.inf)
-        for number in range(bisect_left(stopped_ms, one.invoked_ms), end):
-            waiting[number].add(one.key)
+    for operation in history.operations:
+        if operation.transaction and operation.ended_ms < decided_ms.get(
+            operation.transaction, math.inf
+        ):
+            lost[bisect_right(safe_ms, operation.ended_ms) - 1].append(operation)
+        end = bisect_right(stopped_ms, operation.ended_ms or math.inf)
+        for number in range(bisect_left(stopped_ms, operation.invoked_ms), end):
+            waiting[number].add(operation.key)
     for loss in losses:
         reported[bisect_right(safe_ms, loss.at_ms) - 1].append(loss)
     found = []
     for number in range(len(failovers)):
         found.append(_compare(lost[number], len(waiting[number]), reported[number]))
-        for one in lost[number]:
-            one.outcome, one.transaction = Answer.UNKNOWN, ""
+        for operation in lost[number]:
+            operation.outcome, operation.transaction = Answer.UNKNOWN, ""
     return found
 
 
 def _compare(
     lost: Sequence[RecordedOperation], waiting: int, losses: Sequence[Loss]
 ) -> OutcomeComparison:
-    count, reported = len({one.transaction for one in lost}), sum(one.decisions for one in losses)
+    count, reported = (
+        len({operation.transaction for operation in lost}),
+        sum(loss.decisions for loss in losses),
+    )
     problem = ""
-    if not all(one.is_counted for one in losses):
+    if not all(loss.is_counted for loss in losses):
         problem = "the loss is reported without a count"
     # The report may exceed the callers' count, because a decision may be lost before its caller
     # hears of it.
     elif not count <= reported <= count + waiting:
         problem = f"callers lost {count} outcomes, but {reported} decisions are reported"
-    elif any(one.ended_ms < losses[0].kept_ms for one in lost):
+    elif any(operation.ended_ms < losses[0].kept_ms for operation in lost):
         problem = "an outcome was lost although a caller received it before the reported time"
     return OutcomeComparison(count, reported, problem)

@@ -167,7 +167,7 @@ class _RowsAhead:
             start = bisect_left(self._transitions, transition.ms, key=attrgetter("ms"))
             end = bisect_right(self._transitions, transition.ms, key=attrgetter("ms"))
             ahead = self._transitions[start : max(end, start + self._TRANSITIONS)]
-            rows = self._ledger.rows_of(list({one.transaction for one in ahead}))
+            rows = self._ledger.rows_of(list({transition.transaction for transition in ahead}))
             self._rows = {(row.transaction, row.step): row for row in rows}
         return self._rows[key]
 

@@ -79,7 +79,14 @@ class CheckReport(msgspec.Struct):
 
     @property
     def worst(self) -> Violation | None:
-        return next((self.findings[one].worst for one in Invariant if one in self.findings), None)
+        return next(
+            (
+                self.findings[invariant].worst
+                for invariant in Invariant
+                if invariant in self.findings
+            ),
+            None,
+        )
 
     def add(
         self, invariant: Invariant, about: str, text: str, *, weight: int = 1, times: int = 1

@@ -30,7 +30,7 @@ def check_serial(
     depend on holds.
     """
     serializable = sorted(app.serializable - app.databases.keys())
-    queried = {answer.service for one in history.snapshots for answer in one.answers}
+    queried = {answer.service for read in history.snapshots for answer in read.answers}
     if not serializable and not queried:
         return
     if not found.whole or any(ledger.purged() for ledger in stores.ledgers.values()):
@@ -49,7 +49,7 @@ def check_serial(
         stores.log.records,
         rows_of,
         states={name: stores.ledgers[name].state() for name in serializable if is_applied},
-        snapshots=[TakenSnapshot(one.sequence, one.answers) for one in history.snapshots],
+        snapshots=[TakenSnapshot(read.sequence, read.answers) for read in history.snapshots],
         services={*serializable, *queried},
         refusing=serializable,
     )
@@ -82,32 +82,34 @@ def check_lists(history: History, report: CheckReport) -> None:
     if not by_key:
         return
     observed = [_transaction(key, operations) for key, operations in by_key.items()]
-    observed += [_snapshot(number, one) for number, one in enumerate(history.snapshots, 1)]
+    observed += [_snapshot(number, read) for number, read in enumerate(history.snapshots, 1)]
     for anomaly, names, text in check_appends(observed):
         report.add(Invariant.ACYCLIC, names[0], f"{anomaly}: {text}")
     report.counts["list_transactions"] += len(by_key)
 
 
 def _transaction(key: str, submits: Collection[RecordedOperation]) -> Observed:
-    answered = [one for one in submits if one.outcome in _COMMITTED]
-    results = {step: result for one in answered for step, result in (one.results or {}).items()}
+    answered = [operation for operation in submits if operation.outcome in _COMMITTED]
+    results = {
+        step: result for operation in answered for step, result in (operation.results or {}).items()
+    }
     committed = _COMMITTED[answered[0].outcome] if answered else None
-    if all(one.outcome is Answer.REJECTED for one in submits):
+    if all(operation.outcome is Answer.REJECTED for operation in submits):
         committed = False
     return Observed(
         key,
         operations_of(next(iter(submits)).input, results),
         committed,
-        min(one.invoked_us for one in submits),
-        min((one.ended_us for one in answered), default=math.inf),
+        min(operation.invoked_us for operation in submits),
+        min((operation.ended_us for operation in answered), default=math.inf),
     )
 
 
 def _snapshot(number: int, snapshot: SnapshotRead) -> Observed:
     reads = [
         Read(key, values)
-        for one in snapshot.answers
-        if one.service in SIDES
-        for key, values in zip(one.request["keys"], one.answer["lists"], strict=True)
+        for answer in snapshot.answers
+        if answer.service in SIDES
+        for key, values in zip(answer.request["keys"], answer.answer["lists"], strict=True)
     ]
     return Observed(f"snapshot {number}", reads, True, snapshot.began_us, snapshot.mono_us)

@@ -319,9 +319,9 @@ def _choose_columns(
         times = _time_columns(columns, first_counts_rows=counts_up(body))
     else:
         times = [_named(columns, TIME, form)]
-    others = [one for one in columns if one not in times]
+    others = [column for column in columns if column not in times]
     count = _named(columns, COUNT, form) if COUNT in form.columns else _count_column(others)
-    others = [one for one in others if one is not count]
+    others = [column for column in others if column is not count]
     notes: list[str] = []
     if is_guessed:
         notes += _other_times(times[-1], others, first_counts_rows=counts_up(body))
@@ -331,7 +331,7 @@ def _choose_columns(
         notes.append(f"{first.name!r} is read as seconds: --duration sets how long it plays")
     if count is None:
         notes += _other_counts(others)
-    time_at, count_at = [one.at for one in times], -1 if count is None else count.at
+    time_at, count_at = [column.at for column in times], -1 if count is None else count.at
     return _Layout(table, line, len(header), time_at, first.name, count_at, notes)
 
 
@@ -342,23 +342,25 @@ def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> lis
     contains dates or is named like a time is chosen instead.
     """
     first = columns[0]
-    dated = [one for one in columns if one.is_dated]
+    dated = [column for column in columns if column.is_dated]
     refined = _with_time_of_day(dated)
     if first.is_dated:
         return refined or [first]
     called = (
         dated
-        or [one for one in columns if one.is_named_time]
-        or [one for one in columns if one.mentions_time and one.is_numeric]
+        or [column for column in columns if column.is_named_time]
+        or [column for column in columns if column.mentions_time and column.is_numeric]
     )
-    likely = [one for one in called if one.may_be_time]
+    likely = [column for column in called if column.may_be_time]
     if first_counts_rows:
-        has_more = any(one.plain not in COUNTS for one in columns[1:])
+        has_more = any(column.plain not in COUNTS for column in columns[1:])
         has_rival = bool(likely) or (has_more and first.plain in _INDEXES)
     else:
         # A rising first column with gaps may be either a filtered index or the time. Treat it as
         # the time if a count column follows.
-        is_before_count = first.rises and any(one.plain in _SURE_COUNTS for one in columns[1:2])
+        is_before_count = first.rises and any(
+            column.plain in _SURE_COUNTS for column in columns[1:2]
+        )
         has_rival = bool(likely) and (bool(dated) or not is_before_count)
     is_other = first.plain in COUNTS or (first.is_named_index and has_rival)
     if first.is_numeric and not is_other and (not dated or first.is_named_time or first.rises):
@@ -374,8 +376,8 @@ def _time_columns(columns: Sequence[_Column], *, first_counts_rows: bool) -> lis
 
 def _with_time_of_day(dated: Sequence[_Column]) -> list[_Column]:
     """Return the date and time-of-day columns, if the time is split across two columns."""
-    days = [one for one in dated[:2] if one.has_days_only]
-    finer = [one for one in dated[:2] if not one.has_days_only]
+    days = [column for column in dated[:2] if column.has_days_only]
+    finer = [column for column in dated[:2] if not column.has_days_only]
     if not days or not finer:
         return []
     (day,), (other,) = days, finer
@@ -399,9 +401,11 @@ def _are_in_order(dates: Iterable[str]) -> bool:
 
 
 def _count_column(columns: Sequence[_Column]) -> _Column | None:
-    named = [one for one in columns if one.plain in COUNTS]
-    counts = [one for one in named if any(map(is_number, one.cells))] or [
-        one for one in named if one.plain in _SURE_COUNTS and all(map(is_missing, one.cells))
+    named = [column for column in columns if column.plain in COUNTS]
+    counts = [column for column in named if any(map(is_number, column.cells))] or [
+        column
+        for column in named
+        if column.plain in _SURE_COUNTS and all(map(is_missing, column.cells))
     ]
     if len(counts) > 1 and counts[0].at != 1:
         choices = _listed(counts, " or ")
@@ -415,15 +419,15 @@ def _other_times(
     time: _Column, others: Sequence[_Column], *, first_counts_rows: bool
 ) -> Iterator[str]:
     taken = f"the time is taken from {time.name!r}"
-    for one in others:
-        if one.is_named_index:
-            if one.at == 0 and one.rises and not first_counts_rows and not time.is_dated:
+    for column in others:
+        if column.is_named_index:
+            if column.at == 0 and column.rises and not first_counts_rows and not time.is_dated:
                 yield (
                     f"{taken}, not from the index: if the index holds the times, name that "
                     "column time"
                 )
-        elif _may_be_meant(one, instead_of=time):
-            yield f"{taken}; to use another column, pass {_option(TIME, one)}"
+        elif _may_be_meant(column, instead_of=time):
+            yield f"{taken}; to use another column, pass {_option(TIME, column)}"
             return
 
 
@@ -446,10 +450,12 @@ def _coarse_times(time: _Column, *, is_counted: bool) -> Iterator[str]:
 
 def _other_counts(others: Sequence[_Column]) -> Iterator[str]:
     taken = "each row is read as one arrival"
-    for one in others:
-        if one.plain in COUNTS and is_missing(one.cells[0]):
-            yield f"{taken}, since {one.name!r} has no numbers"
-    counts = [one for one in others if one.cells[0].isdecimal() and one.plain not in _INDEXES]
+    for column in others:
+        if column.plain in COUNTS and is_missing(column.cells[0]):
+            yield f"{taken}, since {column.name!r} has no numbers"
+    counts = [
+        other for other in others if other.cells[0].isdecimal() and other.plain not in _INDEXES
+    ]
     if counts:
         yield (
             f"{taken}, not as the number in {_listed(counts, ' or ')}: "
@@ -459,9 +465,9 @@ def _other_counts(others: Sequence[_Column]) -> Iterator[str]:
 
 def _named(columns: Sequence[_Column], role: str, form: TableFormat) -> _Column:
     name = form.columns[role]
-    for one in columns:
-        if one.plain == plain_name(name):
-            return one
+    for column in columns:
+        if column.plain == plain_name(name):
+            return column
     raise _UnfitError(
         f"--column {role}={name}: there is no such column; the columns are {_listed(columns)}",
         len(columns),
@@ -473,4 +479,4 @@ def _option(role: str, column: _Column) -> str:
 
 
 def _listed(columns: Sequence[_Column], between: str = ", ") -> str:
-    return between.join(repr(one.name) for one in columns)
+    return between.join(repr(column.name) for column in columns)

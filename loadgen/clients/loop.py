@@ -114,7 +114,9 @@ class Loop:
     def _overdue(self, now_ns: int) -> list[int]:
         oldest_ns = now_ns - int(self.patience_s * NS)
         with self._lock:
-            return [number for number, one in self._flights.items() if one.began_ns < oldest_ns]
+            return [
+                number for number, flight in self._flights.items() if flight.began_ns < oldest_ns
+            ]
 
     def _report(self) -> None:
         # A tick exactly on a second boundary belongs to the second that is ending.

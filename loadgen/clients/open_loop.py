@@ -45,7 +45,7 @@ class OpenLoop(Loop):
         return [tally.seconds[number] for number in range(max(tally.seconds, default=-1) + 1)]
 
     def run(self) -> Tally:
-        self._begin(replace(self.times, duration_s=sum(one.duration_s for one in self.phases)))
+        self._begin(replace(self.times, duration_s=sum(phase.duration_s for phase in self.phases)))
         begin_ns = self.begin_ns
         for arrivals in self.phases:
             if not self._phase(arrivals, begin_ns):

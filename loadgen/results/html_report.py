@@ -236,7 +236,7 @@ def _legend(axes: Axes) -> None:
 def _steps(result: LoadResult, value: Callable[[SecondResult], float | None]) -> list[float]:
     """Return step-plot points with one value per second. A missing value leaves a gap."""
     found = map(value, [*result.seconds, result.seconds[-1]])
-    return [float("nan") if one is None else one for one in found]
+    return [float("nan") if value is None else value for value in found]
 
 
 def _log_scale(axes: Axes, values: Sequence[float]) -> None:

@@ -286,7 +286,11 @@ class Summary:
         return "\n".join([head, *(f"[dim]not checked: {escape(text)}[/dim]" for text in never)])
 
     def _wrong_outcomes(self) -> list[Findings]:
-        return [found for one, found in self.check.findings.items() if one in CLIENT_INVARIANTS]
+        return [
+            found
+            for invariant, found in self.check.findings.items()
+            if invariant in CLIENT_INVARIANTS
+        ]
 
 
 def _listed(values: Mapping[str, float], decimals: int) -> str:

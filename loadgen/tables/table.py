@@ -164,7 +164,9 @@ def open_table_file(path: Path) -> Iterator[tuple[io.BufferedReader, bool]]:
             head = file.peek(len(_XZ))
             if head.startswith(_ZIP) and not file.seekable():
                 file = opened.enter_context(io.BufferedReader(io.BytesIO(file.read())))
-            unpack = next((one for magic, one in _PACKED.items() if head.startswith(magic)), None)
+            unpack = next(
+                (unpack for magic, unpack in _PACKED.items() if head.startswith(magic)), None
+            )
             inner = _only_member(file, opened) if head.startswith(_ZIP) else unpack and unpack(file)
             if inner is None:
                 break

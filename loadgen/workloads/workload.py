@@ -156,7 +156,10 @@ class ShopWorkload(Source):
         stock = _seed_lines(units, ("sku", "quantity"), STOCK_QUANTITY_MAX)
         return [
             *({"stock": lines, "accounts": []} for lines in stock),
-            *({"stock": [], "accounts": one} for one in deposits(self.demand.minor_by_customer)),
+            *(
+                {"stock": [], "accounts": deposit}
+                for deposit in deposits(self.demand.minor_by_customer)
+            ),
         ]
 
     def order_of(self, returned: int) -> int:

@@ -162,7 +162,7 @@ class AuditReport(msgspec.Struct):
     def to_json(self) -> dict[str, Any]:
         """Return plain data for `--json`; the services' totals also appear at the top level."""
         plain: dict[str, Any] = msgspec.to_builtins(self)
-        return {**self.totals, **plain, "losses": [one._asdict() for one in self.losses]}
+        return {**self.totals, **plain, "losses": [loss._asdict() for loss in self.losses]}
 
 
 def audit(
@@ -205,16 +205,16 @@ def audit(
     report.left_out += [f"service {name!r}: it has no database yet" for name in sorted(absent)]
     report.losses = place.losses()
     report.left_out += [
-        f"service {one.name!r}: its own tables are not in a data directory"
-        for one in app.services
-        if one.raytx_kind is ServiceKind.SQL and not place.is_shared
+        f"service {service.name!r}: its own tables are not in a data directory"
+        for service in app.services
+        if service.raytx_kind is ServiceKind.SQL and not place.is_shared
     ]
     return report
 
 
 def _read_database(place: Place, service: Any, stack: ExitStack) -> DatabaseSnapshot:
     database = stack.enter_context(closing(open_database(place, service)))
-    lost_ms = max((one.at_ms for one in place.losses()), default=0)
+    lost_ms = max((loss.at_ms for loss in place.losses()), default=0)
     purged_ms = lost_ms - make_settings(**place.settings()).retention_ms
     return DatabaseSnapshot(
         database.votes(),
@@ -239,7 +239,9 @@ def audit_snapshots(
     databases = databases or {}
     progress = progress or (lambda *_: None)
     run = _Audit(app, earlier, ledgers, later)
-    receipts = [ReceiptAudit(name, one, earlier, later) for name, one in databases.items()]
+    receipts = [
+        ReceiptAudit(name, snapshot, earlier, later) for name, snapshot in databases.items()
+    ]
     run.check_transactions(progress, receipts)
     readers: dict[str, LedgerReader | DatabaseSnapshot] = {**ledgers, **databases}
     for name, reader in readers.items():
@@ -296,11 +298,13 @@ class _Audit:
         # A ledger may have caught up between the two readings of the log, so use the resolved steps
         # from both readings.
         self._resolved_steps = {
-            txn: {one.step for one in (*now.get(txn, ()), *before.get(txn, ()))}
+            txn: {row.step for row in (*now.get(txn, ()), *before.get(txn, ()))}
             for txn in before.keys() | now.keys()
         }
         # The ledger rows of these transactions are exempt from purging.
-        self._kept = {txn for txn, found in now.items() if any(one.awaited for one in found)}
+        self._kept = {
+            txn for txn, found in now.items() if any(resolution.awaited for resolution in found)
+        }
         self._purged_below = oldest_id(later.watermark_ms)
         self._app = app
         self._plans = {
@@ -334,15 +338,15 @@ class _Audit:
             if stored is not None:
                 for text in broken_links(stored, linked.find, self._purged_below):
                     self.report.add(Violation(Check.STARTS, last, text))
-                for one in receipts:
-                    self._add_differences(one.service, one.judge(stored))
+                for audit in receipts:
+                    self._add_differences(audit.service, audit.judge(stored))
             self.judged += 1
             if self.judged % PROGRESS_EVERY == 0:
                 progress("transactions", self.judged, total)
         self._judge_unknown(below=None)
-        for one in receipts:
-            self._add_differences(one.service, one.finish())
-            self.report.left_out += one.left_out()
+        for audit in receipts:
+            self._add_differences(audit.service, audit.finish())
+            self.report.left_out += audit.left_out()
         progress("transactions", self.judged, total)
 
     def check_conservation(self, service: str, own_audit: Callable[[], ServiceAudit]) -> None:
@@ -368,7 +372,7 @@ class _Audit:
     def check_keys(self) -> None:
         # Comparing hashes needs little memory. Only keys with equal hashes are read again in full.
         hashes = sorted(self._keys)
-        shared = {one for one, other in pairwise(hashes) if one == other}
+        shared = {digest for digest, other in pairwise(hashes) if digest == other}
         owners: dict[str, str] = {}
         for summary in self._later.iterate() if shared else ():
             if hash(summary.key) not in shared:
@@ -419,16 +423,18 @@ class _Audit:
         summaries = self._later.iterate()
         while chunk := list(islice(summaries, _LOADED_AT_ONCE)):
             ids = [
-                one.transaction
-                for one in chunk
-                if has_flows or (one.saga, one.version) not in self._plans
+                summary.transaction
+                for summary in chunk
+                if has_flows or (summary.saga, summary.version) not in self._plans
             ]
             loaded = (
-                {one.begun.transaction: one for one in self._later.load([], ids)} if ids else {}
+                {stored.begun.transaction: stored for stored in self._later.load([], ids)}
+                if ids
+                else {}
             )
-            in_order = [loaded[one] for one in ids if one in loaded]
+            in_order = [loaded[txn] for txn in ids if txn in loaded]
             linked = LinkedTransactions(partial(self._later.load, []), in_order)
-            yield from ((one, loaded.get(one.transaction), linked) for one in chunk)
+            yield from ((summary, loaded.get(summary.transaction), linked) for summary in chunk)
 
     def _judge(self, summary: TransactionSummary, stored: StoredTransaction | None) -> None:
         state = _STATES[summary.state]
@@ -443,7 +449,11 @@ class _Audit:
             rows = with_votes(rows, votes)
         plan = self._plan(summary, stored)
         if self._removed:
-            rows = [one for one in rows if one.service not in self._removed or is_named(one, plan)]
+            rows = [
+                match
+                for match in rows
+                if match.service not in self._removed or is_named(match, plan)
+            ]
         has_locks = any(found.row.state == LOCKED for found in rows)
         if has_locks:
             stored = stored or self._later.stored(summary.transaction)
@@ -490,18 +500,18 @@ class _Audit:
                     self.report.parked_transactions.append(summary.transaction)
 
     def _list_resolved(self, resolved: Mapping[str, list[Resolved]]) -> None:
-        steps = [one for found in resolved.values() for one in found]
+        steps = [resolution for found in resolved.values() for resolution in found]
         self.report.asserted = len(steps)
         self.report.asserted_steps = [
             AssertedStep(
-                one.transaction,
-                one.step,
-                one.decision.name,
-                redact(one.who),
-                redact(one.reason),
-                one.at_ms,
+                resolution.transaction,
+                resolution.step,
+                resolution.decision.name,
+                redact(resolution.who),
+                redact(resolution.reason),
+                resolution.at_ms,
             )
-            for one in steps[:LISTED_MAX]
+            for resolution in steps[:LISTED_MAX]
         ]
 
     def _plan(
@@ -533,7 +543,7 @@ class _Audit:
         The audit uses this time instead of the clock, because it does not advance while the
         deployment is down.
         """
-        return max(one.began_ms for one in self._later.find(TransactionQuery(limit=1)))
+        return max(summary.began_ms for summary in self._later.find(TransactionQuery(limit=1)))
 
     def _earlier_state(self, transaction: str) -> TransactionState | None:
         stored = self._earlier.stored(transaction)
@@ -545,7 +555,9 @@ class _Audit:
         Only ids lower than `below` are judged, or all ids if `below` is None.
         """
         while True:
-            heads = [one.head.row.transaction for one in self._ledgers if one.head is not None]
+            heads = [
+                ledger.head.row.transaction for ledger in self._ledgers if ledger.head is not None
+            ]
             lowest = min(heads, default=None)
             if lowest is None or (below is not None and lowest >= below):
                 return

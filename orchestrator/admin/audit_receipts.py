@@ -72,17 +72,17 @@ class ReceiptAudit:
 
     def finish(self) -> Iterator[Violation]:
         self._take(None)
-        for one in self._unknown:
+        for receipt in self._unknown:
             if not (
-                one.identity[:ID_LENGTH] in self._repeated
-                or self._is_accepted(began_ms_of(one.transaction))
+                receipt.identity[:ID_LENGTH] in self._repeated
+                or self._is_accepted(began_ms_of(receipt.transaction))
             ):
                 text = (
                     f"{self._subject} has committed it, but the log has no such transaction: "
                     "follow `raytx reconcile`, enter any missing effects of the order by hand, and "
                     f"run `raytx settle --accept-loss {self.service}`"
                 )
-                yield Violation(Check.UNKNOWN_TRANSACTION, one.transaction, text)
+                yield Violation(Check.UNKNOWN_TRANSACTION, receipt.transaction, text)
         for transaction, _ in self._database.votes:
             if not (self._later.lookup(transaction) or self._earlier.lookup(transaction)):
                 text = (
@@ -125,9 +125,9 @@ class ReceiptAudit:
         before = self._earlier.stored(transaction)
         if before is None or before.decided is None or self._is_accepted(decided.at_ms):
             return
-        records = (one.record for one in self._later.history(transaction))
+        records = (stored.record for stored in self._later.history(transaction))
         seal = seal_name(self.service)
-        if any(isinstance(one, Resolved) and one.step == seal for one in records):
+        if any(isinstance(record, Resolved) and record.step == seal for record in records):
             self._excused += 1
             return
         text = (

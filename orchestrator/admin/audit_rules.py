@@ -122,7 +122,7 @@ class ExpectedRows:
         self.saga, self.serializable = saga, serializable
         self.is_flow = isinstance(steps, Mapping)
         self.steps = (
-            steps if isinstance(steps, Mapping) else {one.name: _planned(one) for one in steps}
+            steps if isinstance(steps, Mapping) else {step.name: _planned(step) for step in steps}
         )
         # The rows that a committed transaction normally has.
         self.committed = {
@@ -225,7 +225,7 @@ _CLEAN: Final = Verdict(())
 def rows_of(service: str, reader: LedgerReader) -> Iterator[Found]:
     rows = (Found(service, row) for row in reader.states())
     locks = [
-        _locked(service, one.row, one.execution, is_held=one.is_held) for one in reader.locks()
+        _locked(service, lock.row, lock.execution, is_held=lock.is_held) for lock in reader.locks()
     ]
     return merge(rows, locks, key=lambda found: found.row.transaction) if locks else rows
 
@@ -233,9 +233,11 @@ def rows_of(service: str, reader: LedgerReader) -> Iterator[Found]:
 def with_votes(rows: Sequence[Found], votes: StoredVotes) -> list[Found]:
     """Add the log's carried votes as lock rows, for the steps that have no ledger row yet."""
     applied = {(service, row.step) for service, row in rows if row.state != LOCKED}
-    locks = ((one.service, decode_lock(row)) for one in votes.entries for row in one.rows)
+    locks = (
+        (carried.service, decode_lock(row)) for carried in votes.entries for row in carried.rows
+    )
     carried = [_locked(service, lock.row, lock.execution) for service, lock in locks]
-    return [*rows, *(one for one in carried if (one.service, one.row.step) not in applied)]
+    return [*rows, *(match for match in carried if (match.service, match.row.step) not in applied)]
 
 
 def _locked(service: str, row: Row | LedgerRow, execution: int, *, is_held: bool = False) -> Found:
@@ -254,7 +256,8 @@ def plan_of(
     """
     begun, serializable = stored.begun, app.serializable
     saga = next(
-        (one for one in app.sagas if (one.name, one.version) == (begun.saga, begun.version)), None
+        (saga for saga in app.sagas if (saga.name, saga.version) == (begun.saga, begun.version)),
+        None,
     )
     if stored.flow is None:
         is_defined = saga is not None and not isinstance(saga, Flow)
@@ -264,9 +267,11 @@ def plan_of(
         {step.name: _planned(step) for step in saga.steps} if isinstance(saga, Flow) else None
     )
     logged = _logged(begun.after_abort, Role.AFTER_ABORT)
-    for name, one in (logged | (deployed or {})).items():
+    for name, planned in (logged | (deployed or {})).items():
         is_certain = name in logged and (deployed is None or name in deployed)
-        steps.setdefault(name, one if is_certain else one._replace(role=Role.MAYBE_AFTER_ABORT))
+        steps.setdefault(
+            name, planned if is_certain else planned._replace(role=Role.MAYBE_AFTER_ABORT)
+        )
     return ExpectedRows(begun.saga, steps, serializable)
 
 
@@ -312,7 +317,7 @@ def judge(
         and plan is not None
         and len(rows) == len(plan.committed)
     ):
-        observed = {(one[0], one[1].step, one[1].operation, one[1].state) for one in rows}
+        observed = {(match[0], match[1].step, match[1].operation, match[1].state) for match in rows}
         if observed == plan.committed:
             return _CLEAN
     execution = execution if TransactionState.COMMITTING in _PATHS[state] else 0
@@ -493,7 +498,7 @@ def _flow_steps(
 ) -> dict[str, Planned]:
     decided = stored.decided
     end = (decided and decided.flow) or FlowEnd()
-    held = [one.step for part in records.parts for one in part.steps]
+    held = [answered.step for part in records.parts for answered in part.steps]
     staged = [step for stage in records.stages for step in stage.steps]
     steps = _logged([*staged, *held, *end.locking], Role.PREPARED)
     commits = set((decided and decided.commits) or ())
@@ -501,7 +506,9 @@ def _flow_steps(
         roles = dict.fromkeys(steps.keys() - commits, Role.ABANDONED)
         if sealed := decided.sealed:
             # A receipt stands for these steps; see `audit_receipts`.
-            steps = {name: one for name, one in steps.items() if one.service not in sealed}
+            steps = {
+                name: planned for name, planned in steps.items() if planned.service not in sealed
+            }
         # Starts and signals have no ledger rows; see `audit_sends`.
         performs = [step for step in end.performs if step.service != OWN_SERVICE]
         steps |= _logged(performs, Role.AFTER_COMMIT)
@@ -509,4 +516,7 @@ def _flow_steps(
         answers = logged_answers(voted)
         roles = {answer.step: Role.HELD for answer in answers if not answer.code}
     roles |= dict.fromkeys(records.abandoned().keys() - commits, Role.ABANDONED_EARLY)
-    return {name: one._replace(role=roles.get(name, one.role)) for name, one in steps.items()}
+    return {
+        name: planned._replace(role=roles.get(name, planned.role))
+        for name, planned in steps.items()
+    }

@@ -37,7 +37,9 @@ class LinkedTransactions:
     def find(self, transaction: str) -> StoredTransaction | None:
         if transaction not in self._loaded:
             self._loaded = dict.fromkeys([transaction, *islice(self._upcoming, _LINKS_AT_ONCE)])
-            self._loaded |= {one.begun.transaction: one for one in self._load([*self._loaded])}
+            self._loaded |= {
+                stored.begun.transaction: stored for stored in self._load([*self._loaded])
+            }
         return self._loaded[transaction]
 
 
@@ -52,15 +54,17 @@ def sends_of(stored: StoredTransaction) -> dict[str, LoggedStep]:
 def broken_links(stored: StoredTransaction, find: FindTransaction, oldest: str) -> Iterator[str]:
     """Describe what is wrong with a transaction's links. Ids below `oldest` may be purged."""
     sends, records = sends_of(stored), stored.flow
-    sent = {one.step: one for one in records.sent} if records else {}
+    sent = {send.step: send for send in records.sent} if records else {}
     if stored.state is TransactionState.COMMITTED:
-        for name in sorted(sends.keys() - sent.keys() - {one.step for one in stored.resolved}):
+        for name in sorted(
+            sends.keys() - sent.keys() - {resolution.step for resolution in stored.resolved}
+        ):
             yield f"it has ended, but its step {name!r} never took effect"
-    for name, one in sent.items():
+    for name, record in sent.items():
         if name not in sends:
             yield f"its step {name!r} took effect, but no commit includes that step"
-        elif problem := _wrong_target(one, sends[name], find(one.target), oldest):
-            yield f"its step {name!r} reached {one.target}, which {problem}"
+        elif problem := _wrong_target(record, sends[name], find(record.target), oldest):
+            yield f"its step {name!r} reached {record.target}, which {problem}"
     for origin in _parents(stored):
         if problem := _wrong_parent(origin, stored.begun.transaction, find, oldest):
             yield f"it was reached by step {origin.step!r} of {origin.transaction}, which {problem}"
@@ -73,7 +77,7 @@ def _parents(stored: StoredTransaction) -> list[Parent]:
 
 
 def _linked_ids(stored: StoredTransaction) -> Iterator[str]:
-    yield from (one.target for one in (stored.flow.sent if stored.flow else ()))
+    yield from (sent.target for sent in (stored.flow.sent if stored.flow else ()))
     yield from (origin.transaction for origin in _parents(stored))
 
 
@@ -90,8 +94,8 @@ def _wrong_target(
         return "" if target.begun.saga in (send.saga, "") else "belongs to another saga"
     # An erasure of either transaction removes the event's item there.
     has_event = target.flow is not None and any(
-        one.event == send.event and (one.item == send.item or ERASED in (one.body, send.body))
-        for one in target.flow.events
+        event.event == send.event and (event.item == send.item or ERASED in (event.body, send.body))
+        for event in target.flow.events
     )
     return "" if has_event else "lacks the event"
 
@@ -102,7 +106,7 @@ def _wrong_parent(origin: Parent, transaction: str, find: FindTransaction, oldes
         return "" if origin.transaction < oldest else "is not in the log"
     if parent.flow is None or parent.decided is None or parent.decided.decision is Decision.ABORT:
         return "has not committed"
-    targets = [one.target for one in parent.flow.sent if one.step == origin.step]
+    targets = [sent.target for sent in parent.flow.sent if sent.step == origin.step]
     return (
         "" if targets == [transaction] else f"records {' and '.join(targets) or 'no'} as its target"
     )

@@ -312,9 +312,9 @@ def own_databases_of(place: Place) -> list[str]:
 
 def own_tables_of(app: App) -> list[str]:
     return [
-        f"the tables of SqlService {one.name!r}"
-        for one in app.services
-        if one.raytx_kind is ServiceKind.SQL
+        f"the tables of SqlService {service.name!r}"
+        for service in app.services
+        if service.raytx_kind is ServiceKind.SQL
     ]
 
 

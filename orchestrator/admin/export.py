@@ -132,8 +132,8 @@ def _choose(
         if reasons[name]:
             raise invalid_input(f"service: {name!r} cannot be exported: {reasons[name]}")
     names = [name for name in known if name in wanted or not wanted]
-    return [one for one in names if not reasons[one]], {
-        one: reasons[one] for one in names if reasons[one]
+    return [name for name in names if not reasons[name]], {
+        name: reasons[name] for name in names if reasons[name]
     }
 
 
@@ -162,9 +162,9 @@ def _committing(log: StoreSnapshot) -> dict[str, Committing]:
     rows = log.rows(f"{_DECISIONS} t.ended_sequence = 0")
     rows += log.rows_in(f"{_DECISIONS} t.txn IN", [txn for (txn,) in log.rows(UNSETTLED)])
     return {
-        one.transaction: Committing(one.transaction, one.execution, one.commits)
-        for one in (as_decided(data) for (data,) in rows)
-        if one.decision is Decision.COMMIT
+        decided.transaction: Committing(decided.transaction, decided.execution, decided.commits)
+        for decided in (as_decided(data) for (data,) in rows)
+        if decided.decision is Decision.COMMIT
     }
 
 

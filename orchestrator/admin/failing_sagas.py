@@ -28,10 +28,12 @@ def failing_sagas(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> Iterato
     for status in statuses:
         for saga, decisions in (status.get("recent_decisions") or {}).items():
             recent[saga] += [
-                one for one in decisions if abs(now_ms - one[0]) < RECENT_MINUTES * 60_000
+                decision
+                for decision in decisions
+                if abs(now_ms - decision[0]) < RECENT_MINUTES * 60_000
             ]
     for saga, decisions in sorted(recent.items()):
-        failed = [one[1:] for one in sorted(decisions) if _is_technical(one[1])]
+        failed = [decision[1:] for decision in sorted(decisions) if _is_technical(decision[1])]
         if len(failed) > FAILED_SHARE_MAX * len(decisions):
             codes = [code for code, _ in Counter(code for code, _ in failed).most_common()]
             yield FailingSaga(saga, len(failed), len(decisions), codes, dict(failed)[codes[0]])

@@ -19,7 +19,7 @@ class Failing(FailingStep):
 
 def failing_in(statuses: Iterable[Mapping[str, Any]]) -> list[Failing]:
     return [
-        Failing(**one | {"message": redact(one["message"])})
+        Failing(**step | {"message": redact(step["message"])})
         for status in statuses
-        for one in status.get("failing") or ()
+        for step in status.get("failing") or ()
     ]

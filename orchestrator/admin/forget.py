@@ -59,7 +59,7 @@ def checked_selection(query: TransactionQuery, reason: str) -> TransactionQuery:
     refuse_empty_filters(query)
     query = check_query(replace(query, limit=LIMIT_MAX))
     searched = [*map(str, (query.labels or {}).values()), query.key, query.business_key]
-    if any(re.search(rf"(?i)(?<!\w){re.escape(one)}(?!\w)", reason) for one in searched if one):
+    if any(re.search(rf"(?i)(?<!\w){re.escape(text)}(?!\w)", reason) for text in searched if text):
         raise invalid_input(
             "reason: it is stored, so it must not contain a value that you search for; give a "
             "ticket number instead",
@@ -82,19 +82,19 @@ def notes_on_links(log: LogReader, selected: list[str]) -> dict[str, str]:
     """
     notes, known = {}, set(selected)
     for start in range(0, len(selected), _LOADED_AT_ONCE):
-        for one in log.load([], selected[start : start + _LOADED_AT_ONCE]):
+        for stored in log.load([], selected[start : start + _LOADED_AT_ONCE]):
             parts = [
                 f"it {relation} unselected transactions: {' '.join(others)}"
-                for relation, linked in _links_of(one).items()
+                for relation, linked in _links_of(stored).items()
                 if (others := [txn for txn in sorted(linked - known) if _has_content(log, txn)])
             ]
-            if sealed := one.decided and one.decided.sealed:
+            if sealed := stored.decided and stored.decided.sealed:
                 parts.append(
                     f"its rows in the databases of {', '.join(sealed)} are not erased, and its "
                     "receipts there keep the steps' results until they expire"
                 )
             if parts:
-                notes[one.begun.transaction] = "; ".join(parts)
+                notes[stored.begun.transaction] = "; ".join(parts)
     return notes
 
 

@@ -112,10 +112,12 @@ def observe(
         with open_log(place) as log:
             backlog, pauses = log.backlog(now_ms), log.pauses()
             reports = filter(None, (actor.get("held_refusals") for actor in actors))
-            holders = list(filter(None, (log.stored(one["holder"]) for one in reports)))
+            holders = list(filter(None, (log.stored(report["holder"]) for report in reports)))
             sagas = [
-                one._replace(message=found.message) if (found := log.lookup(one.example)) else one
-                for one in failing_sagas(actors, now_ms)
+                saga._replace(message=found.message)
+                if (found := log.lookup(saga.example))
+                else saga
+                for saga in failing_sagas(actors, now_ms)
             ]
         losses, deploying = place.losses(), reload_in_progress(place, record)
         previous = fetch_code(place, record.previous_code) if sagas else None
@@ -154,7 +156,7 @@ def advise(observed: Observed) -> list[Advice]:
 
 def is_healthy(observed: Observed, advice: Sequence[Advice]) -> bool:
     return all(actor["state"] == "serving" for actor in observed.actors) and not any(
-        one.severity is Severity.BAD for one in advice
+        item.severity is Severity.BAD for item in advice
     )
 
 
@@ -298,7 +300,7 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
             yield problem(report["problem"], "see docs/how-to/operate-databases.md")
         for text in report.get("warnings", ()):
             yield warning(f"service {service}: {text}", "see docs/how-to/own-databases.md")
-        if old := [one for one in votes_in({service: report}) if one.age_ms >= VOTE_AGE_MS_MAX]:
+        if old := [vote for vote in votes_in({service: report}) if vote.age_ms >= VOTE_AGE_MS_MAX]:
             more = f", as do {len(old) - 1} more" if old[1:] else ""
             yield problem(
                 old[0].describe() + more,
@@ -312,7 +314,9 @@ def overdue(observed: Observed) -> Iterator[Advice]:
         return
     late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
     what = f"{plural(count, 'transaction')} still undecided {late}"
-    ages_ms = (one.get("serving_ms") for one in observed.actors if one["name"].startswith("shard-"))
+    ages_ms = (
+        actor.get("serving_ms") for actor in observed.actors if actor["name"].startswith("shard-")
+    )
     # Deadlines also pass while a shard is down, so a new shard gets the same time to react.
     if any(age_ms is not None and age_ms < OVERDUE_MS for age_ms in ages_ms):
         yield warning(what, "wait: a shard has just started, and aborts expired transactions")
@@ -338,13 +342,13 @@ def aborting(observed: Observed) -> Iterator[Advice]:
     back = "put the previous code back and deploy it"
     if observed.previous_release:
         back = f"`raytx reload --previous` returns to release {observed.previous_release}"
-    for one in observed.failing_sagas:
-        example = f" ({clipped(redact(one.message), MESSAGE_CHARS_SHOWN)})" if one.message else ""
+    for saga in observed.failing_sagas:
+        example = f" ({clipped(redact(saga.message), MESSAGE_CHARS_SHOWN)})" if saga.message else ""
         yield warning(
-            f"{one.failed:,} of {plural(one.decided, 'recent transaction')} of {one.saga} aborted "
-            f"for technical reasons{release}: {one.codes[0]}{example}"
-            + "".join(f", {code}" for code in one.codes[1:]),
-            f"`raytx show {one.example}` has the details. If this began with a deploy, {back}",
+            f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
+            f"aborted for technical reasons{release}: {saga.codes[0]}{example}"
+            + "".join(f", {code}" for code in saga.codes[1:]),
+            f"`raytx show {saga.example}` has the details. If this began with a deploy, {back}",
         )
 
 
@@ -398,8 +402,8 @@ def parked(observed: Observed) -> Iterator[Advice]:
 
 def failing(observed: Observed) -> Iterator[Advice]:
     steps_of: defaultdict[tuple[str, str], list[Failing]] = defaultdict(list)
-    for one in failing_in(observed.actors):
-        steps_of[one.service, one.code].append(one)
+    for failure in failing_in(observed.actors):
+        steps_of[failure.service, failure.code].append(failure)
     for (service, code), steps in sorted(steps_of.items()):
         worst = max(steps, key=lambda one: one.attempts)
         yield warning(
@@ -430,22 +434,23 @@ def crowded(observed: Observed) -> Iterator[Advice]:
 
 
 def schedules(observed: Observed) -> Iterator[Advice]:
-    for one in schedule_reports(observed.actors):
-        if one.code:
-            is_stuck = one.code in _SCHEDULE_REMEDIES
-            remedy = _SCHEDULE_REMEDIES.get(one.code, "the tick is retried automatically")
+    for report in schedule_reports(observed.actors):
+        if report.code:
+            is_stuck = report.code in _SCHEDULE_REMEDIES
+            remedy = _SCHEDULE_REMEDIES.get(report.code, "the tick is retried automatically")
             yield (problem if is_stuck else warning)(
-                f"schedule {one.name} cannot start its tick of {iso(one.next_ms)} ({one.code}): "
-                f"{clipped(one.message, MESSAGE_CHARS_SHOWN)}",
-                remedy.format(name=one.name, tick=one.next_tick),
+                f"schedule {report.name} cannot start its tick of {iso(report.next_ms)} "
+                f"({report.code}): {clipped(report.message, MESSAGE_CHARS_SHOWN)}",
+                remedy.format(name=report.name, tick=report.next_tick),
             )
-        elif one.behind and observed.now_ms - one.next_ms > LATE_MS:
+        elif report.behind and observed.now_ms - report.next_ms > LATE_MS:
             yield warning(
-                f"the ticks of schedule {one.name} since {iso(one.next_ms)} are queued behind the "
-                f"previous tick, {one.behind}, which is still open",
-                f"`raytx show {one.behind}` says what it is waiting for. The schedule's `overlap` "
+                f"the ticks of schedule {report.name} since {iso(report.next_ms)} are queued "
+                f"behind the previous tick, {report.behind}, which is still open",
+                f"`raytx show {report.behind}` says what it is waiting for. The schedule's "
+                f"`overlap` "
                 "policy starts the next tick when that transaction has ended",
-                one.next_ms,
+                report.next_ms,
             )
 
 
@@ -468,21 +473,21 @@ def in_doubt(observed: Observed) -> Iterator[Advice]:
 
 
 def lock_waits(observed: Observed) -> Iterator[Advice]:
-    longest = {one.service: one for one in reversed(lock_waiters(observed.actors))}
-    for _, one in sorted(longest.items()):
-        if observed.now_ms - one.since_ms >= LOCK_WAIT_MS_MAX:
+    longest = {blocked.service: blocked for blocked in reversed(lock_waiters(observed.actors))}
+    for _, waiter in sorted(longest.items()):
+        if observed.now_ms - waiter.since_ms >= LOCK_WAIT_MS_MAX:
             yield warning(
-                f"long lock wait: {one.describe(observed.now_ms)}",
-                f"`raytx show {one.holder}` says what the holder is waiting for; if it is "
+                f"long lock wait: {waiter.describe(observed.now_ms)}",
+                f"`raytx show {waiter.holder}` says what the holder is waiting for; if it is "
                 "undecided, cancelling it releases its locks"
-                if one.is_held_by_transaction
+                if waiter.is_held_by_transaction
                 else "find the holder in that database's pg_stat_activity or pg_prepared_xacts",
-                one.since_ms,
+                waiter.since_ms,
             )
 
 
 def held_keys(observed: Observed) -> Iterator[Advice]:
-    holders = {one.begun.transaction: one for one in observed.holders}
+    holders = {stored.begun.transaction: stored for stored in observed.holders}
     for actor in observed.actors:
         if not (found := actor.get("held_refusals")):
             continue

@@ -23,4 +23,4 @@ def locked_rows(place: Place) -> list[str]:
         for name in doubted
         if name not in found
     )
-    return [*(one.describe() for votes in found.values() for one in votes), *unknown]
+    return [*(vote.describe() for votes in found.values() for vote in votes), *unknown]

@@ -134,6 +134,6 @@ def _retry(work: Exposure, sends: str, first: str = "") -> AdvisedCommand:
 
 
 def _sent_by_abort(calls: list[OpenCall], after_abort: list[str]) -> str:
-    sends = [f"the rollback of {one.step}, which would void a captured payment" for one in calls]
+    sends = [f"the rollback of {call.step}, which would void a captured payment" for call in calls]
     sends += [f"the after_abort step {step}" for step in after_abort]
     return "; ".join(sends) or "nothing"

@@ -25,7 +25,7 @@ def plain_number(value: float, digits: int = 4) -> str:
 def short_number(value: float) -> str:
     if abs(value) < _SHORTENED_FROM:
         return plain_number(value)
-    unit, prefix = next(one for one in _PREFIXES if abs(value) >= one[0])
+    unit, prefix = next(unit for unit in _PREFIXES if abs(value) >= unit[0])
     return plain_number(value / unit) + prefix
 
 
@@ -45,7 +45,7 @@ def plural(count: int, noun: str) -> str:
 def size(value: float | None) -> str:
     if value is None:
         return UNKNOWN
-    unit, name = next((one for one in _SIZES if value >= one[0]), _SIZES[-1])
+    unit, name = next((unit for unit in _SIZES if value >= unit[0]), _SIZES[-1])
     return number(value / unit, f" {name}")
 
 

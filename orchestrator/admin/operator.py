@@ -287,7 +287,7 @@ class Operator:
         _check_author(who, reason)
         with open_log(self._place) as log:
             selected = self._select_all(log, selection, reason)
-            notes = notes_on_links(log, ids := [one.transaction for one in selected])
+            notes = notes_on_links(log, ids := [match.transaction for match in selected])
         done, statuses = ActionStatus.DRY_RUN, list(map(_expected_status, selected))
         if not dry_run:
             erasure = Erasure(partial(self._call, LOG_ACTOR), self._timeout_s, progress)
@@ -297,10 +297,10 @@ class Operator:
             done, statuses = ActionStatus.DONE, erasure.store(request)
             erasure.wait()
         return [
-            one.result(ActionStatus.REFUSED, *REFUSALS[status])
+            match.result(ActionStatus.REFUSED, *REFUSALS[status])
             if status in REFUSALS
-            else one.result(done, "", notes.get(one.transaction, ""))
-            for one, status in zip(selected, statuses, strict=True)
+            else match.result(done, "", notes.get(match.transaction, ""))
+            for match, status in zip(selected, statuses, strict=True)
         ]
 
     def pause(
@@ -377,7 +377,7 @@ class Operator:
         The arguments and errors are the same as for `pin`.
         """
         _check_author(who, reason)
-        if not any(one.saga == saga for one in self.pauses().pins):
+        if not any(pin.saga == saga for pin in self.pauses().pins):
             self._versions_of(saga)
         now_ms = time.time_ns() // 1_000_000
         return self._apply(Act("", ActKind.UNPIN, who, reason, now_ms, saga=saga))
@@ -451,8 +451,8 @@ class Operator:
             return select(log, selection)
         query = self._with_known_names(checked_selection(selection, reason), log)
         return [
-            Selected(one.transaction, one.saga, one.state, one.sleeping)
-            for one in all_matches(log, query)
+            Selected(summary.transaction, summary.saga, summary.state, summary.sleeping)
+            for summary in all_matches(log, query)
         ]
 
     def _with_known_names(self, query: TransactionQuery, log: LogReader) -> TransactionQuery:
@@ -482,13 +482,13 @@ class Operator:
         is_check = kind is ActKind.RETRY and bool(self._place.losses())
         refusal = partial(_refusal, kind, step, is_check=is_check)
         if dry_run:
-            return [refusal(one) or one.result(ActionStatus.DRY_RUN) for one in selected]
+            return [refusal(match) or match.result(ActionStatus.DRY_RUN) for match in selected]
         send = partial(self._client.act, kind, who=who, reason=reason, step=step, served=served)
-        handles = [refusal(one) or send(one.transaction) for one in selected]
+        handles = [refusal(match) or send(match.transaction) for match in selected]
         until_s = time.monotonic() + self._timeout_s
         return [
-            self._result(kind, step, one, handle, max(until_s - time.monotonic(), 0.001))
-            for one, handle in zip(selected, handles, strict=True)
+            self._result(kind, step, match, handle, max(until_s - time.monotonic(), 0.001))
+            for match, handle in zip(selected, handles, strict=True)
         ]
 
     def _warn_if_cut_off(self, kind: ActKind, query: Selection, selected: list[Selected]) -> None:
@@ -608,7 +608,7 @@ class Operator:
         known |= set(record.services if saga is None else record.input_shapes)
         if kind is ActKind.RESUME:
             # A paused saga or service can be resumed even if it has been removed from the app.
-            known |= {getattr(one, what) for one in self.pauses().paused} - {""}
+            known |= {getattr(pause, what) for pause in self.pauses().paused} - {""}
         if name not in known:
             raise unknown_name(what, name or "", known)
 
@@ -622,25 +622,25 @@ class Operator:
 def select(log: LogReader, selection: Selection) -> list[Selected]:
     if isinstance(selection, TransactionQuery):
         return [
-            Selected(one.transaction, one.saga, one.state, one.sleeping)
-            for one in log.find(selection)
+            Selected(summary.transaction, summary.saga, summary.state, summary.sleeping)
+            for summary in log.find(selection)
         ]
     if isinstance(selection, str) or not isinstance(selection, Iterable):
         raise wrong_type("selection", "a list of ids or keys, or a TransactionQuery", selection)
     given = list(selection)
-    for one in given:
-        if not isinstance(one, str):
-            raise wrong_type("selection", "a list in which each id or key is text", one)
+    for argument in given:
+        if not isinstance(argument, str):
+            raise wrong_type("selection", "a list in which each id or key is text", argument)
     texts = dict.fromkeys(map(plain, given))
     if len(texts) > IDS_MAX:
         raise invalid_input(
             f"at most {IDS_MAX} ids can be given at once; got {len(texts)}", "selection"
         )
     ids = list(dict.fromkeys(map(log.identify, texts)))
-    stored = {one.begun.transaction: one for one in log.load([], ids)}
+    stored = {txn.begun.transaction: txn for txn in log.load([], ids)}
     return [
-        _selected(stored[one]) if one in stored else Selected(one, "", _UNKNOWN_STATE)
-        for one in ids
+        _selected(stored[txn]) if txn in stored else Selected(txn, "", _UNKNOWN_STATE)
+        for txn in ids
     ]
 
 

@@ -84,8 +84,8 @@ def reconciliation(
         problems, retried = [], finder.under_way(listed)
         if app is not None and (parked or sleeping):
             with ServiceDatabases(place, app) as databases:
-                parked = [_with_receipts(one, log, databases) for one in parked]
-                sleeping = [_with_receipts(one, log, databases) for one in sleeping]
+                parked = [_with_receipts(work, log, databases) for work in parked]
+                sleeping = [_with_receipts(work, log, databases) for work in sleeping]
             problems = list(databases.problems.values())
     services = {name for names in providers.by_saga.values() for name in names}
     services.update(name for work in parked for name in work.services)
@@ -122,14 +122,14 @@ class _Providers:
     def __init__(self, app: App | None) -> None:
         services, sagas = (app.services, app.sagas) if app else ((), ())
         operations = {
-            (one.name, name): operation
-            for one in services
-            if isinstance(one, Service)
-            for name, operation in one.bound.items()
+            (service.name, name): operation
+            for service in services
+            if isinstance(service, Service)
+            for name, operation in service.bound.items()
         }
-        self.local = {name for name, one in operations.items() if not one.asks}
+        self.local = {name for name, operation in operations.items() if not operation.asks}
         self.databases = set(app.databases if app else ())
-        self.asking = {name for name, one in operations.items() if one.ask is not None}
+        self.asking = {name for name, operation in operations.items() if operation.ask is not None}
         self.by_saga: dict[tuple[str, int], list[str]] = {}
         self.provider_steps: dict[tuple[str, int], list[str]] = {}
         self.after_abort: dict[tuple[str, int], list[str]] = {}
@@ -137,8 +137,12 @@ class _Providers:
         self.with_own_keys: set[tuple[str, int]] = set()
         for saga in sagas:
             key, used = (saga.name, saga.version), saga.operations()
-            names = {one[0] for one, performs in used.items() if performs or one not in self.local}
-            names.update(self.databases.intersection(one[0] for one in used))
+            names = {
+                operation[0]
+                for operation, performs in used.items()
+                if performs or operation not in self.local
+            }
+            names.update(self.databases.intersection(operation[0] for operation in used))
             self.by_saga[key] = sorted(names - {OWN_SERVICE})
             self.provider_steps[key] = [
                 step.name
@@ -169,9 +173,9 @@ class _Finder:
     def parked(self) -> Iterator[DoubtfulWork]:
         query = TransactionQuery(parked=True, code=ErrorCode.FAILOVER.value)
         for summary, stored in self._matches(query):
-            for one in stored.parked:
-                if one.code == ErrorCode.FAILOVER:
-                    yield self._work(summary, stored, one.step, one.service)
+            for parked in stored.parked:
+                if parked.code == ErrorCode.FAILOVER:
+                    yield self._work(summary, stored, parked.step, parked.service)
 
     def sleeping(self) -> Iterator[DoubtfulWork]:
         at_ms = self._loss.at_ms
@@ -225,8 +229,8 @@ class _Finder:
             stored.sleeper is not None,
             stored.checked_loss_ms >= self._loss.at_ms > 0,
             self._open_calls.get(begun.transaction, []),
-            providers.after_abort.get(saga, [one.name for one in begun.after_abort]),
-            sum(one.code == ErrorCode.FAILOVER for one in stored.parked),
+            providers.after_abort.get(saga, [step.name for step in begun.after_abort]),
+            sum(parked.code == ErrorCode.FAILOVER for parked in stored.parked),
             [] if is_local else self._steps_of(stored),
             self._may_lack_receipts and not providers.databases.isdisjoint(services),
         )

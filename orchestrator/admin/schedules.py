@@ -43,7 +43,11 @@ class ScheduleReport(NamedTuple):
 
 
 def schedule_reports(statuses: Sequence[Mapping[str, Any]]) -> list[ScheduleReport]:
-    running = {one["name"]: one for status in statuses for one in status.get("schedules") or ()}
+    running = {
+        schedule["name"]: schedule
+        for status in statuses
+        for schedule in status.get("schedules") or ()
+    }
     return [
         _report(state, running.get(state["name"], {}))
         for status in statuses
@@ -59,7 +63,9 @@ def stuck_tick(statuses: Sequence[Mapping[str, Any]], schedule: str, tick: str) 
     Raises:
         DefiniteError: E_INVALID_INPUT if the schedule is not stuck at this tick.
     """
-    report = next((one for one in schedule_reports(statuses) if one.name == schedule), None)
+    report = next(
+        (report for report in schedule_reports(statuses) if report.name == schedule), None
+    )
     if report is None:
         raise invalid_input(f"schedule: there is no {schedule!r}; `raytx status` lists them")
     if not report.code:

@@ -117,7 +117,7 @@ def settle(
         if takes_over and records:
             _store(place, records)
         if not dry_run:
-            votes = [_finish(databases, one) for one in votes]
+            votes = [_finish(databases, vote) for vote in votes]
         if takes_over:
             note_votes(place, databases.ask(lambda one: [vote.transaction for vote in one.votes()]))
         lost = databases.ask(lambda database: database.has_lost())
@@ -184,7 +184,7 @@ def _plan(
         for service, (address, votes) in found.items()
         for vote, age_ms in votes.items()
     ]
-    return planned, [one.record for one in rulings.values() if one.record]
+    return planned, [ruling.record for ruling in rulings.values() if ruling.record]
 
 
 class _Judge:
@@ -193,7 +193,7 @@ class _Judge:
     ) -> None:
         self._log, self._databases, self._is_running = log, databases, is_running
         self._is_backup = is_unstarted_backup(place)
-        self._loss_ms = max((one.at_ms for one in place.losses()), default=0)
+        self._loss_ms = max((loss.at_ms for loss in place.losses()), default=0)
         self._is_loss_open = bool(place.open_losses())
 
     def rule(self, vote: Vote) -> _Ruling:

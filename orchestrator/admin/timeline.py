@@ -251,15 +251,20 @@ class Timeline(msgspec.Struct, frozen=True):
         plain: dict[str, Any] = msgspec.to_builtins(self)
         plain["events"] = [{"time": iso(event["at_ms"]), **event} for event in plain["events"]]
         plain["parked"] = [
-            {"step": one.step, "code": one.code, "message": redact(one.message), "at_ms": one.at_ms}
-            for one in self.parked
+            {
+                "step": parked.step,
+                "code": parked.code,
+                "message": redact(parked.message),
+                "at_ms": parked.at_ms,
+            }
+            for parked in self.parked
         ]
         plain["waiting"] = [
-            {"step": one.step, "reason": redact(one.message), "since_ms": one.at_ms}
-            for one in self.waiting
+            {"step": parked.step, "reason": redact(parked.message), "since_ms": parked.at_ms}
+            for parked in self.waiting
         ]
-        plain["lock_waits"] = [one._asdict() for one in self.lock_waits]
-        plain["failing"] = [one._asdict() for one in self.failing]
+        plain["lock_waits"] = [waiter._asdict() for waiter in self.lock_waits]
+        plain["failing"] = [failure._asdict() for failure in self.failing]
         if self.flow is not None:
             plain["flow"]["wait"] = wait_json(self.flow.wait)
             for stage, view in zip(plain["flow"]["stages"], self.flow.stages, strict=True):
@@ -307,11 +312,11 @@ def join_timeline(
 ) -> Timeline:
     """Join the log's and the ledgers' view; `carried` has the transaction's votes in the log."""
     rows = [(name, row) for name, reader in ledgers.items() for row in reader.rows(transaction)]
-    locks = [(name, one) for name, reader in ledgers.items() for one in reader.locks(transaction)]
+    locks = [(name, lock) for name, reader in ledgers.items() for lock in reader.locks(transaction)]
     applied = {(name, row.step) for name, row in rows}
-    locks += [(name, one) for name, one in carried if (name, one.row.step) not in applied]
-    locks = [(name, one) for name, one in locks if one.row.operation not in BUILT_IN]
-    rows += [(name, one.row) for name, one in locks]
+    locks += [(name, lock) for name, lock in carried if (name, lock.row.step) not in applied]
+    locks = [(name, lock) for name, lock in locks if lock.row.operation not in BUILT_IN]
+    rows += [(name, lock.row) for name, lock in locks]
     stored = log.stored(transaction)
     if stored is None:
         raise _unknown(transaction, sorted({name for name, _ in rows}))
@@ -345,7 +350,7 @@ def join_timeline(
         notes=list(notes),
         trace_id=place.trace_id if place else "",
         sampled=bool(place and place.sampled),
-        waiting=[_with_step(one) for one in stored.waits],
+        waiting=[_with_step(parked) for parked in stored.waits],
         parent=begun.origin.transaction if isinstance(begun.origin, Parent) else "",
         schedule=begun.origin.schedule if isinstance(begun.origin, Tick) else "",
         start_ms=begun.start_ms,
@@ -356,9 +361,13 @@ def join_timeline(
 def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:
     """Add the carried locks, lock waits and failing steps, which only the running actors know."""
     waiters = [] if view.ended_ms else lock_waiters(statuses)
-    own = [one for one in waiters if one.transaction == view.transaction]
-    caused = [one for one in waiters if one.holder == view.transaction]
-    failing = {one.step: one for one in failing_in(statuses) if one.transaction == view.transaction}
+    own = [waiter for waiter in waiters if waiter.transaction == view.transaction]
+    caused = [waiter for waiter in waiters if waiter.holder == view.transaction]
+    failing = {
+        failure.step: failure
+        for failure in failing_in(statuses)
+        if failure.transaction == view.transaction
+    }
     steps = [
         replace(step, attempts=one.attempts, code=one.code, message=one.message)
         if (one := failing.get(step.step))
@@ -378,14 +387,14 @@ def _with_step(wait: Parked) -> Parked:
 
 
 def _with_carried_locks(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> list[StepView]:
-    steps = {(one.step, one.service): one for one in view.steps}
+    steps = {(step.step, step.service): step for step in view.steps}
     for status in statuses:
         for lock in status.get("carried_locks") or ():
             if lock["transaction"] == view.transaction:
                 key = lock["step"], status["role"]
                 steps[key] = replace(
                     steps.get(key) or StepView(*key, lock["operation"]),
-                    locks=[GrantedLock(*one) for one in lock["locks"]],
+                    locks=[GrantedLock(*granted) for granted in lock["locks"]],
                     **{name: lock[name] for name in ("state", "code", "prepared_ms", "lock_count")},
                 )
     return sorted(steps.values(), key=lambda one: bool(view.flow and one.is_performed))
@@ -393,7 +402,10 @@ def _with_carried_locks(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -
 
 def _logged_locks(log: LogReader, transaction: str) -> list[tuple[str, LockedStep]]:
     entries = (
-        entry for one in log.votes() if one.transaction == transaction for entry in one.entries
+        entry
+        for votes in log.votes()
+        if votes.transaction == transaction
+        for entry in votes.entries
     )
     return [
         (entry.service, step)
@@ -460,7 +472,7 @@ def _flow_event(record: Staged | Signalled | Woken) -> str:
         sender = f" from {redact(record.sender)}" if record.sender else ""
         return f"event {event_name(record.event, record.item)}{sender}"
     part = record.part or NO_PART
-    held = [one.step.name for one in part.steps if not one.answer.code]
+    held = [answered.step.name for answered in part.steps if not answered.answer.code]
     lists = {
         "roll back ": record.abandoned,
         "undo ": part.undone,
@@ -547,9 +559,9 @@ def _steps(
     logged = _flow_steps(stored.begun, stored.flow, stored.decided) if stored.flow else []
     databases = {*app.databases, *(stored.decided.sealed if stored.decided else ())}
     databases.update(app.database_names if isinstance(app, AppOutline) else ())
-    logged = [_sql_step(one, stored) if one.service in databases else one for one in logged]
+    logged = [_sql_step(step, stored) if step.service in databases else step for step in logged]
     # Two executions of a flow may have run the same step name at different services.
-    views = {(one.step, one.service): one for one in (*logged, *defined)}
+    views = {(step.step, step.service): step for step in (*logged, *defined)}
     has_committed = stored.state in (TransactionState.COMMITTING, TransactionState.COMMITTED)
     for service, row in rows:
         is_done = row.state == "DONE"
@@ -581,7 +593,7 @@ def _sql_step(step: StepView, stored: StoredTransaction) -> StepView:
     if step.code or stored.decided is None:
         return replace(step, state="REFUSED" if step.code and step.code not in CATALOGUE else "")
     commits = step.service in stored.decided.sealed and not step.abandoned
-    if any(one.step == seal_name(step.service) for one in stored.parked):
+    if any(parked.step == seal_name(step.service) for parked in stored.parked):
         return step
     if not stored.ended_ms:
         return replace(step, state="COMMITTING" if commits else "ABORTING")
@@ -601,7 +613,9 @@ def _with_locks(step: StepView, lock: LockedStep) -> StepView:
         locks = [GrantedLock(redact(key), mode) for key, mode in first]
         return replace(step, locks=locks, lock_count=len(lock.locks))
     changes: dict[str, int | None] = {**lock.amounts, **dict.fromkeys(lock.writes)}
-    holds = [HeldKey(redact(key), one) for key, one in islice(changes.items(), LOCKS_SHOWN_MAX)]
+    holds = [
+        HeldKey(redact(key), amount) for key, amount in islice(changes.items(), LOCKS_SHOWN_MAX)
+    ]
     return replace(step, holds=holds, hold_count=len(changes))
 
 
@@ -611,14 +625,16 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
     The log still has the steps after their ledger rows have been purged.
     """
     end = (decided and decided.flow) or FlowEnd()
-    left_out = [one for stage in records.stages for one in stage.left_out]
-    answers = {one.step.name: one.answer for one in left_out}
-    answers |= {one.step: one for one in (*logged_answers(records), *end.answers)}
+    left_out = [answered for stage in records.stages for answered in stage.left_out]
+    answers = {answered.step.name: answered.answer for answered in left_out}
+    answers |= {answer.step: answer for answer in (*logged_answers(records), *end.answers)}
     parts = [(stage, stage.part) for stage in records.stages if stage.part is not None]
     undone_ms = {name: stage.at_ms for stage, part in parts for name in part.undone}
-    answered_ms = {one.step: stage.at_ms for stage in records.stages for one in stage.answers}
-    answered_ms |= {one.step.name: stage.at_ms for stage, part in parts for one in part.steps}
-    abandoned, sent = {*records.abandoned(), *undone_ms}, {one.step: one for one in records.sent}
+    answered_ms = {answer.step: stage.at_ms for stage in records.stages for answer in stage.answers}
+    answered_ms |= {
+        answered.step.name: stage.at_ms for stage, part in parts for answered in part.steps
+    }
+    abandoned, sent = {*records.abandoned(), *undone_ms}, {sent.step: sent for sent in records.sent}
     commits = None if decided is None or decided.commits is None else set(decided.commits)
 
     def view(step: LoggedStep, **more: Any) -> StepView:
@@ -645,11 +661,11 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
             for stage in records.stages
             for step in stage.steps
         ),
-        *(view(one.step, abandoned=True) for one in left_out),
+        *(view(answered.step, abandoned=True) for answered in left_out),
         *(
-            view(one.step, part=stage.number, abandoned=is_abandoned(one.step))
+            view(answered.step, part=stage.number, abandoned=is_abandoned(answered.step))
             for stage, part in parts
-            for one in part.steps
+            for answered in part.steps
         ),
         *(
             view(step, abandoned=is_abandoned(step))
@@ -689,9 +705,9 @@ def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -
     A locking step has no recorded start, so it is assumed to start at the last event before its
     vote. A stage that voted in the same millisecond counts as earlier.
     """
-    staged_votes = {one.prepared_ms for one in steps if one.started_ms}
-    votes = {one.prepared_ms for one in steps if not one.is_performed}
-    known = sorted({began_ms, *(one.at_ms for one in records.wakes), *votes} - {0})
+    staged_votes = {step.prepared_ms for step in steps if step.started_ms}
+    votes = {step.prepared_ms for step in steps if not step.is_performed}
+    known = sorted({began_ms, *(wake.at_ms for wake in records.wakes), *votes} - {0})
     started = []
     for step in steps:
         voted_ms = step.prepared_ms or step.answered_ms
@@ -702,18 +718,18 @@ def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -
         started.append(replace(step, started_ms=started_ms))
     waits = [stage.number for stage in records.stages if stage.wait is not None]
     prepared = sorted(
-        (one for one in started if not one.is_performed),
+        (step for step in started if not step.is_performed),
         key=lambda one: (
             bisect_left(waits, position_in_flow(one)),
             one.started_ms,
             one.stage is None,
         ),
     )
-    return prepared + [one for one in started if one.is_performed]
+    return prepared + [step for step in started if step.is_performed]
 
 
 def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
-    wakes = {one.stage: one for one in records.wakes}
+    wakes = {wake.stage: wake for wake in records.wakes}
     cancelled_ms = decided.at_ms if decided and decided.code == ErrorCode.CANCELLED else inf
     stages = []
     for stage in records.stages:
@@ -727,14 +743,14 @@ def _flow_view(records: FlowRecords, decided: Decided | None) -> FlowView:
     taken = records.taken(decided.flow if decided else None)
     events = [
         EventView(
-            one.event,
-            redact(one.item),
-            redact(_plain(one.body)),
-            redact(one.sender),
-            one.at_ms,
-            one.body == ERASED or (one.event, one.item) in taken,
+            event.event,
+            redact(event.item),
+            redact(_plain(event.body)),
+            redact(event.sender),
+            event.at_ms,
+            event.body == ERASED or (event.event, event.item) in taken,
         )
-        for one in records.events
+        for event in records.events
     ]
     value = redact(_plain(decided.flow.value)) if decided and decided.flow else None
     is_due = records.wake_ms in (WAKE_CANCELLED, WAKE_SIGNALLED)

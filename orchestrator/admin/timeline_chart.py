@@ -54,12 +54,16 @@ class TimelineLane(msgspec.Struct, frozen=True):
 
 def lanes(view: Timeline, now_ms: int) -> list[TimelineLane]:
     """Return the spans of every step. Spans that have not ended extend to `now_ms`."""
-    by_name = {one.step: one for one in view.steps}
+    by_name = {step.step: step for step in view.steps}
     found = []
     for step in view.steps:
         before = [by_name[name] for name in step.after if name in by_name]
         spans = (_perform_spans if step.is_performed else _spans)(step, before, view, now_ms)
-        parked = [one.at_ms for one in view.events if (one.what, one.step) == ("parked", step.step)]
+        parked = [
+            event.at_ms
+            for event in view.events
+            if (event.what, event.step) == ("parked", step.step)
+        ]
         found.append(TimelineLane(step.step, step.service, _without_overlaps(spans), parked))
     # Insert each wait before the first step that started after that wait.
     for stage in reversed(view.flow.stages if view.flow else []):
@@ -87,8 +91,8 @@ def _follows(step: StepView, wait: StageView) -> bool:
 
 
 def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) -> Iterator[Span]:
-    votes = [one.prepared_ms for one in before if one.state != "ASKED"]
-    could_start = all(_voted_yes(one) for one in before)
+    votes = [step.prepared_ms for step in before if step.state != "ASKED"]
+    could_start = all(_voted_yes(step) for step in before)
     ready_ms = view.decided_ms or now_ms
     if could_start:
         ready_ms = max(votes, default=step.started_ms or view.began_ms)
@@ -122,8 +126,8 @@ def _perform_spans(
     if view.decision != ("ABORT" if step.after_abort else "COMMIT"):
         return
     if step.after_abort:
-        before = [one for one in view.steps if one.state == "ROLLED_BACK"]
-    finished = [one.finished_ms or now_ms for one in before]
+        before = [step for step in view.steps if step.state == "ROLLED_BACK"]
+    finished = [step.finished_ms or now_ms for step in before]
     ready_ms = max([view.decided_ms, *finished])
     if step.finished_ms:
         # A perform waits only for the steps whose results it reads.

@@ -36,7 +36,7 @@ def undone_work(statuses: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, st
 
 
 def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
-    last, count = entries[-1], sum(one.count for one in entries)
+    last, count = entries[-1], sum(undone.count for undone in entries)
     what = (
         f"{plural(count, 'started or scheduled transaction')} of {last.name} aborted with "
         f"{last.code} in the last {KEPT_DAYS} days, the latest at {iso(last.at_ms)}"
@@ -49,7 +49,7 @@ def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
 
 
 def _skipped(entries: Sequence[Undone]) -> tuple[str, str]:
-    last, count = entries[-1], sum(one.count for one in entries)
+    last, count = entries[-1], sum(undone.count for undone in entries)
     at_least = "at least " if count >= COUNTED_MAX else ""
     what = (
         f"schedule {last.name} skipped {at_least}{plural(count, 'tick')} in the last {KEPT_DAYS} "

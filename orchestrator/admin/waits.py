@@ -76,10 +76,10 @@ def lock_wait_lines(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> list[
     if not waiters:
         return []
     count = max(
-        int(sum(total(one.get("figures"), "lock_waiters") for one in statuses)), len(waiters)
+        int(sum(total(status.get("figures"), "lock_waiters") for status in statuses)), len(waiters)
     )
     longest = f"; the {_LINES_MAX} longest waits" if count > _LINES_MAX else ""
-    lines = [f"  {one.describe(now_ms)}" for one in waiters[:_LINES_MAX]]
+    lines = [f"  {waiter.describe(now_ms)}" for waiter in waiters[:_LINES_MAX]]
     return [f"{plural(count, 'step')} waiting for a lock{longest}:", *lines]
 
 
@@ -90,14 +90,14 @@ def hold_lines(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
 
 def database_lines(statuses: Iterable[Mapping[str, Any]]) -> list[str]:
     return [
-        f"{service} uses {one['name']}: {one['open']} open, {one['waiting']} waiting, "
-        f"{one['prepared']} prepared"
-        for service, one in database_reports(statuses).items()
+        f"{service} uses {database['name']}: {database['open']} open, {database['waiting']} "
+        f"waiting, {database['prepared']} prepared"
+        for service, database in database_reports(statuses).items()
     ]
 
 
 def holds_by_service(statuses: Iterable[Mapping[str, Any]]) -> dict[str, int]:
-    counts = {one["role"]: int(total(one.get("figures"), "holds")) for one in statuses}
+    counts = {status["role"]: int(total(status.get("figures"), "holds")) for status in statuses}
     return {service: count for service, count in counts.items() if count}
 
 
@@ -111,7 +111,7 @@ def describe_awaited(key: str | None) -> str:
 
 def awaited(wait: FlowWait) -> str:
     """Name what a flow waits for, such as `approval`, `approval "line 2"` or `a timer`."""
-    return " or ".join(event_name(one, wait.item) for one in wait.events) or "a timer"
+    return " or ".join(event_name(event, wait.item) for event in wait.events) or "a timer"
 
 
 def event_name(event: str, item: str) -> str:

@@ -52,7 +52,7 @@ def calling_generator() -> FrameType | None:
 
 
 def unfinished(coroutines: Iterable[Any]) -> list[Coroutine[Any, Any, Any]]:
-    return [one for one in coroutines if one.cr_frame is not None]
+    return [coroutine for coroutine in coroutines if coroutine.cr_frame is not None]
 
 
 def is_being_handled(error: BaseException) -> bool:

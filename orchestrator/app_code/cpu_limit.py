@@ -87,7 +87,7 @@ class CpuLimit(TimeLimit):
             # An exception raised at the start of an `except` block leaves the original exception
             # marked as "being handled". Running the work in a generator keeps that state from
             # leaking into the rest of the thread, as a flow's coroutine does.
-            results = (one() for one in (work,))
+            results = (function() for function in (work,))
             return self.call(seconds, results.__next__)
         except TookTooLongError:
             return None

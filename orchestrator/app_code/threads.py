@@ -38,7 +38,9 @@ def module_of(frame: FrameType) -> str:
 def is_in_debugger(threads: Iterable[int]) -> bool:
     """Return whether a debugger is running in any of the threads with these idents."""
     others = set(threads) - {threading.get_ident()}
-    return any(module_of(one).startswith(DEBUGGERS) for ident in others for one in stack_of(ident))
+    return any(
+        module_of(frame).startswith(DEBUGGERS) for ident in others for frame in stack_of(ident)
+    )
 
 
 def interrupt_thread(thread: int, error: type[BaseException]) -> None:

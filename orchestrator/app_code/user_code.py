@@ -224,7 +224,7 @@ def app_test(files: Sequence[str]) -> Callable[[str], bool]:
     if any(map(is_own_file, files)):
         return is_own_file
     packages = (_package(file) for file in files if is_app_file(file))
-    package = next((one for one in packages if one != "pydantic"), None)
+    package = next((package for package in packages if package != "pydantic"), None)
     return lambda file: _package(file) == package
 
 
@@ -346,12 +346,12 @@ def _secrets(error: BaseException) -> set[str]:
     a secret that appears only there.
     """
     related = _members(error)
-    for one in islice(related, _RELATED_MAX):
-        related += [other for other in (one.__cause__, one.__context__) if other is not None]
+    for cause in islice(related, _RELATED_MAX):
+        related += [other for other in (cause.__cause__, cause.__context__) if other is not None]
     frames = dict.fromkeys(
         frame
-        for one in related
-        for frame, _ in traceback.walk_tb(one.__traceback__)
+        for error in related
+        for frame, _ in traceback.walk_tb(error.__traceback__)
         if not _is_library(frame.f_code.co_filename)
     )
     waiting = [value for frame in frames for value in _locals(frame)]
@@ -372,7 +372,7 @@ def _secrets(error: BaseException) -> set[str]:
         elif isinstance(value, (list, tuple)):
             waiting.extend(value)
         elif isinstance(value, (set, frozenset)):
-            waiting.extend(one for one in islice(value, _VALUES_MAX) if isinstance(one, Secret))
+            waiting.extend(item for item in islice(value, _VALUES_MAX) if isinstance(item, Secret))
     return found
 
 

@@ -501,7 +501,9 @@ class Client:
                 "queries",
             )
         checked = {label: self._in_snapshot(label, query) for label, query in queries.items()}
-        check_size("queries", sum(len(one.request) for one in checked.values()), INPUT_BYTES_MAX)
+        check_size(
+            "queries", sum(len(query.request) for query in checked.values()), INPUT_BYTES_MAX
+        )
         timeout_s = checked_timeout(timeout_s)
         return self._connection.snapshot(checked, timeout_s)
 

@@ -357,7 +357,7 @@ class Follower:
     def _keep_wanted(self, poll: _Poll) -> bool:
         """Drop the handles that nobody waits for, and return whether any handle is left."""
         with self._lock:
-            for handle in [one for one in poll.goals if not one._take_interest()]:
+            for handle in [pending for pending in poll.goals if not pending._take_interest()]:
                 del poll.goals[handle]
                 self._open.pop(handle, None)
         return bool(poll.goals)

@@ -563,8 +563,8 @@ def snapshot_of(
     position: int, answers: Mapping[str, Any], models: Mapping[str, type[BaseModel] | None] = {}
 ) -> Snapshot:
     """Make a snapshot of encoded answers and refusals, by the names of their queries."""
-    encoded = {label: one for label, one in answers.items() if isinstance(one, bytes)}
-    decoded = {label: _read_answer(models.get(label), one) for label, one in encoded.items()}
+    encoded = {label: answer for label, answer in answers.items() if isinstance(answer, bytes)}
+    decoded = {label: _read_answer(models.get(label), answer) for label, answer in encoded.items()}
     snapshot = Snapshot({**answers, **decoded})
     snapshot.position, snapshot._encoded = position, encoded  # noqa: SLF001 - a class of this module
     return snapshot

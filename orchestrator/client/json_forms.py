@@ -69,7 +69,7 @@ def json_outcome(
     `saga` may be "" if the saga is unknown. See `needs_log` for when `stored` is needed.
     """
     values = _Values(app, saga, found.transaction, stored, styles, redacted=redacted)
-    results = {one.step: values.result(one.step, one.result) for one in found.encoded}
+    results = {result.step: values.result(result.step, result.result) for result in found.encoded}
     if isinstance(found, Waiting):
         since, until = (iso(round(time.timestamp() * 1000)) for time in (found.since, found.until))
         wait = {"event": found.event, "item": found.item, "since": since, "until": until}
@@ -120,9 +120,11 @@ def needs_log(
     sagas = _candidates(app, saga, None)
     if saga and len(sagas) == 1 and not sagas[0].is_flow:
         return False
-    choices = [[*_result_models(app, sagas, one.step, None).values()] for one in found.encoded]
+    choices = [
+        [*_result_models(app, sagas, result.step, None).values()] for result in found.encoded
+    ]
     if isinstance(found, Outcome) and found.encoded_value:
-        choices.append([value_model(one) for one in sagas if one.is_flow])
+        choices.append([value_model(saga) for saga in sagas if saga.is_flow])
     return any(
         len({None if not model or is_plain_in_json(model) else model for model in models}) > 1
         for models in choices
@@ -177,14 +179,14 @@ def exact_request(app: App, service: str, name: str, document: Any) -> Any:
 
 
 def exact_requests(app: App, queries: Queries) -> Queries:
-    return {label: (*one[:2], exact_request(app, *one)) for label, one in queries.items()}
+    return {label: (*query[:2], exact_request(app, *query)) for label, query in queries.items()}
 
 
 def event_models(app: App, name: str, stored: StoredTransaction | None) -> list[type[BaseModel]]:
     """Return the possible models of an event. If the transaction is known, there is only one."""
-    flows = (one for one in _candidates(app, "", stored) if isinstance(one, Flow))
+    flows = (saga for saga in _candidates(app, "", stored) if isinstance(saga, Flow))
     models = list(
-        dict.fromkeys(one.by_event[name].body_model for one in flows if name in one.by_event)
+        dict.fromkeys(flow.by_event[name].body_model for flow in flows if name in flow.by_event)
     )
     return models if stored is None else models[:1]
 
@@ -223,10 +225,10 @@ class _Values:
         self._reformatted: list[str] = []
 
     def input(self, payload: bytes) -> Any:
-        return self._of_saga("input", [one.input for one in self._sagas], payload)
+        return self._of_saga("input", [saga.input for saga in self._sagas], payload)
 
     def returned(self, payload: bytes) -> Any:
-        models = [value_model(one) for one in self._sagas if one.is_flow]
+        models = [value_model(saga) for saga in self._sagas if saga.is_flow]
         return self._of_saga("value", models, payload)
 
     def result(self, step: str, payload: bytes) -> Any:
@@ -284,7 +286,7 @@ def _logged_steps(stored: StoredTransaction | None) -> dict[str, LoggedStep]:
         return {}
     end = stored.decided and stored.decided.flow
     steps = [step for stage in stored.flow.stages for step in stage.steps]
-    steps += [one.step for part in stored.flow.parts for one in part.steps]
+    steps += [answered.step for part in stored.flow.parts for answered in part.steps]
     return {plain_name(step.name): step for step in (*steps, *(end.locking if end else ()))}
 
 
@@ -298,7 +300,7 @@ def _result_models(
     found: list[Target | Step | LoggedStep] = []
     for saga in sagas:
         if isinstance(saga, Flow):
-            found += (one for one in saga.targets.values() if one.part != "perform")
+            found += (target for target in saga.targets.values() if target.part != "perform")
         elif step_name in saga.by_name:
             found.append(saga.by_name[step_name])
     models: dict[str, _Model] = {}

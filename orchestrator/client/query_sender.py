@@ -125,12 +125,12 @@ class QuerySender:
         with self._lock:
             self._failure = text
             waiting, self._waiting = self._waiting, {}
-        for one in waiting.values():
-            one.handle.settle(None, unreachable_error(text))
+        for pending in waiting.values():
+            pending.handle.settle(None, unreachable_error(text))
 
     def leave_to_parent(self, error: RaytxError) -> None:
-        for one in list(self._waiting.values()):
-            one.handle.leave_to_parent(error)
+        for waiting in list(self._waiting.values()):
+            waiting.handle.leave_to_parent(error)
 
     async def close(self) -> None:
         """Cancel the calls in flight. This method must be called on the event loop."""

@@ -127,19 +127,21 @@ def _dropped_by_model(
     model, unset = type(value), []
     for name, field in model.model_fields.items():
         spellings = _spellings(name, field)
-        if written := next((one for one in spellings if one in given), None):
+        if written := next((spelling for spelling in spellings if spelling in given), None):
             yield from _dropped(getattr(value, name), given[written], [*path, written], records)
         elif name not in value.model_fields_set:
             unset.append(spellings[0])
     if model.model_config.get("extra") != "allow":
-        yield from (correction(path, *one) for one in near_misses(model, given, unset, _SIMILAR))
+        yield from (correction(path, *miss) for miss in near_misses(model, given, unset, _SIMILAR))
 
 
 def _dropped_by_record(
     kept: dict[Any, Any], given: dict[str, Any], path: Location, records: Records
 ) -> Iterator[Typo]:
     # A TypedDict's value does not know its class, so consider every record that has its fields.
-    fields = [one for record in records if kept.keys() <= record.keys() for one in record.values()]
+    fields = [
+        member for record in records if kept.keys() <= record.keys() for member in record.values()
+    ]
     known = {name for spellings in fields for name in spellings}
     unset = [spellings[0] for spellings in fields if given.keys().isdisjoint(spellings)]
     for name in islice((name for name in given if name not in known), _COMPARED_MAX):
@@ -158,10 +160,10 @@ def _records_by_class(model: type[BaseModel]) -> dict[type, dict[str, list[str]]
         if node["type"] == "typed-dict":
             found[node.get("cls", dict)] = node["fields"]
         elif node["type"] == "dataclass":
-            arguments = next(one for one in nodes(node) if one["type"] == "dataclass-args")
+            arguments = next(inner for inner in nodes(node) if inner["type"] == "dataclass-args")
             found[node["cls"]] = {field["name"]: field for field in arguments["fields"]}
     return {
-        cls: {name: [*_aliases(one), name] for name, one in fields.items()}
+        cls: {name: [*_aliases(declared), name] for name, declared in fields.items()}
         for cls, fields in found.items()
     }
 
@@ -170,7 +172,7 @@ def _aliases(field: dict[str, Any]) -> list[str]:
     """Return the aliases in a field's core schema, which has a name, a path or several paths."""
     alias = field.get("validation_alias", [])
     choices = [alias] if isinstance(alias, str) else alias
-    return [str(one[0] if isinstance(one, list) else one) for one in choices]
+    return [str(choice[0] if isinstance(choice, list) else choice) for choice in choices]
 
 
 @cache
@@ -184,14 +186,17 @@ def _names(model: type[BaseModel]) -> Collection[str]:
         own = (records.get(get_origin(kind) or kind, {}) for kind in kinds)
         fields = [spellings for record in own for spellings in record.values()]
     # Of two names with the same letters, `_near` suggests the later one, so aliases come last.
-    return dict.fromkeys(one for spellings in fields for one in reversed(spellings))
+    return dict.fromkeys(spelling for spellings in fields for spelling in reversed(spellings))
 
 
 def _spellings(name: str, field: FieldInfo) -> list[str]:
     """Return the member names from which a field can be read, with aliases first."""
     alias = field.validation_alias or field.alias
     choices = getattr(alias, "choices", [alias])
-    return [*(str(getattr(one, "path", [one])[0]) for one in choices if one is not None), name]
+    return [
+        *(str(getattr(choice, "path", [choice])[0]) for choice in choices if choice is not None),
+        name,
+    ]
 
 
 def _ratio_needed(model: type[BaseModel]) -> float:
@@ -206,7 +211,7 @@ def _ratio_needed(model: type[BaseModel]) -> float:
 
 def _near(name: str, among: Iterable[str], ratio: float) -> str:
     """Return the name that was probably meant, or "" if no name is similar."""
-    plain = {_letters(one): one for one in among}
+    plain = {_letters(candidate): candidate for candidate in among}
     found = difflib.get_close_matches(_letters(name), plain, n=1, cutoff=ratio)
     return plain[found[0]] if found else ""
 

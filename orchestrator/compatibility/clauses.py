@@ -67,10 +67,12 @@ def _state_of(one: Any) -> tuple[FrameType | None, Any]:
 def _clause_in(owner: Any, frame: FrameType, error: type[BaseException]) -> Clause:
     handlers = _handlers_at(frame.f_code, frame.f_lasti, error.__name__)
     found = [handlers.clause]
-    found += [_clause_of_types(_value_of(one, frame), error) for one in handlers.expressions]
+    found += [
+        _clause_of_types(_value_of(expression, frame), error) for expression in handlers.expressions
+    ]
     if handlers.managers:
         exits = list(_exits_of(owner))
-        found += [_clause_of_manager(*one, error) for one in exits]
+        found += [_clause_of_manager(*manager, error) for manager in exits]
         if len(exits) != handlers.managers:
             return Clause.DELIBERATE
     return max(found)
@@ -78,7 +80,7 @@ def _clause_in(owner: Any, frame: FrameType, error: type[BaseException]) -> Clau
 
 def _clause_of_types(types: Any, error: type[BaseException]) -> Clause:
     if type(types) is tuple:
-        return max((_clause_of_types(one, error) for one in types), default=Clause.NONE)
+        return max((_clause_of_types(kind, error) for kind in types), default=Clause.NONE)
     if types is BaseException:
         return Clause.CATCH_ALL
     return Clause.NONE if isinstance(types, type) and types is not error else Clause.DELIBERATE
@@ -87,26 +89,26 @@ def _clause_of_types(types: Any, error: type[BaseException]) -> Clause:
 def _value_of(expression: Expression, frame: FrameType) -> Any:
     """Evaluate variables, attributes and tuples; return None for anything else."""
     stack: list[Any] = []
-    for one in expression:
-        if one.opname.startswith(_VARIABLES) and isinstance(one.argval, str):
-            scope = frame.f_globals if one.opname == "LOAD_GLOBAL" else frame.f_locals
-            stack.append(scope.get(one.argval, frame.f_builtins.get(one.argval)))
-        elif one.opname == "LOAD_ATTR":
-            stack.append(inspect.getattr_static(stack.pop(), one.argval, None))
-        elif one.opname == "BUILD_TUPLE" and one.argval:
-            stack[-one.argval :] = [tuple(stack[-one.argval :])]
-        elif one.opname != "EXTENDED_ARG":
+    for instruction in expression:
+        if instruction.opname.startswith(_VARIABLES) and isinstance(instruction.argval, str):
+            scope = frame.f_globals if instruction.opname == "LOAD_GLOBAL" else frame.f_locals
+            stack.append(scope.get(instruction.argval, frame.f_builtins.get(instruction.argval)))
+        elif instruction.opname == "LOAD_ATTR":
+            stack.append(inspect.getattr_static(stack.pop(), instruction.argval, None))
+        elif instruction.opname == "BUILD_TUPLE" and instruction.argval:
+            stack[-instruction.argval :] = [tuple(stack[-instruction.argval :])]
+        elif instruction.opname != "EXTENDED_ARG":
             return None
     return stack.pop() if stack else None
 
 
 def _exits_of(owner: Any) -> Iterator[tuple[Any, Any]]:
     """Yield the exit method and the manager of each open `with`, from the frame's stack."""
-    for one, following in pairwise([*gc.get_referents(owner), None]):
-        is_routine = type(one).__module__ == "builtins" and inspect.isroutine(one)
-        if is_routine and getattr(one, "__name__", "") in ("__exit__", "__aexit__"):
+    for referent, following in pairwise([*gc.get_referents(owner), None]):
+        is_routine = type(referent).__module__ == "builtins" and inspect.isroutine(referent)
+        if is_routine and getattr(referent, "__name__", "") in ("__exit__", "__aexit__"):
             # Since Python 3.14, the stack has the unbound method and then the manager.
-            yield getattr(one, "__func__", one), getattr(one, "__self__", following)
+            yield getattr(referent, "__func__", referent), getattr(referent, "__self__", following)
 
 
 def _clause_of_manager(leave: Any, manager: Any, error: type[BaseException]) -> Clause:
@@ -125,12 +127,12 @@ def _clause_of_manager(leave: Any, manager: Any, error: type[BaseException]) -> 
 def _clause_of_exit(code: CodeType) -> Clause:
     """An exit method makes no choice if it always returns the same constant."""
     results = set()
-    for before, one in pairwise(dis.get_instructions(code)):
-        if one.opname == "RETURN_CONST":
-            results.add(bool(one.argval))
-        elif one.opname == "RETURN_VALUE" and before.opname == "LOAD_CONST":
-            results.update({True, False} if one.is_jump_target else {bool(before.argval)})
-        elif one.opname in ("RETURN_VALUE", "RAISE_VARARGS"):
+    for before, instruction in pairwise(dis.get_instructions(code)):
+        if instruction.opname == "RETURN_CONST":
+            results.add(bool(instruction.argval))
+        elif instruction.opname == "RETURN_VALUE" and before.opname == "LOAD_CONST":
+            results.update({True, False} if instruction.is_jump_target else {bool(before.argval)})
+        elif instruction.opname in ("RETURN_VALUE", "RAISE_VARARGS"):
             return Clause.DELIBERATE
     if len(results) != 1:
         return Clause.DELIBERATE
@@ -150,7 +152,9 @@ class _Handlers:
         self.clause, self.managers, self._error_name = Clause.NONE, 0, error_name
         self.expressions: list[Expression] = []
         bytecode: Any = dis.Bytecode(code)
-        self._code: list[dis.Instruction] = [one for one in bytecode if one.opname != "NOP"]
+        self._code: list[dis.Instruction] = [
+            instruction for instruction in bytecode if instruction.opname != "NOP"
+        ]
         self._targets = {
             at: entry.target
             for entry in bytecode.exception_entries
@@ -167,9 +171,11 @@ class _Handlers:
         if code[0].opname == "WITH_EXCEPT_START":
             self.managers += 1
             return Clause.NONE
-        if any(one.opname == "CHECK_EG_MATCH" for one, _ in own):
+        if any(instruction.opname == "CHECK_EG_MATCH" for instruction, _ in own):
             return Clause.DELIBERATE
-        matches = [one.offset for one, _ in own if one.opname == "CHECK_EXC_MATCH"]
+        matches = [
+            instruction.offset for instruction, _ in own if instruction.opname == "CHECK_EXC_MATCH"
+        ]
         if matches or code[0].opname == "POP_TOP":
             return self._read_excepts(offset + 1, matches)
         # A `return`, `break` or `continue` in a `finally` block discards any exception.
@@ -183,15 +189,21 @@ class _Handlers:
         for match in matches:
             expression = self._between(start, match)
             self.expressions.append(expression)
-            start = next(one.argval for one in self._between(match) if "JUMP" in one.opname)
+            start = next(
+                instruction.argval
+                for instruction in self._between(match)
+                if "JUMP" in instruction.opname
+            )
             # Release 0.2.0 let `except BaseException` test for the error with `isinstance`.
-            names = [one.argval for one in (*expression, *self._between(match, start))]
+            names = [
+                instruction.argval for instruction in (*expression, *self._between(match, start))
+            ]
             if names[0] == "BaseException" and self._error_name in names:
                 return Clause.DELIBERATE
         return Clause.CATCH_ALL if self._between(start)[0].opname == "POP_TOP" else Clause.NONE
 
     def _between(self, start: int, end: float = float("inf")) -> list[dis.Instruction]:
-        return [one for one in self._code if start <= one.offset < end]
+        return [instruction for instruction in self._code if start <= instruction.offset < end]
 
 
 _handlers_at = lru_cache(maxsize=256)(_Handlers)

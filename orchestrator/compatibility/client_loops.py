@@ -73,7 +73,7 @@ def _globals_of(function: FunctionType) -> Iterator[Any]:
         for value in [scope[name] for name in names if name in scope]:
             if type(value) is not ModuleType:
                 yield value
-            elif _is_own(value) and not any(one is vars(value) for one in scopes):
+            elif _is_own(value) and not any(scope is vars(value) for scope in scopes):
                 scopes.append(vars(value))
 
 
@@ -85,8 +85,8 @@ def _names_in(code: CodeType) -> Iterator[str]:
 
 
 def _functions_of(kind: type) -> list[FunctionType]:
-    values = (one for base in kind.__mro__ for one in vars(base).values())
-    return [one for one in values if type(one) is FunctionType]
+    values = (member for base in kind.__mro__ for member in vars(base).values())
+    return [value for value in values if type(value) is FunctionType]
 
 
 def _drives_a_loop(function: FunctionType) -> bool:

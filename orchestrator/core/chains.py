@@ -80,7 +80,11 @@ class Chains:
             decided = replace(decided, execution=execution.number, votes=votes)
         if not execution.relies_on:
             return decided
-        ahead = [(one.transaction, one.number) for one in execution.relies_on if not one.is_durable]
+        ahead = [
+            (other.transaction, other.number)
+            for other in execution.relies_on
+            if not other.is_durable
+        ]
         if not ahead:
             return decided
         self.chained += 1
@@ -120,7 +124,7 @@ class Chains:
             known[current.id] = False
             if (execution := current.execution) is None or not current.is_undecided:
                 break
-            ahead = (other for one in execution.unsettled for other in self.ahead_of(one))
+            ahead = (other for progress in execution.unsettled for other in self.ahead_of(progress))
             if (found := bool(execution.waiters)) or (following := next(ahead, None)) is None:
                 break
             current = following
@@ -181,11 +185,13 @@ def may_be_misled(execution: Execution) -> bool:
 
 def rests_on_others(execution: Execution) -> bool:
     """Whether a vote rests on a transaction whose decision is not durable yet."""
-    return bool(execution.unsettled) or not all(one.is_durable for one in execution.relies_on)
+    return bool(execution.unsettled) or not all(other.is_durable for other in execution.relies_on)
 
 
 def _carried_votes(execution: Execution, *, with_rows: bool) -> Iterator[CarriedVotes]:
     for service, steps in execution.entries.items():
-        if rows := [one.vote.carried for one in steps if one.vote.carried is not None]:
+        if rows := [
+            progress.vote.carried for progress in steps if progress.vote.carried is not None
+        ]:
             epoch = epoch_of_ticket(steps[0].vote.ticket)
             yield CarriedVotes(service, epoch, rows if with_rows else [])

@@ -523,7 +523,9 @@ class Coordinator:
 
     def _choose_versions(self, pins: Iterable[Pin]) -> None:
         self._chosen.update(admission.chosen(self._sagas, pins))
-        self._capacity.needs = {name: admission.needs_of(one) for name, one in self._chosen.items()}
+        self._capacity.needs = {
+            name: admission.needs_of(saga) for name, saga in self._chosen.items()
+        }
 
     def _start_call(self, now_ms: int) -> Effects:
         return self._call.begin(now_ms, now_ms + self.clock_step_ms)
@@ -623,7 +625,7 @@ class Coordinator:
             business_key,
             request.traceparent,
             saga.is_flow,
-            tuple([LoggedStep(one.name, one.service, one.operation) for one in logged]),
+            tuple([LoggedStep(step.name, step.service, step.operation) for step in logged]),
             labels,
             request.origin,
             request.start_ms,
@@ -715,7 +717,10 @@ class Coordinator:
                 self._join(txn, subscriber)
             return
         if result.status is _STORED and not record.start_ms:
-            if any(one.cancel and one.fits(record.fingerprint) for one in subscribers):
+            if any(
+                subscriber.cancel and subscriber.fits(record.fingerprint)
+                for subscriber in subscribers
+            ):
                 txn.cancel()
             self._protocol.start(txn)
             for subscriber in subscribers:
@@ -746,7 +751,9 @@ class Coordinator:
             # The key is bound to another transaction.
             assert result.stored is not None, result.status
             self.early_from_ms = max(self.early_from_ms, self._call.now_ms + REUSED_KEY_MS)
-            mine = [Subscriber(one, record.fingerprint, input=record.input) for one in txn.callers]
+            mine = [
+                Subscriber(caller, record.fingerprint, input=record.input) for caller in txn.callers
+            ]
             self._answer(result.stored, [*mine, *subscribers])
 
     def _on_staged(self, record: Staged, result: AppendResult) -> None:

@@ -75,13 +75,13 @@ class Deferrals:
             return False
         left = _performs_under_way(txn)
         # An operator must decide about the steps of a backup, which keep their place until then.
-        if not left or any(one.error_code == ErrorCode.FAILOVER for one in left):
+        if not left or any(progress.error_code == ErrorCode.FAILOVER for progress in left):
             return False
         if not all(map(_is_lagging, left)):
             return False
-        if not any(self._has_room(txn, one) for one in left) and self._defer(txn, left):
+        if not any(self._has_room(txn, progress) for progress in left) and self._defer(txn, left):
             return True
-        places = [self._members(txn, one) for one in left]
+        places = [self._members(txn, progress) for progress in left]
         self._lanes.leave(txn.id)
         for members in places:
             members.add(txn.id)
@@ -106,25 +106,25 @@ class Deferrals:
 
     def _defer(self, txn: Transaction, left: list[StepProgress]) -> bool:
         steps = txn.steps.values()
-        if txn.callers or txn.trust is not Trust.TRUSTED or any(one.parked for one in steps):
+        if txn.callers or txn.trust is not Trust.TRUSTED or any(other.parked for other in steps):
             return False
         assert txn.decided is not None
         # Only a saga, which has an outline, builds its requests from the results in the ledgers.
         needs_results = bool(txn.decided.outline)
         done = [
-            StepAnswer(one.step.name, (one.result or b"") if needs_results else b"")
-            for one in steps
-            if one.phase is Phase.DONE and (one.step.is_performed or needs_results)
+            StepAnswer(other.step.name, (other.result or b"") if needs_results else b"")
+            for other in steps
+            if other.phase is Phase.DONE and (other.step.is_performed or needs_results)
         ]
-        if sum(len(one.result) for one in done) > FLOW_BYTES_MAX:
+        if sum(len(answer.result) for answer in done) > FLOW_BYTES_MAX:
             return False
         first, wall_ms = left[0], self._call.wall_ms
-        until_ms = wall_ms + min(self._backoff_ms(txn, one) for one in left)
+        until_ms = wall_ms + min(self._backoff_ms(txn, other) for other in left)
         deferral = Deferral(first.step.name, lane_of(first.step), until_ms, done)
         why = first.error_message or first.error_code or "earlier calls are still waiting"
         self._call.append(Parked.defer(txn.id, wall_ms, deferral, why, first.step.service))
-        for one in left:
-            self._delivery.withdraw(txn, one)
+        for progress in left:
+            self._delivery.withdraw(txn, progress)
         self._finishing.forget(txn)
         self._lanes.leave(txn.id)
         return True
@@ -145,17 +145,21 @@ def with_results(decided: Decided, deferral: Deferral) -> Decided:
     if decided.flow is not None:
         return decided
     prepared = {item.partition("@")[0] for item in decided.outline.split()}
-    return replace(decided, flow=FlowEnd([one for one in deferral.done if one.step in prepared]))
+    return replace(
+        decided, flow=FlowEnd([answer for answer in deferral.done if answer.step in prepared])
+    )
 
 
 def _performs_under_way(txn: Transaction) -> list[StepProgress]:
     """Return the unfinished performs that are due, unless the transaction has other work left."""
     if txn.state is not TransactionState.COMMITTING or txn.counts.unapplied or txn.ended:
         return []
-    left = [one for one in txn.steps.values() if one.phase is not Phase.DONE]
-    if any(one.step.service == OWN_SERVICE or not one.step.is_performed for one in left):
+    left = [progress for progress in txn.steps.values() if progress.phase is not Phase.DONE]
+    if any(
+        progress.step.service == OWN_SERVICE or not progress.step.is_performed for progress in left
+    ):
         return []
-    return [one for one in left if one.phase is Phase.FINISHING or one.parked]
+    return [progress for progress in left if progress.phase is Phase.FINISHING or progress.parked]
 
 
 def _is_lagging(progress: StepProgress) -> bool:

@@ -136,7 +136,11 @@ class Execution(msgspec.Struct, eq=False):
     def renew_ticket(self, service: str, ticket: int) -> list[StepProgress]:
         """Store an entry's newer ticket, and return the steps whose votes are now void."""
         is_known, self.tickets[service] = service in self.tickets, ticket
-        voided = [one for one in self.entries[service] if one.has_voted] if is_known else []
+        voided = (
+            [progress for progress in self.entries[service] if progress.has_voted]
+            if is_known
+            else []
+        )
         for progress in voided:
             progress.vote.after, self.unsettled[progress] = {}, None
         return voided
@@ -229,7 +233,7 @@ class Execution(msgspec.Struct, eq=False):
 
     def _read_only_tickets(self) -> Iterator[tuple[str, int]]:
         for service, ticket in self.tickets.items():
-            if all(one.vote.is_read_only for one in self.entries[service]):
+            if all(progress.vote.is_read_only for progress in self.entries[service]):
                 yield service, ticket
 
     def _move(self, event: ExecutionEvent) -> None:

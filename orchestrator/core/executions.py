@@ -146,7 +146,8 @@ class Executions:
             execution.await_lock(step.name, lock, self._call.wall_ms)
             progress.note_error("", progress.error_message)
         elif all(
-            one.phase is Phase.YES or one.vote.has_locks for one in _before(execution, progress)
+            other.phase is Phase.YES or other.vote.has_locks
+            for other in _before(execution, progress)
         ):
             # The prepare has overtaken an earlier one, or the service has lost the entry.
             self._delivery.retry_at(txn, progress, 0)
@@ -163,7 +164,10 @@ class Executions:
         queued_ms = CHAIN_WAIT_ANSWERS * progress.load.answer_ms if progress.load else 0
         wait_ms = min(max(CHAIN_WAIT_MS, queued_ms), CHAIN_WAIT_MS_MAX)
         is_late = self._call.now_ms - progress.first_sent_ms >= wait_ms
-        if any(one and (one.is_frozen or (is_late and _is_first(one))) for one in ahead):
+        if any(
+            execution and (execution.is_frozen or (is_late and _is_first(execution)))
+            for execution in ahead
+        ):
             self.restart(txn, Caution.ALONE)
             return
         for earlier in _before(execution, progress):

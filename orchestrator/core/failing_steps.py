@@ -23,9 +23,20 @@ class FailingStep(NamedTuple):
 
 def failing_steps(transactions: Iterable[Transaction]) -> Iterator[FailingStep]:
     for txn in transactions:
-        for name, one in txn.steps.items() if txn.decided is not None else ():
-            is_failing = one.error_code and one.phase is Phase.FINISHING and not one.waits
-            if is_failing and one.tries >= TRIES_MIN and not (one.parked or one.resolved):
+        for name, progress in txn.steps.items() if txn.decided is not None else ():
+            is_failing = (
+                progress.error_code and progress.phase is Phase.FINISHING and not progress.waits
+            )
+            if (
+                is_failing
+                and progress.tries >= TRIES_MIN
+                and not (progress.parked or progress.resolved)
+            ):
                 yield FailingStep(
-                    txn.id, name, one.step.service, one.tries, one.error_code, one.error_message
+                    txn.id,
+                    name,
+                    progress.step.service,
+                    progress.tries,
+                    progress.error_code,
+                    progress.error_message,
                 )

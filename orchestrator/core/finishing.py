@@ -366,15 +366,16 @@ def _may_have_prepared(txn: Transaction, progress: StepProgress) -> bool:
 def _awaits_results(txn: Transaction) -> bool:
     if txn.driver.logs_steps or txn.state is not _COMMITTING:
         return False
-    unknown = (one for one in txn.steps.values() if one.result is None)
+    unknown = (progress for progress in txn.steps.values() if progress.result is None)
     return not all(
-        one.phase is Phase.DONE or one.parked or one.step.after_commit for one in unknown
+        progress.phase is Phase.DONE or progress.parked or progress.step.after_commit
+        for progress in unknown
     )
 
 
 def _performs_to_try(txn: Transaction, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
     if txn.driver.logs_steps or txn.saga is None or txn.state is not _COMMITTING:
-        return [one.step for one in txn.steps.values() if one.step.is_performed]
+        return [progress.step for progress in txn.steps.values() if progress.step.is_performed]
     if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
         # The results of all prepares are known, so only the direct successors can be ready.
         return txn.saga.followers[acknowledged.name]

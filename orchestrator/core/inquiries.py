@@ -156,7 +156,7 @@ def _may_roll_back(records: FlowRecords, step: str) -> bool:
     if not records.rolls_back_in_reverse:
         return True
     for stage in reversed(records.stages):
-        names = {one.name for one in stage.steps}
+        names = {step.name for step in stage.steps}
         if step in names or not all(abandoned.get(name, True) for name in names):
             return step in names
     return False

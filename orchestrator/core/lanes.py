@@ -84,8 +84,8 @@ class Lanes:
     def keep_only(self, transactions: Container[str], now_ms: int) -> None:
         """Drop the transactions that have left memory, and the lanes that are idle."""
         for name, lane in list(self.by_name.items()):
-            lane.calling = {one for one in lane.calling if one in transactions}
-            lane.resting = {one for one in lane.resting if one in transactions}
+            lane.calling = {txn for txn in lane.calling if txn in transactions}
+            lane.resting = {txn for txn in lane.resting if txn in transactions}
             if not (lane.calling or lane.resting) and now_ms >= lane.top_up_ms:
                 del self.by_name[name]
 

@@ -165,11 +165,11 @@ class LockingVotes:
         if (
             not progress.vote.has_locks
             and progress.vote.refusal
-            and any(one.has_voted for one in later)
+            and any(progress.has_voted for progress in later)
         ):
             return True
         return execution.has_changed and any(
-            one.is_delayed
-            for one in txn.steps.values()
-            if one.step.service in self._executions.serializable
+            progress.is_delayed
+            for progress in txn.steps.values()
+            if progress.step.service in self._executions.serializable
         )

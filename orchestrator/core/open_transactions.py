@@ -110,9 +110,9 @@ def _waits_to_send(txn: Transaction) -> bool:
     """Whether a start or signal of the transaction is held up, and no other step is under way."""
     if txn.decided is None or not (txn.waits or txn.may_be_parked):
         return False
-    left = [one for one in txn.steps.values() if one.phase is not Phase.DONE]
-    others = [one for one in left if one.step.service != OWN_SERVICE]
-    return len(others) < len(left) and all(one.waits or one.parked for one in others)
+    left = [progress for progress in txn.steps.values() if progress.phase is not Phase.DONE]
+    others = [progress for progress in left if progress.step.service != OWN_SERVICE]
+    return len(others) < len(left) and all(progress.waits or progress.parked for progress in others)
 
 
 def _waits_for_retry(txn: Transaction) -> bool:

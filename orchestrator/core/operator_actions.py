@@ -151,7 +151,9 @@ class OperatorActions:
 
     def hand_over(self, partitions: Collection[int]) -> None:
         """Ask callers to resend their actions, because another shard owns these partitions."""
-        for record in [one for one in self._callers if partition_of(one.transaction) in partitions]:
+        for record in [
+            record for record in self._callers if partition_of(record.transaction) in partitions
+        ]:
             self._for_sleepers.discard(record)
             for caller in self._callers.pop(record):
                 self._call.ask_to_retry(caller)
@@ -305,7 +307,8 @@ class OperatorActions:
         protocol.finishing.perform_ready(txn)
         for commands in self._call.effects.commands.values():
             commands[:] = [
-                replace(one, retried=True) if one.transaction == txn.id else one for one in commands
+                replace(command, retried=True) if command.transaction == txn.id else command
+                for command in commands
             ]
         return sum(map(len, self._call.effects.commands.values())) - before
 

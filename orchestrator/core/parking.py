@@ -245,7 +245,7 @@ def restore_parking(txn: Transaction, stored: StoredTransaction) -> None:
 
 def parked_code(stored: StoredTransaction) -> str:
     """Return the code with which the whole transaction is parked, or "" if it is not parked."""
-    return next((one.code for one in stored.parked if one.step == WHOLE_TRANSACTION), "")
+    return next((parked.code for parked in stored.parked if parked.step == WHOLE_TRANSACTION), "")
 
 
 def may_be_parked_by(txn: Transaction, progress: StepProgress) -> bool:

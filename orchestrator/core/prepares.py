@@ -56,8 +56,8 @@ class Prepares:
         if txn.run_state is _NEW and txn.execution is not None and txn.execution.caution:
             # A service may store a vote only after Begun is durable, so `TwoPhaseCommit.start`
             # sends this step later. Its timers stop, because a slow log must not make it time out.
-            for one in (progress, txn.execution.failed.get(step.name, progress)):
-                one.stop_timers()
+            for other in (progress, txn.execution.failed.get(step.name, progress)):
+                other.stop_timers()
             self._call.effects.needs_append = True
             return
         if step.operation == SEAL and self._call.now_ms < self.seals_from_ms and not is_sealed(txn):
@@ -109,5 +109,7 @@ class Prepares:
 def is_sealed(txn: Transaction) -> bool:
     """Whether a seal has been sent, and has been neither finished nor parked."""
     steps = txn.steps.values() if txn.databases and txn.run_state is not RunState.PARKED else ()
-    seals = (one for one in steps if one.step.operation == SEAL and not one.parked)
-    return any(one.phase not in (Phase.WAITING, Phase.DONE) for one in seals)
+    seals = (
+        progress for progress in steps if progress.step.operation == SEAL and not progress.parked
+    )
+    return any(progress.phase not in (Phase.WAITING, Phase.DONE) for progress in seals)

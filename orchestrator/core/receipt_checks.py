@@ -74,7 +74,7 @@ class ReceiptChecks:
         self.asked: dict[str, tuple[ReceiptCheck, str, Command]] = {}
         self._call, self._delivery, self._watermark_ms = call, delivery, watermark_ms
         self._by_saga: dict[tuple[str, int], Collection[str]] = {
-            key: getattr(one, "databases", ()) for key, one in sagas.items()
+            key: getattr(saga, "databases", ()) for key, saga in sagas.items()
         }
         self._all = frozenset[str]().union(*self._by_saga.values())
 

@@ -153,9 +153,9 @@ class SagaDriver(Driver[Transaction]):
             logged = [StepResult(answer.step, answer.result) for answer in decided.flow.answers]
             return OutcomeMessage(number, txn.id, _COMMITTED, logged, applied=txn.is_applied)
         results = [
-            StepResult(name, one.result)
-            for name, one in txn.steps.items()
-            if one.result and not one.step.after_commit
+            StepResult(name, progress.result)
+            for name, progress in txn.steps.items()
+            if progress.result and not progress.step.after_commit
         ]
         incomplete = txn.recovered and (
             txn.saga is None or len(results) < (decided.outline or txn.saga.outline).count("@")
@@ -253,5 +253,11 @@ def _saga_of(txn: Transaction) -> Saga:
 
 
 def _results_to_log(txn: Transaction) -> FlowEnd | None:
-    answers = [StepAnswer(name, one.result) for name, one in txn.steps.items() if one.result]
-    return FlowEnd(answers) if sum(len(one.result) for one in answers) <= FLOW_BYTES_MAX else None
+    answers = [
+        StepAnswer(name, progress.result) for name, progress in txn.steps.items() if progress.result
+    ]
+    return (
+        FlowEnd(answers)
+        if sum(len(answer.result) for answer in answers) <= FLOW_BYTES_MAX
+        else None
+    )

@@ -185,7 +185,7 @@ class ServiceLimits:
     def is_down(self, services: Iterable[str]) -> bool:
         found = (self._services.get(name) for name in services)
         return any(
-            one is not None and one.breaker.state is not BreakerState.CLOSED for one in found
+            load is not None and load.breaker.state is not BreakerState.CLOSED for load in found
         )
 
     @property
@@ -223,7 +223,7 @@ class ServiceLimits:
     def may_find_overload(self, waiting_max: int, outside_max: int) -> bool:
         """Whether `find_overload` could report an overload for any operation at all."""
         return self.awaiting_outside >= outside_max or any(
-            one.waiting >= waiting_max for one in self._services.values()
+            load.waiting >= waiting_max for load in self._services.values()
         )
 
     def check(self, steps: Iterable[StepProgress]) -> None:

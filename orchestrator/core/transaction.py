@@ -226,7 +226,7 @@ class Transaction(msgspec.Struct, eq=False):
         self.counts = StepCounts(prepares, len(saga.performs), len(saga.commit_steps), prepares)
 
     def finishing_steps(self) -> set[str]:
-        return {name for name, one in self.steps.items() if one.phase >= _FINISHING}
+        return {name for name, progress in self.steps.items() if progress.phase >= _FINISHING}
 
     def remove_step(self, name: str) -> None:
         progress = self.steps.pop(name)
@@ -246,7 +246,9 @@ class Transaction(msgspec.Struct, eq=False):
             self._plan_finish(stored.decided)
             self._skip_done_steps(stored)
         if not self.knows_steps:
-            self.resolved_steps = {one.step: one.awaited for one in stored.resolved}
+            self.resolved_steps = {
+                resolution.step: resolution.awaited for resolution in stored.resolved
+            }
         for resolved in stored.resolved:
             if (progress := self.steps.get(resolved.step)) and progress.phase is not _DONE:
                 self.resolve(progress)
@@ -256,7 +258,9 @@ class Transaction(msgspec.Struct, eq=False):
     def restore_outcome(self, stored: StoredTransaction, decided: Decided) -> None:
         """Restore just enough of an ended transaction to call `outcome`."""
         self.decided, self.run_state, self.ended = decided, RunState.RESUMED, True
-        self.resolved_steps = {one.step: one.awaited for one in stored.resolved}
+        self.resolved_steps = {
+            resolution.step: resolution.awaited for resolution in stored.resolved
+        }
 
     def set_input(self, data: Any) -> None:
         self.input = data
@@ -346,8 +350,12 @@ class Transaction(msgspec.Struct, eq=False):
             # The sleeper was cancelled while it was waking.
             self.move_run(RunEvent.UNPARK)
         self.move(_EVENTS[decided.decision])
-        parked = (one for one in self.steps.values() if one.parked) if self.may_be_parked else ()
-        if not parked or all(one.step.is_performed for one in parked):
+        parked = (
+            (progress for progress in self.steps.values() if progress.parked)
+            if self.may_be_parked
+            else ()
+        )
+        if not parked or all(progress.step.is_performed for progress in parked):
             self.apply_until_ms = apply_until_ms
         if decided.decision is _ABORT or self.driver.logs_steps:
             self._stop_preparing()
@@ -358,7 +366,9 @@ class Transaction(msgspec.Struct, eq=False):
         """Allow APPLIED if a caller gains from it, and no other rollback waits for an ACK."""
         self.may_skip_sync = bool(self.callers) and not self.ended
         if self.state is not _COMMITTING:
-            steps = (one.step for one in self.steps.values() if not one.step.is_performed)
+            steps = (
+                progress.step for progress in self.steps.values() if not progress.step.is_performed
+            )
             self.may_skip_sync &= all(step.service in serializable for step in steps)
 
     def end(self) -> None:
@@ -477,7 +487,9 @@ class Transaction(msgspec.Struct, eq=False):
         self.plan = plan = self.driver.plan_finish(self, decided)
         added = plan.added
         if decided.decision is _ABORT:
-            for name in [name for name, one in self.steps.items() if one.step.after_commit]:
+            for name in [
+                name for name, progress in self.steps.items() if progress.step.after_commit
+            ]:
                 self.remove_step(name)
             added = (*(self.saga.abort_performs if self.saga else ()), *added)
         for step in added:
@@ -490,7 +502,7 @@ class Transaction(msgspec.Struct, eq=False):
             self.move_step(self.steps[step], StepEvent.SKIP)
         # A deferred transaction has finished all its commits, and the performs that it lists.
         if (deferral := stored.deferral) is not None:
-            done = {one.step: one.result for one in deferral.done}
+            done = {answer.step: answer.result for answer in deferral.done}
             for name, progress in self.steps.items():
                 if progress.phase is _WAITING and (name in done or not progress.step.is_performed):
                     self.move_step(progress, StepEvent.SKIP)

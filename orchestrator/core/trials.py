@@ -139,7 +139,7 @@ def _needs_user_code(txn: Transaction, stored: StoredTransaction) -> bool:
     if txn.saga is None or txn.trust is Trust.QUARANTINED:
         return False
     return stored.decided is None or any(
-        one.step.is_performed and logged_request(one.step) is None
-        for one in txn.steps.values()
-        if one.phase is Phase.WAITING
+        progress.step.is_performed and logged_request(progress.step) is None
+        for progress in txn.steps.values()
+        if progress.phase is Phase.WAITING
     )

@@ -188,4 +188,6 @@ def _has_awaited_begun(txn: Transaction) -> bool:
     A flow without such a step may have proposed a stage, which it must not propose again.
     """
     is_cautious = txn.execution is not None and txn.execution.caution
-    return bool(is_cautious) and any(one.phase is Phase.WAITING for one in txn.steps.values())
+    return bool(is_cautious) and any(
+        progress.phase is Phase.WAITING for progress in txn.steps.values()
+    )

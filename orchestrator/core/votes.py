@@ -147,9 +147,9 @@ class Votes:
         day_ago_ms = self._call.wall_ms - DEADLINE_MS_MAX
         return any(
             since_ms <= day_ago_ms
-            if (since_ms := polls_since_ms(txn, one))
-            else one.step.service not in self._delivery.paused
-            for one in pending
+            if (since_ms := polls_since_ms(txn, progress))
+            else progress.step.service not in self._delivery.paused
+            for progress in pending
         )
 
     def _gives_way(self, txn: Transaction, progress: StepProgress) -> bool:
@@ -184,7 +184,7 @@ class Votes:
 def _has_only_resumed(txn: Transaction) -> bool:
     """Whether a flow has locked nothing but the changes that it was holding."""
     sent = txn.execution.sent if txn.execution else ()
-    return {one.step.operation for one in sent if one.has_voted} == {RESUME}
+    return {progress.step.operation for progress in sent if progress.has_voted} == {RESUME}
 
 
 def _timeout_of(

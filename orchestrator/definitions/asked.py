@@ -256,7 +256,7 @@ class Asked:
 
     def close_block(self, steps: list[FlowStep]) -> None:
         # Avoid `id`, for which the check of determinism would blame the flow.
-        self._open_blocks = [one for one in self._open_blocks if one is not steps]
+        self._open_blocks = [block for block in self._open_blocks if block is not steps]
 
     def begin_attempt(self) -> list[FlowStep]:
         self.blocks.append(steps := self.open_block())
@@ -264,7 +264,7 @@ class Asked:
 
     def end_attempt(self, steps: list[FlowStep], *, has_failed: bool) -> None:
         # The attempt of a branch that is being closed is not among the blocks.
-        self.blocks[:] = (one for one in self.blocks if one is not steps)
+        self.blocks[:] = (block for block in self.blocks if block is not steps)
         self.close_block(steps)
         if has_failed:
             self.abandon(steps)

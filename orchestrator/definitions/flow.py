@@ -77,10 +77,14 @@ class Flow(Saga, Generic[InputT, ValueT]):
         Saga.__post_init__(self)
         self._check_run()
         self._set(targets=self._index_services(), by_event=self._index_events())
-        self._set(has_locking_steps=any(one.part == "transact" for one in self.targets.values()))
+        self._set(
+            has_locking_steps=any(target.part == "transact" for target in self.targets.values())
+        )
         self._set(
             databases=frozenset(
-                one.name for one in self.services if one.raytx_kind is ServiceKind.DATABASE
+                service.name
+                for service in self.services
+                if service.raytx_kind is ServiceKind.DATABASE
             )
         )
         self._set(value_type=self._return_annotation())
@@ -88,7 +92,7 @@ class Flow(Saga, Generic[InputT, ValueT]):
 
     def operations(self) -> dict[tuple[str, str], bool]:
         targets = self.targets.values()
-        found = {(one.service, one.operation): one.part == "perform" for one in targets}
+        found = {(target.service, target.operation): target.part == "perform" for target in targets}
         return found | Saga.operations(self)
 
     def event_named(self, name: str) -> Event[Any]:

@@ -41,7 +41,9 @@ def choose_folder(record: DeploymentRecord, code: DeployedCode | None, named: st
     known = _remembered(record, code)
     was = _first_with(code.folders, module, code) if code else ""
     if named:
-        inner = [one for one in own if Path(one).resolve().is_relative_to(Path(named).resolve())]
+        inner = [
+            entry for entry in own if Path(entry).resolve().is_relative_to(Path(named).resolve())
+        ]
         found = _first_with([named_path(named), *inner], module)
         if was and not found:
             raise config_error(
@@ -114,7 +116,7 @@ def _moved(entries: Sequence[str], was: str, now: str) -> list[str]:
 
 def _first_with(entries: Sequence[str], module: str, code: DeployedCode | None = None) -> str:
     """Return the first entry that has a module, or that had it when `code` was copied."""
-    return next((one for one in entries if _has_module(one, module, code)), "")
+    return next((entry for entry in entries if _has_module(entry, module, code)), "")
 
 
 def _has_module(entry: str, module: str, code: DeployedCode | None = None) -> bool:

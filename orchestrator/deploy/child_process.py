@@ -122,5 +122,5 @@ def python_path(entries: Sequence[str], without: Sequence[str] = ()) -> str:
     inherited = os.environ.get("PYTHONPATH", "").split(os.pathsep)
     kept = [entry for entry in inherited if entry not in without]
     return os.pathsep.join(
-        dict.fromkeys(one for one in [*entries, *kept] if one and os.pathsep not in one)
+        dict.fromkeys(entry for entry in [*entries, *kept] if entry and os.pathsep not in entry)
     )

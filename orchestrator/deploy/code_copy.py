@@ -363,7 +363,7 @@ def _publish(final: Path, code: DeployedCode, contents: Mapping[str, _Content]) 
     """Write a copy and move it into place. An existing copy is replaced only if it is damaged."""
     if (there := read_code(final.parents[1], final.name)) is not None and _is_whole(final, there):
         # A program that runs from the copy itself does not know the original files.
-        if code != there and not any(Path(one).is_relative_to(final) for one in code.folders):
+        if code != there and not any(Path(folder).is_relative_to(final) for folder in code.folders):
             _relink(final, there, code)
         return
     with workshop_for(final.parent) as workshop:
@@ -415,7 +415,7 @@ def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Projec
         tree = projects.setdefault(top, _Project(top, f"{len(projects)}/{top.name}", data_dir))
         for file in tree.add(entry, name):
             entries = {entry for entry, _ in found}
-            named = (_find_module(one, entries) for one in _names_in(file) - known)
+            named = (_find_module(module, entries) for module in _names_in(file) - known)
             more = set(filter(None, named)) - found
             found |= more
             waiting += sorted(more)
@@ -444,7 +444,7 @@ def _whole_folder(top: Path, data_dir: Path) -> _Project:
     project.entries[top] = project.place
     for folder, folders, names in os.walk(top, followlinks=True):
         inner = (Path(folder, name) for name in sorted(folders))
-        folders[:] = [one.name for one in inner if not _is_foreign(one) and one != data_dir]
+        folders[:] = [path.name for path in inner if not _is_foreign(path) and path != data_dir]
         for path in (Path(folder, name) for name in sorted(names) if not name.startswith(".")):
             if path.is_file():
                 project.copied[path], total = None, total + path.stat().st_size
@@ -520,7 +520,7 @@ def _read(
         links,
         _steps_of(app),
         _warnings(left_out)
-        + password_warnings(app, {one.source: contents[at].data for at, one in files.items()}),
+        + password_warnings(app, {file.source: contents[at].data for at, file in files.items()}),
         working_dir or "",
         [*search_path],
     )

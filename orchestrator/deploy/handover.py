@@ -133,7 +133,7 @@ class Handover(ABC, Generic[CheckT]):
             if self._clock.monotonic_s() >= until_s:
                 refuse(found)
                 raise unreachable_error("the transaction log keeps restarting: try again")
-            sagas = sorted({one.saga for one in found})
+            sagas = sorted({obstacle.saga for obstacle in found})
             held = None if "" in sagas else sagas
             self._old_shards.freeze(held)
             refuse(checker.wait_out(found, until_s, lambda: self._old_shards.renew(held)))  # noqa: B023 - called at once

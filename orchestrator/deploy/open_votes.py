@@ -56,7 +56,7 @@ def finish_votes(place: Place, record: DeploymentRecord) -> None:
     _call(record, map(service_actor, reports), "save_mark", b"")
     votes = votes_in(reports)
     known = [name for name in reports if is_quiet and not reports[name]["problem"]]
-    left = [one.describe() for one in votes]
+    left = [vote.describe() for vote in votes]
     left += [
         f"{at} may have prepared transactions" for n, at in databases.items() if n not in known
     ]
@@ -87,7 +87,7 @@ def live_reports(record: DeploymentRecord) -> dict[str, Mapping[str, Any]]:
 
 def database_reports(statuses: Iterable[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
     """Return what each serving `DatabaseService` says about its database."""
-    return {one["role"]: one["database"] for one in statuses if one.get("database")}
+    return {status["role"]: status["database"] for status in statuses if status.get("database")}
 
 
 def votes_in(reports: Mapping[str, Mapping[str, Any]]) -> list[OpenVote]:
@@ -102,7 +102,7 @@ def open_votes(databases: ServiceDatabases) -> dict[str, list[OpenVote]]:
     """Return each service's votes, the oldest first."""
     found = databases.ask(lambda database: (database.name, database.votes()))
     return {
-        service: [OpenVote(service, address, one.transaction, votes[one]) for one in votes]
+        service: [OpenVote(service, address, vote.transaction, votes[vote]) for vote in votes]
         for service, (address, votes) in found.items()
     }
 
@@ -133,5 +133,5 @@ def _stop_sealing(record: DeploymentRecord) -> bool:
 def _call(
     record: DeploymentRecord, actors: Iterable[str], method: str, payload: bytes
 ) -> list[bytes | None]:
-    calls = (msgspec.msgpack.encode(ForwardedCall(one, method, payload)) for one in actors)
-    return ask(record.gateway, [("call", one) for one in calls], stretched(ANSWER_S_MAX))
+    calls = (msgspec.msgpack.encode(ForwardedCall(actor, method, payload)) for actor in actors)
+    return ask(record.gateway, [("call", call) for call in calls], stretched(ANSWER_S_MAX))

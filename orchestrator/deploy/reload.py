@@ -226,7 +226,7 @@ def _is_changed(record: DeploymentRecord, wanted: DeployedCode, checker: Checker
 def _has_refused(place: Place, record: DeploymentRecord) -> bool:
     """Whether an actor has refused to start. The same code may start now that the cause is gone."""
     statuses = Deployment(place, record, AppOutline(record)).statuses()
-    return any(one["state"] == "refused" for one in statuses)
+    return any(status["state"] == "refused" for status in statuses)
 
 
 def _check(place: Place, checker: Checker, warn: Report) -> None:

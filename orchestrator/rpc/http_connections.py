@@ -203,9 +203,9 @@ class Signer:
     """
 
     def __init__(self, secret: str) -> None:
-        texts = [one.removeprefix(SECRET_PREFIX) for one in secret.split()]
+        texts = [part.removeprefix(SECRET_PREFIX) for part in secret.split()]
         try:
-            self._keys = [base64.b64decode(one, validate=True) for one in texts]
+            self._keys = [base64.b64decode(text, validate=True) for text in texts]
         except (binascii.Error, ValueError):
             self._keys = []
         if min(map(len, self._keys), default=0) < SECRET_BYTES_MIN:
@@ -222,7 +222,7 @@ class Signer:
             "webhook-id": identity,
             "webhook-timestamp": str(at_s),
             "webhook-signature": " ".join(
-                f"v1,{base64.b64encode(one).decode()}" for one in digests
+                f"v1,{base64.b64encode(digest).decode()}" for digest in digests
             ),
         }
 
@@ -252,7 +252,9 @@ def configured_proxy() -> str:
 
 def _bypasses_proxy(host: str) -> bool:
     listed = os.environ.get(NO_PROXY_VARIABLE, "").lower().replace(",", " ").split()
-    return is_local_host(host) or any(f".{host}".endswith(f".{one.lstrip('.')}") for one in listed)
+    return is_local_host(host) or any(
+        f".{host}".endswith(f".{domain.lstrip('.')}") for domain in listed
+    )
 
 
 class _Pool:

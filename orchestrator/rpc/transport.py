@@ -238,13 +238,19 @@ class RemoteOwners:
     async def flows(self, transactions: list[str]) -> dict[str, FlowRecords]:
         """Return the records of those transactions that are flows; raise like `position`."""
         found = await RemoteLog(self._make_port).load([], transactions)
-        return {one.begun.transaction: one.flow for one in found if one.flow is not None}
+        return {
+            stored.begun.transaction: stored.flow for stored in found if stored.flow is not None
+        }
 
     async def aborted(self, transactions: list[str]) -> set[str]:
         """Return those of the transactions whose decision is ABORT; raise like `position`."""
         found = await RemoteLog(self._make_port).load_unless_asleep(transactions)
-        decisions = (one.decided for one in found if not isinstance(one, str))
-        return {one.transaction for one in decisions if one and one.decision is Decision.ABORT}
+        decisions = (stored.decided for stored in found if not isinstance(stored, str))
+        return {
+            decided.transaction
+            for decided in decisions
+            if decided and decided.decision is Decision.ABORT
+        }
 
     async def epoch_of(self, partition: int) -> int:
         """Return a partition's current epoch; raise `IndefiniteError` like `position`."""

@@ -94,8 +94,8 @@ class App:
                 self._check_flow(saga)
         object.__setattr__(self, "by_saga", newest(self.sagas))
         for saga in self.sagas:
-            versions = (one.input for one in self.sagas if one.name == saga.name)
-            saga.other_inputs.update(one for one in versions if one is not saga.input)
+            versions = (version.input for version in self.sagas if version.name == saga.name)
+            saga.other_inputs.update(version for version in versions if version is not saga.input)
             note_import_of(saga.input)
         self._check_schedules()
 
@@ -107,12 +107,16 @@ class App:
     @property
     def serializable(self) -> frozenset[str]:
         """The names of the serializable services, whose steps take locks."""
-        return frozenset(one.name for one in self.services if one.raytx_kind.locks)
+        return frozenset(service.name for service in self.services if service.raytx_kind.locks)
 
     @property
     def databases(self) -> Mapping[str, Any]:
         """Each `DatabaseService`, by name."""
-        return {one.name: one for one in self.services if one.raytx_kind is ServiceKind.DATABASE}
+        return {
+            service.name: service
+            for service in self.services
+            if service.raytx_kind is ServiceKind.DATABASE
+        }
 
     @property
     def saga_names(self) -> set[str]:

@@ -39,7 +39,7 @@ class _Field(NamedTuple):
         if not (match := _TERM.fullmatch(term)):
             raise self._malformed(term)
         start, end, step = match.groups()
-        low, high = (one and self._value(one, term) for one in (start, end))
+        low, high = (bound and self._value(bound, term) for bound in (start, end))
         if step and not 1 <= int(step) <= self.period:
             raise CronError(
                 f"has the step {term!r} in its {self.name} field. A step counts within its field, "

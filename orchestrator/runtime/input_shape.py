@@ -128,7 +128,9 @@ def _members(data: Any) -> Iterator[tuple[str, Any, bool]]:
     elif isinstance(data, Mapping):
         yield from ((str(key), value, True) for key, value in data.items())
     elif dataclasses.is_dataclass(data):
-        yield from ((one.name, getattr(data, one.name), True) for one in dataclasses.fields(data))
+        yield from (
+            (field.name, getattr(data, field.name), True) for field in dataclasses.fields(data)
+        )
 
 
 def _held(shape: Shape, models: list[str], key: str) -> list[str] | None:

@@ -288,7 +288,7 @@ class Shard(Actor):
             breakers = {name: report._asdict() for name, report in self._core.breakers.items()}
             overloaded, crowded = self._core.overloaded, self._core.crowded
             lock_waits = [report._asdict() for report in self._core.lock_waits[:LOCK_WAITS_MAX]]
-            failing = [one._asdict() for one in islice(self._core.failing_steps, FAILING_MAX)]
+            failing = [step._asdict() for step in islice(self._core.failing_steps, FAILING_MAX)]
             recent = {saga: list(latest) for saga, latest in self._core.counts.recent.items()}
         return self._status(
             "orchestrator",
@@ -372,7 +372,9 @@ class Shard(Actor):
         self._spawn(self._confirm_regularly(self._confirm, every_s))
 
     def _start_timers(self, app: App, deployment: str) -> None:
-        self._spawn(self._poll_sleepers(has_flows=any(isinstance(one, Flow) for one in app.sagas)))
+        self._spawn(
+            self._poll_sleepers(has_flows=any(isinstance(saga, Flow) for saga in app.sagas))
+        )
         for schedule in app.schedules if self._spec.index == 0 else ():
             saga = app.saga(schedule.saga_name)
             scheduler = Scheduler(
@@ -387,7 +389,9 @@ class Shard(Actor):
             open_max=self._settings.open_transactions_max,
             services=app.by_service,
             external={
-                (one.name, name) for one in app.services for name in one.external_operations()
+                (service.name, name)
+                for service in app.services
+                for name in service.external_operations()
             },
             serializable=app.serializable,
             quarantine_after=self._settings.quarantine_after,
@@ -585,8 +589,8 @@ class Shard(Actor):
             )
         except IndefiniteError:
             return []
-        asleep = dict.fromkeys(one for one in answer if isinstance(one, str))
-        found = [one for one in answer if not isinstance(one, str)]
+        asleep = dict.fromkeys(stored for stored in answer if isinstance(stored, str))
+        found = [stored for stored in answer if not isinstance(stored, str)]
         # A replaced shard may read decisions that are newer than any of its own appends.
         self._stamp = max(self._stamp, 0, *(stored.stamp for stored in found))
         # Compute the retention limit here, because the core's watermark rises only with appends and
@@ -594,7 +598,7 @@ class Shard(Actor):
         retained_ms = self._process.wall_ms() - self._settings.retention_ms
         watermark_ms = max(self._core.watermark_ms, retained_ms)
         by_id = {stored.begun.transaction: stored for stored in found}
-        for inquiry in (one for one in inquiries if one.transaction not in asleep):
+        for inquiry in (inquiry for inquiry in inquiries if inquiry.transaction not in asleep):
             stored = by_id.get(inquiry.transaction)
             if (command := self._core.answer_loaded(inquiry, stored, watermark_ms)) is not None:
                 commands.append(command)
@@ -602,8 +606,8 @@ class Shard(Actor):
                 self._report_unknown(inquiry)
         # The service must keep asking about an abandoned step, in case the step's rollback fails.
         releasing = {command.transaction for command in commands if not command.execution}
-        sleepers = (one for one, stored in by_id.items() if is_asleep(stored))
-        return [*asleep, *(one for one in sleepers if one not in releasing)]
+        sleepers = (txn for txn, stored in by_id.items() if is_asleep(stored))
+        return [*asleep, *(txn for txn in sleepers if txn not in releasing)]
 
     def _report_unknown(self, inquiry: Inquiry) -> None:
         if self._unknown.still_unknown(inquiry, self._now_ms()):

@@ -101,7 +101,7 @@ class Appender:
         An append is sent at once, unless one is in flight or nobody waits for any queued record.
         """
         self._queue.extend(records)
-        self._is_urgent = self._is_urgent or not all(_may_wait(one, early) for one in records)
+        self._is_urgent = self._is_urgent or not all(_may_wait(record, early) for record in records)
         if self._running is None and self._queue:
             self._start(urgent=self._is_urgent)
 
@@ -144,7 +144,7 @@ class Appender:
             else:
                 records.append(EpochRecord(epoch, record))
         reply = await self._durable(records)
-        sent = [one.record for one in records]
+        sent = [record.record for record in records]
         # Requeue the unanswered records. The log answers only the first records of a batch if a
         # full reply would be too large.
         self._queue[:0] = sent[len(reply.results) :]

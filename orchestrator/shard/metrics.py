@@ -84,7 +84,7 @@ class ShardMeter:
         _services(figures, core, services)
         _locks(figures, core)
         figures.value("wakes", core.wakes)
-        figures.value("stuck_schedules", sum(bool(one.code) for one in schedulers))
+        figures.value("stuck_schedules", sum(bool(scheduler.code) for scheduler in schedulers))
         self._events(figures)
         figures.value("append_queue", appender.waiting)
         figures.histogram("append_records", appender.appended)

@@ -133,8 +133,8 @@ class Relay(Channel[RelayedRequest, OutcomeMessage]):
             self._clients[index].send(own)
 
     def _batch_of(self, requests: Sequence[RelayedRequest]) -> ClientBatch:
-        submits = [one for one in requests if isinstance(one, SubmitRequest)]
-        signals = [one for one in requests if isinstance(one, SignalRequest)]
+        submits = [request for request in requests if isinstance(request, SubmitRequest)]
+        signals = [request for request in requests if isinstance(request, SignalRequest)]
         return ClientBatch(SCHEMA_VERSION, self.name, submits, signals=signals, knows_waiting=True)
 
 

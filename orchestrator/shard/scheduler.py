@@ -171,7 +171,7 @@ class Scheduler:
         if state is None or not state.transaction:
             return ""
         found = await call_until_answered(lambda: self._log.load_unless_asleep([state.transaction]))
-        is_open = any(isinstance(one, str) or not one.ended_ms for one in found)
+        is_open = any(isinstance(stored, str) or not stored.ended_ms for stored in found)
         return state.transaction if is_open else ""
 
     def _was_missed(self, tick_ms: int, previous: str) -> bool:

@@ -143,10 +143,10 @@ class _Traced:
         for stage in records.stages:
             for step in stage.steps:
                 self.step(step.name, step.service, stage.at_ms * 1_000_000)
-            for one in stage.part.steps if stage.part else ():
-                span = self.step(one.step.name, one.step.service, stage.at_ms * 1_000_000)
-                if one.answer.code:
-                    span.attributes["raytx.code"] = one.answer.code
+            for answered in stage.part.steps if stage.part else ():
+                span = self.step(answered.step.name, answered.step.service, stage.at_ms * 1_000_000)
+                if answered.answer.code:
+                    span.attributes["raytx.code"] = answered.answer.code
             if stage.wait is not None:
                 self.root.happened("slept", stage.at_ms * 1_000_000, event=stage.wait.event)
             if (woken := wakes.get(stage.number)) is not None:

@@ -43,7 +43,9 @@ class WaitingSubmits:
             self._handle(batch)
             return
         sagas = self._sagas
-        self._keys.update(one.key for one in batch.submits if sagas is None or one.saga in sagas)
+        self._keys.update(
+            submit.key for submit in batch.submits if sagas is None or submit.saga in sagas
+        )
         # A request about a waiting key must not overtake the submit, or the key would be unknown.
         passed, waiting = self._part(batch, waits=False), self._part(batch, waits=True)
         if not waiting.empty:
@@ -53,10 +55,10 @@ class WaitingSubmits:
     def _part(self, batch: ClientBatch, *, waits: bool) -> ClientBatch:
         return replace(
             batch,
-            submits=[one for one in batch.submits if (one.key in self._keys) is waits],
-            cancels=[one for one in batch.cancels if (one.key in self._keys) is waits],
-            lookups=[one for one in batch.lookups if (one.key in self._keys) is waits],
-            signals=[one for one in batch.signals if (one.key in self._keys) is waits],
+            submits=[submit for submit in batch.submits if (submit.key in self._keys) is waits],
+            cancels=[cancel for cancel in batch.cancels if (cancel.key in self._keys) is waits],
+            lookups=[lookup for lookup in batch.lookups if (lookup.key in self._keys) is waits],
+            signals=[signal for signal in batch.signals if (signal.key in self._keys) is waits],
             acts=[] if waits else batch.acts,
         )
 

@@ -103,13 +103,15 @@ class DataDirectory(Place):
         names = list(manifest.services) if manifest else []
         log, *services = aligned = take_snapshots([self.log_path, *map(self.service_path, names)])
         with ExitStack() as stack:
-            for one in aligned:
-                stack.callback(one.close)
+            for snapshot in aligned:
+                stack.callback(snapshot.close)
             found: dict[str, StoreSnapshot] = {
                 LOG_KIND: SqliteLogSnapshot(log.path, opened=log.connection)
             }
-            for name, one in zip(names, services, strict=True):
-                found[service_kind(name)] = SqliteServiceSnapshot(one.path, opened=one.connection)
+            for name, snapshot in zip(names, services, strict=True):
+                found[service_kind(name)] = SqliteServiceSnapshot(
+                    snapshot.path, opened=snapshot.connection
+                )
             yield found
 
     def load(

@@ -167,7 +167,10 @@ def load_stored(
             # Look at the whole history, not only the current mark. A retry unparks the transaction,
             # and in a copy of the data the Parked record is then the only evidence of a lossy
             # failover.
-            any(isinstance(one, Parked) and one.code == ErrorCode.FAILOVER for one in history),
+            any(
+                isinstance(record, Parked) and record.code == ErrorCode.FAILOVER
+                for record in history
+            ),
         )
         for record in history:
             if isinstance(record, Act):
@@ -210,7 +213,9 @@ def stored_sizes(
 
 def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:
     queries = ("SELECT sequence FROM parkings", "SELECT sequence FROM flow_records")
-    return [row[0] for one in queries for row in sql.rows_in(f"{one} WHERE txn IN", transactions)]
+    return [
+        row[0] for query in queries for row in sql.rows_in(f"{query} WHERE txn IN", transactions)
+    ]
 
 
 def queue_of(saga: str, lane: str) -> str:
@@ -285,7 +290,7 @@ def waits_in(history: list[Parked | Resolved | Act]) -> list[Parked]:
     waits: list[Parked] = []
     for record in history:
         if isinstance(record, Parked) and record.is_wait:
-            others = [one for one in waits if one.step != record.step]
+            others = [parked for parked in waits if parked.step != record.step]
             waits = [*others, record] if record.message else others
     return waits
 

@@ -389,7 +389,9 @@ class Place(ABC):
         """The losses caused by failovers and restores, oldest first."""
         with contextlib.closing(self.read_log_of_any_release()) as log:
             restores = decode_restores(log.meta.get(RESTORES), log.damaged)
-        return [Loss(one.at_ms, one.kept_ms, 0, 0, is_counted=False) for one in restores]
+        return [
+            Loss(restore.at_ms, restore.kept_ms, 0, 0, is_counted=False) for restore in restores
+        ]
 
     def open_losses(self) -> list[Loss]:
         """The losses that no operator has closed, oldest first."""

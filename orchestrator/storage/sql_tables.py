@@ -259,9 +259,9 @@ class SqlLogTables(LogTables):
             if kind == FLOW_KINDS[Sent]:
                 parents.add(txn)
         for txn, records in records_of(self.sql, "flow_records", sorted(parents)).items():
-            found[txn].sent = {one.step for one in records if isinstance(one, Sent)}
+            found[txn].sent = {record.step for record in records if isinstance(record, Sent)}
         return found
 
 
 def _in_partitions(partitions: Collection[int]) -> str:
-    return f"partition IN ({', '.join(f'{one:d}' for one in (-1, *partitions))})"
+    return f"partition IN ({', '.join(f'{partition:d}' for partition in (-1, *partitions))})"

@@ -234,7 +234,7 @@ class Write(NamedTuple):
 
     @property
     def changed(self) -> list[str]:
-        return [one for one in self.columns.split(", ") if one not in self.key.split(", ")]
+        return [column for column in self.columns.split(", ") if column not in self.key.split(", ")]
 
 
 def writes_of(changes: type[ServiceChanges | LogChanges]) -> dict[str, Write]:
@@ -424,11 +424,11 @@ class OpenTransaction(msgspec.Struct, eq=False):
     def of(cls, stored: StoredTransaction, last_sequence: int) -> OpenTransaction:
         found = cls(partition_of(stored.begun.transaction), last_sequence)
         found.decided, found.recoveries = stored.decided, stored.recoveries
-        found.parked = {one.step: one for one in stored.parked}
-        found.resolved = {one.step: one for one in stored.resolved} or None
+        found.parked = {parked.step: parked for parked in stored.parked}
+        found.resolved = {resolution.step: resolution for resolution in stored.resolved} or None
         if stored.flow is not None:
             found.stages, found.has_slept = len(stored.flow.stages), bool(stored.flow.wakes)
-            found.sent = {one.step for one in stored.flow.sent} or None
+            found.sent = {sent.step for sent in stored.flow.sent} or None
         elif stored.woken_ms:
             found.stages, found.has_slept = 1, True
         return found
@@ -436,7 +436,9 @@ class OpenTransaction(msgspec.Struct, eq=False):
     @property
     def unsettled(self) -> bool:
         """Whether a ledger has yet to agree with an operator's resolution."""
-        return self.resolved is not None and any(one.awaited for one in self.resolved.values())
+        return self.resolved is not None and any(
+            resolution.awaited for resolution in self.resolved.values()
+        )
 
 
 class LogMemory(NamedTuple):
@@ -588,7 +590,9 @@ class StoreSnapshot(Sql):
         """Treat as empty the tables that a later migration adds, because readers never migrate."""
         empty = []
         for table in sorted(tables):
-            nulls = (f"CAST(NULL AS {type_of(one)})" for one in ADDED_TABLES[table].split(", "))
+            nulls = (
+                f"CAST(NULL AS {type_of(column)})" for column in ADDED_TABLES[table].split(", ")
+            )
             select = f"SELECT {', '.join(nulls)} WHERE 0 = 1"
             empty.append(f"{self.prefix}{table} ({ADDED_TABLES[table]}) AS ({select})")
         self._empty_tables = f"WITH {', '.join(empty)} " if empty else ""

@@ -24,7 +24,7 @@ class StoredVotes(msgspec.Struct, frozen=True, array_like=True):
 
     def rows_at(self, service: str) -> list[bytes]:
         """Return the encoded lock rows of one service's entry, by position."""
-        return next((one.rows for one in self.entries if one.service == service), [])
+        return next((votes.rows for votes in self.entries if votes.service == service), [])
 
 
 _encode, _decode = msgspec.msgpack.Encoder().encode, msgspec.msgpack.Decoder(StoredVotes).decode

@@ -402,8 +402,10 @@ class _Event(msgspec.Struct):
 
 def newest_tracebacks(logs: Path, transaction: str, began_ms: int) -> list[Traceback]:
     newest: dict[str, Traceback] = {}
-    for one in failed_attempts(logs, transaction, began_ms, needs_traceback=True):
-        newest[one.step] = max(one, newest.get(one.step, one), key=lambda found: found.at_ms)
+    for attempt in failed_attempts(logs, transaction, began_ms, needs_traceback=True):
+        newest[attempt.step] = max(
+            attempt, newest.get(attempt.step, attempt), key=lambda found: found.at_ms
+        )
     return sorted(newest.values(), key=lambda one: one.at_ms, reverse=True)
 
 

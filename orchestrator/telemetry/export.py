@@ -90,7 +90,7 @@ class Exporter:
                     passing.append((name, labels))
             if number % SERIES_AT_ONCE == 0:
                 await asyncio.sleep(0)
-        for name, labels in (one for one in self._passing if one not in passing):
+        for name, labels in (key for key in self._passing if key not in passing):
             self._sink.set(name, labels, 0)
         self._passing = passing
 

@@ -93,7 +93,12 @@ class MetricsWindow:
     def between(cls, before: Iterable[Status], after: Iterable[Status]) -> MetricsWindow:
         earlier = {status["name"]: status.get("figures") for status in before}
         answered = [status for status in after if status.get("figures")]
-        return cls({one["name"]: (earlier.get(one["name"]), one["figures"]) for one in answered})
+        return cls(
+            {
+                status["name"]: (earlier.get(status["name"]), status["figures"])
+                for status in answered
+            }
+        )
 
     def of(self, actor: str) -> MetricsWindow:
         return self._select(lambda name: name == actor)
@@ -121,8 +126,8 @@ class MetricsWindow:
 
     def totals(self, name: str, label: str, **labels: str) -> Counter[str]:
         found: Counter[str] = Counter()
-        for one in self._series(name, **labels):
-            found[one[label]] += one["value"]
+        for sample in self._series(name, **labels):
+            found[sample[label]] += sample["value"]
         return found
 
     def rate(self, name: str, **labels: str) -> float | None:
@@ -138,10 +143,10 @@ class MetricsWindow:
 
     def quantile(self, name: str, share: float, **labels: str) -> float | None:
         found = self._series(name, **labels)
-        rows = [one["counts"] for one in found] + [
-            [-count for count in one["counts"]]
+        rows = [histogram["counts"] for histogram in found] + [
+            [-count for count in histogram["counts"]]
             for then, now in self._readings.values()
-            for one in series(_same_process(then, now), name, **labels)
+            for histogram in series(_same_process(then, now), name, **labels)
         ]
         counts = [sum(column) for column in zip(*rows, strict=True)]
         return quantile(found[0]["bounds"], counts, share) if found else None
@@ -149,7 +154,7 @@ class MetricsWindow:
     def mean(self, name: str) -> float | None:
         """Return the mean of a histogram since the actors started."""
         count = self.total(name)
-        return sum(one["sum"] for one in self._series(name)) / count if count else None
+        return sum(histogram["sum"] for histogram in self._series(name)) / count if count else None
 
     def by(self, label: str, values: Iterable[str]) -> dict[str, MetricsWindow]:
         parts: dict[str, dict[str, Readings]] = {value: {} for value in values}
@@ -160,22 +165,29 @@ class MetricsWindow:
         return {value: MetricsWindow(readings) for value, readings in parts.items()}
 
     def _select(self, is_wanted: Callable[[str], bool]) -> MetricsWindow:
-        return MetricsWindow({name: one for name, one in self._readings.items() if is_wanted(name)})
+        return MetricsWindow(
+            {name: reading for name, reading in self._readings.items() if is_wanted(name)}
+        )
 
     def _series(self, name: str, **labels: str) -> list[Series]:
-        return [one for _, now in self._readings.values() for one in series(now, name, **labels)]
+        return [
+            sample for _, now in self._readings.values() for sample in series(now, name, **labels)
+        ]
 
 
 def series(metrics: MetricValues | None, name: str, **labels: str) -> list[dict[str, Any]]:
     """Return the series that have these labels; an actor that did not answer has none."""
     assert name in METRICS, name
     found = ((metrics or {}).get("metrics") or {}).get(name, [])
-    return [one for one in found if all(one[label] == text for label, text in labels.items())]
+    return [
+        sample for sample in found if all(sample[label] == text for label, text in labels.items())
+    ]
 
 
 def total(metrics: MetricValues | None, name: str, **labels: str) -> float:
     values: list[float] = [
-        one["value"] if "value" in one else one["count"] for one in series(metrics, name, **labels)
+        sample["value"] if "value" in sample else sample["count"]
+        for sample in series(metrics, name, **labels)
     ]
     return sum(values)
 
@@ -222,9 +234,9 @@ def _same_process(then: MetricValues | None, now: MetricValues) -> MetricValues 
 def _split(metrics: MetricValues, label: str, values: Iterable[str]) -> dict[str, MetricValues]:
     parts = {value: metrics | {"metrics": {}} for value in values}
     for name, found in metrics["metrics"].items():
-        for one in found:
-            if one.get(label) in parts:
-                parts[one[label]]["metrics"].setdefault(name, []).append(one)
+        for sample in found:
+            if sample.get(label) in parts:
+                parts[sample[label]]["metrics"].setdefault(name, []).append(sample)
     return parts
 
 

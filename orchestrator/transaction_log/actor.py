@@ -129,7 +129,7 @@ class LogProcess(Process):
             if len(ids) > 1 and log.sizes(ids, brief=request.is_brief).total() > REPLY_BYTES_MAX:
                 return None
             found, stamp = log.stored(ids, brief=request.is_brief), log.last_record
-        return [*(msgspec.structs.replace(one, stamp=stamp) for one in found), *asleep]
+        return [*(msgspec.structs.replace(stored, stamp=stamp) for stored in found), *asleep]
 
     def _note_restores(self, place: Place, store: LogStore) -> None:
         taken_ms = backup_time_ms(place)
@@ -420,8 +420,8 @@ class TransactionLog(Actor):
         metrics.histogram("log_commit_records", writer.records)
         metrics.histogram("commit_ms", store.tables.commit_ms)
         undone = store.undone.recent(self._process.wall_ms(), days=1)
-        metrics.value("aborted_without_caller", sum(one.count for one in undone if one.code))
-        metrics.value("skipped_ticks", sum(one.count for one in undone if not one.code))
+        metrics.value("aborted_without_caller", sum(group.count for group in undone if group.code))
+        metrics.value("skipped_ticks", sum(group.count for group in undone if not group.code))
         parked = store.parked_codes()
         metrics.value("parked", len(parked))
         for code, count in Counter(code for codes in parked for code in codes).items():
@@ -431,10 +431,10 @@ class TransactionLog(Actor):
         tables, path = self._store.tables, place_at(self._spec.data_dir).path
         metrics.value("database_bytes", tables.size_bytes)
         if tables.is_remote:
-            losses = [one for one in self._losses if one.is_recent(self._process.wall_ms())]
+            losses = [loss for loss in self._losses if loss.is_recent(self._process.wall_ms())]
             metrics.value("database_away", int(bool(tables.waiting_for)))
             metrics.value("database_losses", len(losses))
-            metrics.value("lost_decisions", sum(one.decisions for one in losses))
+            metrics.value("lost_decisions", sum(loss.decisions for loss in losses))
         metrics.value("log_files_bytes", directory_bytes(path / "logs"))
         metrics.value("disk_free_bytes", free_bytes(path))
 

@@ -170,19 +170,23 @@ class AppendBatch:
         self._woken: set[str] = set()
         self._flow_states: dict[str, tuple[int, int]] = {}
         # The up-to-date records of the flows in `known` and of the flows that begin in this batch.
-        self._flows = {txn: one.flow for txn, one in self._stored.items() if one.flow is not None}
-        for txn, one in self._stored.items():
-            if one.woken_ms:
-                self._flows[txn] = FlowRecords([one.begun.delay()], [Woken(txn, 0, one.woken_ms)])
+        self._flows = {
+            txn: other.flow for txn, other in self._stored.items() if other.flow is not None
+        }
+        for txn, stored in self._stored.items():
+            if stored.woken_ms:
+                self._flows[txn] = FlowRecords(
+                    [stored.begun.delay()], [Woken(txn, 0, stored.woken_ms)]
+                )
         # Until `finish`, a sleeper is treated like any open transaction.
         for txn, flow in self._flows.items():
             if flow.wake_ms is not None:
                 self._open[txn] = OpenTransaction.of(self._stored[txn], last_record)
         # The queue of each transaction that is deferred at the start of the batch.
         self.queues = {
-            txn: queue_of(one.begun.saga, deferral.lane)
-            for txn, one in self._stored.items()
-            if (deferral := one.deferral) and txn not in self._open and not one.ended_ms
+            txn: queue_of(other.begun.saga, deferral.lane)
+            for txn, other in self._stored.items()
+            if (deferral := other.deferral) and txn not in self._open and not other.ended_ms
         }
         for txn in self.queues:
             self._open[txn] = OpenTransaction.of(self._stored[txn], last_record)
@@ -329,7 +333,7 @@ class AppendBatch:
         if transaction.decided is None:
             if (votes := record.votes) or record.relies_on:
                 epochs = self._service_epochs
-                is_stale = any(epochs.get(one.service) != one.epoch for one in votes)
+                is_stale = any(epochs.get(carried.service) != carried.epoch for carried in votes)
                 if is_stale or not self._are_decided(record.relies_on):
                     return REFUSED
                 record = replace(record, relies_on=(), votes=())
@@ -756,7 +760,7 @@ class AppendBatch:
         stored = self._stored.get(txn)
         waits = stored.waits if stored and stored.deferral else []
         if txn in self._deferrals:
-            return [*(one for one in waits if not one.deferral), self._deferrals[txn]]
+            return [*(parked for parked in waits if not parked.deferral), self._deferrals[txn]]
         return waits
 
 
@@ -823,7 +827,7 @@ def _may_be_left_behind(flow: FlowRecords, event: Signalled) -> bool:
 
 
 def _has_room_for(flow: FlowRecords, event: Signalled) -> bool:
-    size = sum(len(one.body) for one in (*flow.events, event))
+    size = sum(len(signal.body) for signal in (*flow.events, event))
     size += sum(len(answer.result) for stage in flow.stages for answer in stage.answers)
     return size <= FLOW_BYTES_MAX and len(flow.events) < EVENTS_MAX
 

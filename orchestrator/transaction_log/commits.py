@@ -108,23 +108,28 @@ def _scan(
             decisions.append((end, record))
             if len(decisions) == limit:
                 break
-    older = [one.transaction for _, one in decisions if one.transaction not in begun]
+    older = [decided.transaction for _, decided in decisions if decided.transaction not in begun]
     sizes = stored_sizes(log, older)
     count = count_that_fits(decisions, lambda one: sizes[one[1].transaction], PAGE_BYTES_MAX)
     if count < len(decisions):
         decisions, end = decisions[:count], decisions[count][0] - 1
-        older = [one.transaction for _, one in decisions if one.transaction not in begun]
+        older = [
+            decided.transaction for _, decided in decisions if decided.transaction not in begun
+        ]
     for stored in load_stored(log, older) if older else ():
         txn = stored.begun.transaction
         begun[txn], stages[txn] = stored.begun, stored.flow.stages if stored.flow else []
-    if gone := [sequence for sequence, one in decisions if one.transaction not in begun]:
+    if gone := [sequence for sequence, decided in decisions if decided.transaction not in begun]:
         # Only a purge by an earlier release leaves this to be found out here.
         raise expired_error(positions.at(after), positions.at(gone[-1]))
     return [
         FeedCommit(
-            positions.at(sequence), begun[one.transaction], one, stages.get(one.transaction, ())
+            positions.at(sequence),
+            begun[decided.transaction],
+            decided,
+            stages.get(decided.transaction, ()),
         )
-        for sequence, one in decisions
+        for sequence, decided in decisions
     ], end
 
 
@@ -164,14 +169,14 @@ def _logged_results(commit: FeedCommit) -> dict[str, bytes]:
     if not commit.begun.is_flow:
         return {answer.step: answer.result for answer in decided.flow.answers}
     outcome = FlowProgress(FlowRecords(list(commit.stages))).committed(decided, 0, applied=True)
-    return {one.step: one.result for one in outcome.results}
+    return {result.step: result.result for result in outcome.results}
 
 
 def _ledger_rows(place: Place, commits: list[FeedCommit], columns: str) -> Iterator[Any]:
     by_outline: defaultdict[str, list[str]] = defaultdict(list)
-    for one in commits:
-        if one.decided.flow is None and one.begun.input != ERASED:
-            by_outline[one.decided.outline].append(one.decided.transaction)
+    for commit in commits:
+        if commit.decided.flow is None and commit.begun.input != ERASED:
+            by_outline[commit.decided.outline].append(commit.decided.transaction)
     by_service: defaultdict[str, list[str]] = defaultdict(list)
     for outline, ids in by_outline.items():
         for service in set(_steps_of(outline).values()):

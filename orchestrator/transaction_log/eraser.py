@@ -73,7 +73,7 @@ class Eraser:
         async def attempt() -> str:
             for _ in range(VOTES_CHECKS):
                 votes = await self._writer.call(lambda store: store.votes())
-                older = [one for one in votes if one.sequence <= last]
+                older = [vote for vote in votes if vote.sequence <= last]
                 if not older:
                     return ""
                 await asyncio.sleep(RETRY_S_MIN)

@@ -115,7 +115,7 @@ class LastLoss(NamedTuple):
         That is not so after a loss that a running actor has witnessed and counted.
         """
         return (decided := stored.decided) is not None and any(
-            decided.at_ms < one.at_ms and not one.is_counted for one in self.losses
+            decided.at_ms < loss.at_ms and not loss.is_counted for loss in self.losses
         )
 
     def doubt_of(self, parent: StoredTransaction) -> Doubt | None:
@@ -150,7 +150,7 @@ class LastLoss(NamedTuple):
             elif wait:
                 since_ms = max(wait.since_ms, loss_ms + RESENT_EVENTS_MS)
                 delays_ms += max(woken_ms.get(stage.number, 0) - since_ms, 0)
-        kept_ms = min((one.kept_ms for one in self.losses if at_ms < one.at_ms), default=0)
+        kept_ms = min((loss.kept_ms for loss in self.losses if at_ms < loss.at_ms), default=0)
         return max(at_ms, kept_ms) + (delays_ms if self.is_inherited else 0)
 
 
@@ -171,13 +171,13 @@ def backup_time_ms(place: Place) -> int:
 def is_unstarted_backup(place: Place) -> bool:
     """Whether the data is a backup whose log has not recorded its restore yet."""
     taken_ms = backup_time_ms(place)
-    return taken_ms > 0 and all(one.kept_ms != taken_ms for one in place.losses())
+    return taken_ms > 0 and all(loss.kept_ms != taken_ms for loss in place.losses())
 
 
 def mark_as_restored(place: Place) -> None:
     """Make the next start a start from a backup, for data that was copied by another tool."""
     # The log tells restores apart by this time, and may have no record since the previous one.
-    earliest_ms = max((one.kept_ms for one in place.losses()), default=0) + 1
+    earliest_ms = max((loss.kept_ms for loss in place.losses()), default=0) + 1
     with closing(place.read_log_of_any_release()) as log:
         note = {
             "taken_ms": max(last_write_ms(log), earliest_ms),

@@ -81,9 +81,11 @@ def check_faults(services: Iterable[str], app: App) -> None:
 
 def did_you_mean(name: str, known: Iterable[str]) -> str:
     """Return `; did you mean ...?` with the most similar names, or "" if none is similar."""
-    plain = {one.casefold(): one for one in known}
+    plain = {candidate.casefold(): candidate for candidate in known}
     found = difflib.get_close_matches(name.casefold(), plain, n=3)
-    return f"; did you mean {' or '.join(plain[one] for one in found)}?" if found else ""
+    return (
+        f"; did you mean {' or '.join(plain[candidate] for candidate in found)}?" if found else ""
+    )
 
 
 def listed(known: Collection[str]) -> str:

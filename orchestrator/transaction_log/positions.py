@@ -91,8 +91,8 @@ class Positions:
             )
 
     def _fork_of(self, position: FeedPosition) -> str:
-        names = [_UNNAMED, *(one.name for one in self._branches)]
-        ends = [*(one.after for one in self._branches), self._last]
+        names = [_UNNAMED, *(branch.name for branch in self._branches)]
+        ends = [*(branch.after for branch in self._branches), self._last]
         why = "a failover or restore has lost the commits after"
         if position.branch in names:
             return f", because {why} {self.at(ends[names.index(position.branch)])}"
@@ -110,7 +110,9 @@ class OwnBranch:
     def __init__(self, tables: LogTables, name: str) -> None:
         self._tables, self._name = tables, name
         self._branches = _decode(tables.meta(BRANCHES), tables.damaged)
-        self._is_saved = not name or any(one.name.startswith(name) for one in self._branches[-1:])
+        self._is_saved = not name or any(
+            branch.name.startswith(name) for branch in self._branches[-1:]
+        )
 
     def save(self, changes: LogChanges) -> None:
         """Store the branch with its first records, and forget the branches that have expired."""
@@ -121,7 +123,7 @@ class OwnBranch:
         began_ms, after = max(time.time_ns() // 1_000_000, earliest_ms), changes.records[0][0] - 1
         branches = [*self._branches, Branch(after, f"{self._name}{began_ms:011x}{after:x}")]
         oldest = expired_commit(self._tables.meta)
-        first = max(bisect_left([one.after for one in branches], oldest) - 1, 0)
+        first = max(bisect_left([branch.after for branch in branches], oldest) - 1, 0)
         changes.meta.append((BRANCHES, msgspec.msgpack.encode(branches[first:])))
         self._is_saved = True
 

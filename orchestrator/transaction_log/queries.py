@@ -306,7 +306,7 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
     rows = sql.rows(_OPEN)
     parkings = records_of(sql, "parkings", [txn for txn, *_ in rows])
     waits = {
-        txn: [one for one in waits_in(history) if one.kind is ParkedKind.WAITING]
+        txn: [parked for parked in waits_in(history) if parked.kind is ParkedKind.WAITING]
         for txn, history in parkings.items()
     }
     sleepers = queue_counts(sql)
@@ -322,7 +322,7 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
         elif not is_parked and decided_ms < now_ms - UNFINISHED_MS and not waits.get(txn):
             unfinished_ms.append(now_ms - decided_ms)
     parked = find(sql, TransactionQuery(parked=True, limit=PARKED_MAX + 1))
-    steps = [step for one in parked[:PARKED_MAX] for step in one.parked_steps]
+    steps = [step for summary in parked[:PARKED_MAX] for step in summary.parked_steps]
     return Backlog(
         len(rows),
         overdue,
@@ -514,10 +514,10 @@ def _alternatives(sql: StoreSnapshot, query: TransactionQuery) -> list[Condition
     keys = _spellings(query.key)
     bound = bound_to(sql, keys)
     return [
-        [*conditions, one]
+        [*conditions, condition]
         for conditions in found
         for key in keys
-        for one in ((_BUSINESS_KEY, [key]), ("txn = ?", [bound.get(key, "")]))
+        for condition in ((_BUSINESS_KEY, [key]), ("txn = ?", [bound.get(key, "")]))
     ]
 
 
@@ -551,8 +551,9 @@ def _parked_rows(sql: StoreSnapshot, query: TransactionQuery, only: Conditions) 
     for conditions in _alternatives(sql, plain):
         for row in _rows(sql, conditions + _between(*_bounds(plain)) + only, None):
             if any(
-                query.code in (None, "", one.code) and query.service in (None, "", one.service)
-                for one in _parked_of(sql, row)
+                query.code in (None, "", parked.code)
+                and query.service in (None, "", parked.service)
+                for parked in _parked_of(sql, row)
             ):
                 yield row
 

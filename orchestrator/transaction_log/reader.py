@@ -129,7 +129,7 @@ class LogReader:
         names = {term.removeprefix(f"{kind} ") for term in terms}
         if kind == "code":
             parked = self.find(TransactionQuery(parked=True, limit=LIMIT_MAX))
-            names.update(step.code for one in parked for step in one.parked_steps)
+            names.update(step.code for summary in parked for step in summary.parked_steps)
         return sorted(names)
 
     def label_names(self) -> list[str]:

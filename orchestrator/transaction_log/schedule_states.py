@@ -114,7 +114,7 @@ class ScheduleStates:
     def _set(self, states: dict[str, ScheduleState]) -> None:
         self.by_name = states
         self.undecided = {
-            one.transaction: name
-            for name, one in states.items()
-            if one.transaction and not one.outcome
+            state.transaction: name
+            for name, state in states.items()
+            if state.transaction and not state.outcome
         }

@@ -189,7 +189,7 @@ class LogStore:
 
     def parked_codes(self) -> list[list[str]]:
         """The codes of parked steps, a list per open transaction; safe to call from any thread."""
-        parked = [list(one.parked.values()) for one in list(self._open.values()) if one.parked]
+        parked = [list(txn.parked.values()) for txn in list(self._open.values()) if txn.parked]
         return [[record.code for record in records] for records in parked]
 
     @property
@@ -244,7 +244,7 @@ class LogStore:
         epochs of the lost run are skipped, because they still name votes and receipts in the
         services' own databases.
         """
-        if any(one.kept_ms == taken_ms for one in self._restores):
+        if any(restore.kept_ms == taken_ms for restore in self._restores):
             return False
         self._on_reserved_space(lambda: self._save_restore(taken_ms, now_ms))
         return True
@@ -289,16 +289,16 @@ class LogStore:
             due += [DueSleeper(*row[1:]) for row in sorted(rows)]
         # Limit the total size, so that the wakes fit into one append and do not delay other records
         # for long.
-        sizes = tables.sizes([one.transaction for one in due])
+        sizes = tables.sizes([sleeper.transaction for sleeper in due])
         return due[: count_that_fits(due, lambda one: sizes[one.transaction], REPLY_BYTES_MAX)]
 
     def position(self) -> Position:
         """The newest position, with the commits that some ledger may not have applied yet."""
         self.tables.confirm()
         committing = [
-            Committing(txn, one.decided.execution, one.decided.commits)
-            for txn, one in sorted((self._open | self._unsettled).items())
-            if one.decided is not None and one.decided.decision is Decision.COMMIT
+            Committing(txn, other.decided.execution, other.decided.commits)
+            for txn, other in sorted((self._open | self._unsettled).items())
+            if other.decided is not None and other.decided.decision is Decision.COMMIT
         ]
         return Position(self.last_record, self.tables.history, committing)
 
@@ -418,9 +418,9 @@ class LogStore:
             self._save_sequences(requests, changes)
             if failed := {row[-1]: row[4] for row in changes.aborted if is_failure(row[4])}:
                 self.undone.add(
-                    Undone(one.saga, failed[one.transaction], 1, now_ms, one.transaction)
-                    for one in self._begun_records(failed.keys(), requests)
-                    if one.has_no_caller
+                    Undone(begun.saga, failed[begun.transaction], 1, now_ms, begun.transaction)
+                    for begun in self._begun_records(failed.keys(), requests)
+                    if begun.has_no_caller
                 )
         self.last_record = batch.last_record
         if changes.slept or changes.due:
@@ -444,13 +444,13 @@ class LogStore:
     ) -> Iterator[Begun]:
         """Find the Begun records of transactions, in the requests or else in the tables."""
         records = (item.record for request in requests for item in request.records)
-        new = {one.transaction: one for one in records if isinstance(one, Begun)}
+        new = {record.transaction: record for record in records if isinstance(record, Begun)}
         yield from (new[txn] for txn in transactions if txn in new)
         ids = [txn for txn in transactions if txn not in new]
         sizes = self.tables.sizes(ids)
         while ids:
             count = count_that_fits(ids, sizes.__getitem__, REPLY_BYTES_MAX)
-            yield from (one.begun for one in self.tables.stored(ids[:count]))
+            yield from (stored.begun for stored in self.tables.stored(ids[:count]))
             del ids[:count]
 
     def _take(self, request: TakeRequest, now_ms: int) -> TakeReply:
@@ -477,8 +477,10 @@ class LogStore:
             loss = self.last_loss()
             deployment = self._deployment_id()
             stored = [
-                replace(loss.taken_over(one), recoveries=held[one.begun.transaction].recoveries)
-                for one in self.tables.stored(open_ids[:count])
+                replace(
+                    loss.taken_over(stored), recoveries=held[stored.begun.transaction].recoveries
+                )
+                for stored in self.tables.stored(open_ids[:count])
             ]
         self._owners.update(owners)
         stored.sort(key=lambda transaction: transaction.begun.transaction)
@@ -610,17 +612,17 @@ class LogStore:
 
         The results are cached, because a parent may have thousands of children.
         """
-        doubts = {txn: one for txn, one in self._doubts.items() if txn in self._open}
+        doubts = {txn: doubt for txn, doubt in self._doubts.items() if txn in self._open}
         records = (item.record for request in requests for item in request.records)
-        origins = (one.origin for one in records if isinstance(one, Begun))
-        for txn in sorted({one.transaction for one in origins if isinstance(one, Parent)}):
+        origins = (record.origin for record in records if isinstance(record, Begun))
+        for txn in sorted({origin.transaction for origin in origins if isinstance(origin, Parent)}):
             if txn not in doubts and txn in self._open and self._open[txn].decided:
                 doubts[txn] = loss.doubt_of(self.tables.stored([txn])[0])
         self._doubts = doubts
         return doubts
 
     def _change_pause(self, act: Act, now_ms: int) -> bool:
-        paused = {(one.saga, one.service): one for one in self.pauses.paused}
+        paused = {(pause.saga, pause.service): pause for pause in self.pauses.paused}
         key, version = (act.saga, act.service), self.pauses.version + 1
         with self._writing() as changes:
             if (key in paused) is (act.kind is ActKind.PAUSE):
@@ -639,8 +641,8 @@ class LogStore:
         return True
 
     def _change_pin(self, act: Act, now_ms: int) -> bool:
-        pins = [one for one in self.pauses.pins if one.saga != act.saga]
-        before = [one.version for one in self.pauses.pins if one.saga == act.saga]
+        pins = [pin for pin in self.pauses.pins if pin.saga != act.saga]
+        before = [pin.version for pin in self.pauses.pins if pin.saga == act.saga]
         if before == ([act.version] if act.kind is ActKind.PIN else []):
             return False
         if act.kind is ActKind.PIN:
@@ -694,7 +696,7 @@ class LogStore:
     def _save_sequences(self, requests: Sequence[AppendRequest], changes: LogChanges) -> None:
         shards = self._memory.shards
         changes.shards = [
-            (one, *shards[one]) for one in {r.shard for r in requests} & shards.keys()
+            (shard, *shards[shard]) for shard in {r.shard for r in requests} & shards.keys()
         ]
 
     def _look_up(self, requests: list[AppendRequest]) -> tuple[list[AppendRequest], Known]:
@@ -720,11 +722,11 @@ class LogStore:
         wanted = sorted((named - begun).union(bound.values()))
         if len(wanted) > 1:
             sizes = self.tables.sizes(wanted)
-            if (fitting := [_fitting(one, bound, sizes) for one in requests]) != requests:
+            if (fitting := [_fitting(request, bound, sizes) for request in requests]) != requests:
                 return self._look_up(fitting)
         stored = self.tables.stored(wanted) if wanted else []
         acts = self.tables.acts_of(sorted(acted_on)) if acted_on else []
-        return requests, Known(bound, {one.begun.transaction: one for one in stored}, acts)
+        return requests, Known(bound, {txn.begun.transaction: txn for txn in stored}, acts)
 
     def _count_take(self, request: TakeRequest, changes: LogChanges) -> int:
         """Count a shard's incarnations that took partitions in this run; return its restarts."""

@@ -59,26 +59,26 @@ class UndoneWork:
     def recent(self, now_ms: int, days: int = KEPT_DAYS) -> list[Undone]:
         """Return the entries, oldest first; safe to call from any thread."""
         # An entry from a clock that was far ahead must not be reported for years.
-        return [one for one in self._entries if abs(now_ms - one.at_ms) < days * DAY_MS]
+        return [undone for undone in self._entries if abs(now_ms - undone.at_ms) < days * DAY_MS]
 
     def add(self, added: Iterable[Undone]) -> None:
         merged = None
-        for one in added:
+        for undone in added:
             if merged is None:
-                oldest_ms = one.at_ms - KEPT_DAYS * DAY_MS
+                oldest_ms = undone.at_ms - KEPT_DAYS * DAY_MS
                 merged = {_group(kept): kept for kept in self._entries if kept.at_ms > oldest_ms}
-            before = merged.pop(_group(one), None)
-            count = one.count + (before.count if before else 0)
-            merged[_group(one)] = msgspec.structs.replace(one, count=count)
+            before = merged.pop(_group(undone), None)
+            count = undone.count + (before.count if before else 0)
+            merged[_group(undone)] = msgspec.structs.replace(undone, count=count)
         if merged is not None:
             self._entries = list(merged.values())
 
     def take_back_skips(self, schedule: str, after_ms: int) -> None:
         """Forget the ticks that were skipped after a time to which the schedule has returned."""
         self._entries = [
-            one
-            for one in self._entries
-            if one.code or one.name != schedule or one.at_ms <= after_ms
+            undone
+            for undone in self._entries
+            if undone.code or undone.name != schedule or undone.at_ms <= after_ms
         ]
 
     def save(self, changes: LogChanges) -> None:

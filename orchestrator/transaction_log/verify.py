@@ -131,8 +131,10 @@ class _Verification:
         digests = [digest_of_key(record.key) for _, record in records if isinstance(record, Begun)]
         query = "SELECT digest, begun_sequence FROM keys WHERE digest IN"
         keys: dict[bytes, int] = dict(self._sql.rows_in(query, digests))
-        self._read_flows(list({one.transaction for _, one in records if type(one) in FLOW_KINDS}))
-        self._check_labels([one for _, one in records if isinstance(one, Begun)], rows)
+        self._read_flows(
+            list({record.transaction for _, record in records if type(record) in FLOW_KINDS})
+        )
+        self._check_labels([record for _, record in records if isinstance(record, Begun)], rows)
         for sequence, record in records:
             row = rows.get(record.transaction)
             if row is not None:
@@ -142,7 +144,7 @@ class _Verification:
                 self._found.append(f"{name} belongs to {record.transaction}, which was never begun")
 
     def _check_labels(self, records: list[Begun], rows: dict[str, _Row]) -> None:
-        indexed = load_labels(self._sql, [one.transaction for one in records])
+        indexed = load_labels(self._sql, [begun.transaction for begun in records])
         for record in records:
             if record.transaction in rows:
                 self._labels += len(record.labels)

@@ -87,7 +87,7 @@ class Watermark:
         self._due_ms, self._has_changed = now_ms + WATERMARK_EVERY_MS, True
         candidate = self._lowest_time_ms(now_ms) - self._retention_ms
         holding = min(
-            (txn for txn, one in self._open.items() if not (one.parked or one.has_slept)),
+            (txn for txn, other in self._open.items() if not (other.parked or other.has_slept)),
             default=None,
         )
         if holding is not None:

@@ -85,7 +85,7 @@ def extends_any(codec: Codec, new: bytes, is_old: Callable[[bytes], bool], marks
             if is_spare.get(member := (type(record), key), True):
                 is_spare[member] = _mark(*member) not in known and _is_spare(record, own, key)
     limit = max(min(GUESSES_MAX, GUESSED_BYTES_MAX // len(new)), GUESSES_MIN)
-    for added in islice(_guesses([one for one, spare in is_spare.items() if spare]), limit):
+    for added in islice(_guesses([member for member, spare in is_spare.items() if spare]), limit):
         for record, own, whole in records:
             own.clear()
             own.update(whole)
@@ -119,10 +119,12 @@ def records_with(value: Any, *forms: Any) -> Iterator[tuple[Any, list[dict[Any, 
         maps = [form if type(form) is dict else None for form in forms]
         yield value, maps
         for name in field_names(type(value)) or ():  # type: ignore[arg-type]
-            parts = (one.get(key_in(one, value, name)) if one else None for one in maps)
+            parts = (
+                mapping.get(key_in(mapping, value, name)) if mapping else None for mapping in maps
+            )
             yield from records_with(getattr(value, name, None), *parts)
     elif isinstance(value, dict | list | tuple | set | frozenset | deque):
-        for row in zip(*(_items(one, len(value)) for one in (value, *forms)), strict=True):
+        for row in zip(*(_items(form, len(value)) for form in (value, *forms)), strict=True):
             yield from records_with(*row)
 
 
@@ -198,7 +200,7 @@ def _guesses(members: Sequence[Member]) -> Iterator[Sequence[Member]]:
             yield (neighbours := own[start : start + size])
             # A base class gives its new fields to several classes.
             keys = {key for _, key in neighbours}
-            if len(namesakes := [one for one in members if one[1] in keys]) > size:
+            if len(namesakes := [member for member in members if member[1] in keys]) > size:
                 yield namesakes
     ends = ([own[start:] for start in range(len(own), -1, -1)] for own in by_class.values())
     for appended in islice(product(*ends), GUESSES_MAX // 8):
@@ -218,11 +220,11 @@ def _fields(kind: type) -> Mapping[str, FieldInfo]:
     if declared is not None:
         return declared
     found: dict[str, Any] = {}
-    for one in fields(kind):
-        if one.default_factory is not MISSING:
-            found[one.name] = Field(default_factory=one.default_factory)
+    for field in fields(kind):
+        if field.default_factory is not MISSING:
+            found[field.name] = Field(default_factory=field.default_factory)
         else:
-            found[one.name] = Field(... if one.default is MISSING else one.default)
+            found[field.name] = Field(... if field.default is MISSING else field.default)
     return found
 
 

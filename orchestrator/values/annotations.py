@@ -40,8 +40,8 @@ def without_aliases(annotation: Any, *, include_extras: bool = False) -> Any:
     """Replace an alias from a `type` statement by its value, also in the members of a union."""
     if is_union(annotation):
         members = tuple(
-            without_aliases(one, include_extras=include_extras)
-            for one in typing.get_args(annotation)
+            without_aliases(argument, include_extras=include_extras)
+            for argument in typing.get_args(annotation)
         )
         return typing.Union[members]  # noqa: UP007 - the members are in a tuple
     alias: Any = typing.get_origin(annotation) or annotation
@@ -63,8 +63,12 @@ def _substituted(value: Any, arguments: dict[Any, Any]) -> Any:
     if not arguments or isinstance(value, typing.TypeVar):
         return arguments.get(value, value) if arguments else value
     if is_union(value):
-        members = tuple(_substituted(one, arguments) for one in typing.get_args(value))
+        members = tuple(_substituted(argument, arguments) for argument in typing.get_args(value))
         return typing.Union[members]  # noqa: UP007 - the members are in a tuple
     generic = getattr(value, "__pydantic_generic_metadata__", {})
     parameters = generic.get("parameters") or getattr(value, "__parameters__", ())
-    return value[tuple(arguments.get(one, one) for one in parameters)] if parameters else value
+    return (
+        value[tuple(arguments.get(parameter, parameter) for parameter in parameters)]
+        if parameters
+        else value
+    )

@@ -41,7 +41,7 @@ def classes_named(module: str, name: str) -> list[type]:
     else:
         is_script = module == name_of_script() or is_running_script(sys.modules.get(module))
         modules = [module, MAIN] if is_script else [module]
-    return [found for one in modules if isinstance(found := _member(one, name), type)]
+    return [found for module in modules if isinstance(found := _member(module, name), type)]
 
 
 def is_same_module(own: str, stored: str) -> bool:
@@ -111,7 +111,7 @@ def _swapped(module: str, value: Any) -> Any:
 
 def _twin_in(module: str, kind: type) -> type:
     twins = classes_named(kind.__module__, kind.__qualname__)
-    return next((one for one in twins if one.__module__ == module != kind.__module__), kind)
+    return next((twin for twin in twins if twin.__module__ == module != kind.__module__), kind)
 
 
 def _member(module: str, name: str) -> Any:

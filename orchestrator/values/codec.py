@@ -209,7 +209,10 @@ class Codec:
                 raise
             payload = encode_data(value, layouts=self.layouts)
             found = Comparison(value, self.decode(payload), lambda _: True).differences
-            if all(is_record(one.sent) and not self.declares(type(one.sent)) for one in found):
+            if all(
+                is_record(difference.sent) and not self.declares(type(difference.sent))
+                for difference in found
+            ):
                 return payload
             raise
 
@@ -265,7 +268,9 @@ class Codec:
         """Return `Notes.members` for a value."""
         if not self._twins:
             return None
-        return " ".join(type(one).__name__ for one in records_in(value) if type(one) in self._twins)
+        return " ".join(
+            type(record).__name__ for record in records_in(value) if type(record) in self._twins
+        )
 
     @cached_property
     def script_enums(self) -> dict[str, type[Enum]]:
@@ -340,7 +345,7 @@ def encode_data(data: Any, *, keeps_types: bool = True, layouts: Layouts | None 
     try:
         plain = encode_in_order(data)
         if packed_natively(data) or not (
-            keeps_types or any(is_record(one) for _, one in parts_of(data))
+            keeps_types or any(is_record(part) for _, part in parts_of(data))
         ):
             return with_notes(plain, Notes(layouts=layouts)) if layouts else plain
         form = TypedForm(lambda part: _instance(part, ()) if _needs_name(part) else None)
@@ -372,7 +377,7 @@ class _Search:
         is_same = found is not None and not found.differences
         if not is_same or (shows_types and not packed_natively(self._codec.dump(self._value))):
             self._notes.shows_types = shows_types
-            self._name(one.sent for one in (found.differences if found else ()))
+            self._name(difference.sent for difference in (found.differences if found else ()))
             if typed := self._with_patch():
                 found = typed
             elif is_same:
@@ -415,7 +420,7 @@ class _Search:
                 if not found.differences:
                     self.needs_serializers = dumps
                     return found
-                if not self._name(one.sent for one in found.differences):
+                if not self._name(difference.sent for difference in found.differences):
                     break
         return None
 
@@ -512,7 +517,7 @@ class _Reading:
             except Exception as error:
                 typed = _typed_parts(data)
                 errors = error.errors() if isinstance(error, ValidationError) else ()
-                refused = typed.keys() & {id(one["input"]) for one in errors}
+                refused = typed.keys() & {id(error["input"]) for error in errors}
                 if not typed:
                     raise
                 if not refused and self._codec.tells_members_apart:
@@ -683,4 +688,4 @@ def _converted_sets(data: Any, value: Any) -> set[int]:
     kept = [
         part for _, part in parts_of(value if sets else None) if isinstance(part, set | frozenset)
     ]
-    return {id(one) for one in sets if one not in kept}
+    return {id(members) for members in sets if members not in kept}

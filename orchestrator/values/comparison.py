@@ -142,7 +142,7 @@ class Comparison:
         # A `TypedDict` comes back in the order of its declaration.
         keys = {key: key for key in sent}
         ours = [keys[key] for key in read] if keys.keys() == read.keys() else list(sent)
-        self._parts((0, one, one, other) for one, other in zip(ours, read, strict=True))
+        self._parts((0, own, own, other) for own, other in zip(ours, read, strict=True))
         pairs = enumerate(zip(ours, read.values(), strict=True))
         return self._parts((position, key, sent[key], part) for position, (key, part) in pairs)
 

@@ -37,7 +37,7 @@ class JsonValues:
         if isinstance(value, dict):
             return self._of_map(value)
         if isinstance(value, list | tuple):
-            return [self.of(one) for one in value]
+            return [self.of(item) for item in value]
         if isinstance(value, set | frozenset):
             return sorted(map(self.of, value), key=json.dumps)
         if isinstance(value, Secret):
@@ -61,10 +61,10 @@ class JsonValues:
 
     def _of_map(self, value: dict[Any, Any]) -> Any:
         pairs = [
-            (self.of(key), self.of(one, key if isinstance(key, str) else ""))
-            for key, one in value.items()
+            (self.of(key), self.of(item, key if isinstance(key, str) else ""))
+            for key, item in value.items()
         ]
-        found = {key if isinstance(key, str) else json.dumps(key): one for key, one in pairs}
+        found = {key if isinstance(key, str) else json.dumps(key): item for key, item in pairs}
         # Keys such as 1 and "1" have the same text, so an object would lose one of their values.
         return found if len(found) == len(pairs) else [list(pair) for pair in pairs]
 

@@ -487,7 +487,7 @@ _REMEDIES = {
 
 def _path_to(part: Any, value: Any) -> str:
     """Return the path of a part within a value, as `lines.0.price: `; "" for the root."""
-    name = next((field_name(path) for path, one in parts_of(value) if one is part), "")
+    name = next((field_name(path) for path, candidate in parts_of(value) if candidate is part), "")
     return f"{name}: " if name else ""
 
 

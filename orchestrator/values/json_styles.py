@@ -116,10 +116,13 @@ def _own_traits(node: dict[str, Any]) -> str:
 def _words(code: CodeType) -> Iterator[str]:
     """Yield the names, constants and operators of code, which do not depend on Python's version."""
     yield from code.co_names
-    for one in dis.get_instructions(code):
-        if isinstance(one.argval, CodeType):
-            yield from _words(one.argval)
-        elif one.opname == "BINARY_OP" and one.argrepr != "[]":
-            yield one.argrepr
-        elif one.opname.endswith(("_CONST", "_SMALL_INT")) and type(one.argval) in _CONSTANTS:
-            yield repr(one.argval)
+    for instruction in dis.get_instructions(code):
+        if isinstance(instruction.argval, CodeType):
+            yield from _words(instruction.argval)
+        elif instruction.opname == "BINARY_OP" and instruction.argrepr != "[]":
+            yield instruction.argrepr
+        elif (
+            instruction.opname.endswith(("_CONST", "_SMALL_INT"))
+            and type(instruction.argval) in _CONSTANTS
+        ):
+            yield repr(instruction.argval)

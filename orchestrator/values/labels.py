@@ -43,7 +43,9 @@ def checked_labels(labels: object, field: str = "labels") -> Labels:
                 "letters, digits and _ . -, beginning with a letter",
                 field,
             )
-    return tuple(sorted((as_text(name), _text(field, name, one)) for name, one in labels.items()))
+    return tuple(
+        sorted((as_text(name), _text(field, name, value)) for name, value in labels.items())
+    )
 
 
 def parse_labels(texts: list[str], field: str) -> dict[str, str]:

@@ -73,7 +73,7 @@ def encode_in_order(value: Any, *, sorts_numbers: bool = False) -> bytes:
     that order, so sets of numbers are sorted only if `sorts_numbers` is true.
     """
     payload = encode_plain(value)
-    if any(sorts_numbers or not _hashes_alike(one) for one in _sets_in(value)):
+    if any(sorts_numbers or not _hashes_alike(members) for members in _sets_in(value)):
         return encode_plain(_sorted_sets(value, sorts_numbers=sorts_numbers))
     return payload
 

@@ -153,7 +153,8 @@ def _failing_fast(schema: Any, extra: str = "") -> Any:
         aliases = [field.get("validation_alias") for field in schema["fields"].values()]
         known = {name for _, name in parts_of(aliases) if isinstance(name, str)}
         known.update(
-            schema["fields"], (one["property_name"] for one in schema.get("computed_fields", ()))
+            schema["fields"],
+            (computed["property_name"] for computed in schema.get("computed_fields", ())),
         )
         return no_info_before_validator_function(partial(_one_unknown, known), copy)
     return copy | {"fail_fast": True} if kind in _COLLECTIONS else copy
@@ -205,9 +206,9 @@ def _narrowed(error: ValidationError, items: Sequence[Any]) -> ValidationError:
             error.title,
             [
                 InitErrorDetails(
-                    type=one["type"], loc=one["loc"], input=one["input"], ctx=one.get("ctx", {})
+                    type=item["type"], loc=item["loc"], input=item["input"], ctx=item.get("ctx", {})
                 )
-                for one in items
+                for item in items
             ],
         )
     except (KeyError, TypeError):

@@ -121,5 +121,6 @@ def kept_from_ms(watermark_ms: int, exempt: Iterable[str]) -> int:
     transactions; see `Watermark`.
     """
     return min(
-        (began_ms_of(one) for one in exempt if len(one) == _TIME_LENGTH), default=watermark_ms
+        (began_ms_of(prefix) for prefix in exempt if len(prefix) == _TIME_LENGTH),
+        default=watermark_ms,
     )

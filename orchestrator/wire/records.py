@@ -163,7 +163,7 @@ class Part(Wire, frozen=True):
     @property
     def services(self) -> list[str]:
         """The services at which this part has begun or extended a hold."""
-        return [one.step.service for one in self.steps if not one.answer.is_left_out]
+        return [answered.step.service for answered in self.steps if not answered.answer.is_left_out]
 
 
 NO_PART = Part(0, [])
@@ -510,7 +510,7 @@ class FlowRecords(Wire, frozen=True):
     @property
     def held_part(self) -> Part:
         """The latest part, whose execution every hold has, or `NO_PART`."""
-        return next((one.part for one in reversed(self.stages) if one.part), NO_PART)
+        return next((stage.part for stage in reversed(self.stages) if stage.part), NO_PART)
 
     @property
     def holding_services(self) -> list[str]:
@@ -518,9 +518,9 @@ class FlowRecords(Wire, frozen=True):
 
     def event(self, name: str, item: str) -> Signalled | None:
         # Search backwards, because the event is usually one of the latest.
-        for one in reversed(self.events):
-            if one.item == item and one.event == name:
-                return one
+        for event in reversed(self.events):
+            if event.item == item and event.event == name:
+                return event
         return None
 
     def awaited(self, wait: FlowWait) -> Signalled | None:
@@ -537,17 +537,23 @@ class FlowRecords(Wire, frozen=True):
     def taken(self, end: FlowEnd | None = None) -> set[tuple[str, str]]:
         """Return the name and item of each event that the flow is known to have taken."""
         replaced = self.replaced()
-        found = {name for one in self.stages if one.number not in replaced for name in one.taken}
+        found = {
+            name for stage in self.stages if stage.number not in replaced for name in stage.taken
+        }
         found.update(end.taken if end else ())
-        for wait in (self.stages[one.stage].wait for one in self.wakes if one.by_event):
+        for wait in (self.stages[wake.stage].wait for wake in self.wakes if wake.by_event):
             if wait is not None and (event := self.awaited(wait)) is not None:
                 found.add((event.event, event.item))
         return found
 
     def replaced(self) -> dict[int, Staged]:
         """The stages that replays skip, by number: each replacement, and those that it replaces."""
-        spans = ((one.replaces.first_stage, one.number) for one in self.stages if one.replaces)
-        return {one.number: one for first, last in spans for one in self.stages[first : last + 1]}
+        spans = (
+            (stage.replaces.first_stage, stage.number) for stage in self.stages if stage.replaces
+        )
+        return {
+            stage.number: stage for first, last in spans for stage in self.stages[first : last + 1]
+        }
 
     def abandoned(self) -> dict[str, bool]:
         """The steps that stages have abandoned, and whether each is known to be rolled back."""
@@ -618,13 +624,15 @@ class StoredTransaction(Wire, frozen=True):
     def deferral(self) -> Deferral | None:
         """The latest deferral of an open transaction, which may have woken since."""
         return (
-            next((one.deferral for one in self.waits if one.deferral), None) if self.waits else None
+            next((parked.deferral for parked in self.waits if parked.deferral), None)
+            if self.waits
+            else None
         )
 
     @property
     def sent_steps(self) -> list[str]:
         """The starts and signals that have taken effect."""
-        return [one.step for one in self.flow.sent] if self.flow else []
+        return [sent.step for sent in self.flow.sent] if self.flow else []
 
     def with_records(self, records: FlowRecords) -> StoredTransaction:
         """Return a copy with these records. A saga that has woken keeps only its wake time."""

@@ -75,7 +75,7 @@ def find_anomalies(transactions: Iterable[ObservedTransaction]) -> list[Found]:
     writer (wr), and a transaction that overwrites a version depends on its readers (rw). A cycle
     means that no serial order explains the history.
     """
-    by_name = {one.name: one for one in transactions}
+    by_name = {transaction.name: transaction for transaction in transactions}
     writers = _writers_by_version(by_name.values())
     found = list(_intermediate_reads(by_name.values(), writers))
     edges = _edges(by_name, _dependencies(by_name, writers))
@@ -93,9 +93,9 @@ def _writers_by_version(
     transactions: Iterable[ObservedTransaction],
 ) -> dict[str, dict[int, ObservedTransaction]]:
     writers: defaultdict[str, dict[int, ObservedTransaction]] = defaultdict(dict)
-    for one in transactions:
-        for key, version in one.writes:
-            writers[key][version] = one
+    for transaction in transactions:
+        for key, version in transaction.writes:
+            writers[key][version] = transaction
     return writers
 
 
@@ -130,11 +130,11 @@ def _dependencies(
     writers: Mapping[str, Mapping[int, ObservedTransaction]],
 ) -> Iterable[_Dependency]:
     readers: defaultdict[Access, list[ObservedTransaction]] = defaultdict(list)
-    for one in by_name.values():
-        for name in one.after:
-            yield by_name[name], one, _WW, "order"
-        for access in one.reads:
-            readers[access].append(one)
+    for transaction in by_name.values():
+        for name in transaction.after:
+            yield by_name[name], transaction, _WW, "order"
+        for access in transaction.reads:
+            readers[access].append(transaction)
     for key, versions in writers.items():
         for last, version in pairwise([0, *sorted(versions)]):
             if last in versions:

@@ -157,7 +157,11 @@ def _step_name(round_: int, service: str) -> str:
 
 
 def _part(data: Operations, round_: int, service: str) -> Operations:
-    mine = [one for one in data.operations if (one.round, one.service) == (round_, service)]
+    mine = [
+        operation
+        for operation in data.operations
+        if (operation.round, operation.service) == (round_, service)
+    ]
     return Operations(operations=mine)
 
 
@@ -267,7 +271,7 @@ def check_appends(history: Sequence[Observed]) -> list[Found]:
     """
     lists = _Lists(history)
     found = [*lists.wrong_reads(), *lists.lost_values()]
-    counted = [one for one in history if lists.has_committed(one)]
+    counted = [observed for observed in history if lists.has_committed(observed)]
     if cycles := find_anomalies(_in_real_time(counted, map(lists.accesses, counted))):
         without_clock = find_anomalies(map(lists.accesses, counted))
         found += without_clock or [_stale(cycle) for cycle in cycles]
@@ -279,17 +283,17 @@ class _Lists:
 
     def __init__(self, history: Sequence[Observed]) -> None:
         self._writers = {
-            operation: one
-            for one in history
-            for operation in one.operations
+            operation: txn
+            for txn in history
+            for operation in txn.operations
             if isinstance(operation, Append)
         }
-        self._committed = [one for one in history if one.committed]
+        self._committed = [txn for txn in history if txn.committed]
         self._reads: defaultdict[str, list[tuple[Observed, Sequence[int]]]] = defaultdict(list)
-        for one in self._committed:
-            for operation in one.operations:
+        for observed in self._committed:
+            for operation in observed.operations:
                 if isinstance(operation, Read):
-                    self._reads[operation.key].append((one, operation.values))
+                    self._reads[operation.key].append((observed, operation.values))
         self._orders = {
             key: max((self._plausible(key, values) for _, values in reads), key=len)
             for key, reads in self._reads.items()
@@ -309,8 +313,8 @@ class _Lists:
         for key, reads in self._reads.items():
             for reader, values in reads:
                 yield from self._check_read(reader, key, values)
-        for one in self._committed:
-            yield from _missed_own_appends(one)
+        for observed in self._committed:
+            yield from _missed_own_appends(observed)
         last: dict[tuple[str, str], float] = {}
         for append, writer in self._writers.items():
             version = self._versions.get(append, math.inf)
@@ -359,7 +363,9 @@ class _Lists:
     def _plausible(self, key: str, values: Iterable[int]) -> list[int]:
         """Drop repeated, aborted and unknown values, which are reported separately."""
         writers = {value: self._writers.get(Append(key, value)) for value in values}
-        return [value for value, one in writers.items() if one and one.committed is not False]
+        return [
+            value for value, writer in writers.items() if writer and writer.committed is not False
+        ]
 
     def _check_read(self, reader: Observed, key: str, values: Sequence[int]) -> Iterator[Found]:
         plausible, order = self._plausible(key, values), self._orders[key]
@@ -407,12 +413,12 @@ def _in_real_time(
     The ordering goes through a chain of nodes for points in time, so the number of edges stays
     linear.
     """
-    ended = sorted((one.ended, one.name) for one in history if one.committed)
+    ended = sorted((txn.ended, txn.name) for txn in history if txn.committed)
     for index, (_, name) in enumerate(ended):
         before = [f"{_MOMENT}{index - 1}"] if index else []
         yield ObservedTransaction(f"{_MOMENT}{index}", after=[name, *before])
-    for one, transaction in zip(history, transactions, strict=True):
-        if count := bisect_left(ended, (one.began,)):
+    for observed, transaction in zip(history, transactions, strict=True):
+        if count := bisect_left(ended, (observed.began,)):
             transaction.after.append(f"{_MOMENT}{count - 1}")
         yield transaction
 

@@ -150,13 +150,13 @@ class SerialHolds:
 
     def amounts(self, transaction: str, service: str) -> dict[str, int]:
         """Return what `raytx holds` should list for a flow."""
-        changes = [one for one in self.of(transaction) if one.service == service]
+        changes = [change for change in self.of(transaction) if change.service == service]
         taken = {
             key: self._changers[service, key].get(transaction, 0)
-            for one in changes
-            for key in one.deltas
+            for change in changes
+            for key in change.deltas
         }
-        return taken | {key: 1 for one in changes for key in one.writes}
+        return taken | {key: 1 for change in changes for key in change.writes}
 
     def floor(self, place: Place) -> float:
         """Return the lowest floor of any take that has been held or committed."""
@@ -172,19 +172,23 @@ class SerialHolds:
         """Give a flow a new hold, which covers every state to which an undo could return."""
         kept: list[HeldChange] = []
         amounts: dict[Place, int] = {}
-        for service in dict.fromkeys(one.service for one in changes):
-            own = [one for one in changes if one.service == service]
+        for service in dict.fromkeys(change.service for change in changes):
+            own = [change for change in changes if change.service == service]
             keys = (key for change in own for key in (*change.writes, *change.deltas))
             self.ever[transaction].update((service, key) for key in keys)
-            open_at = (n for n, one in enumerate(own) if unsettled is None or one.step in unsettled)
+            open_at = (
+                n for n, change in enumerate(own) if unsettled is None or change.step in unsettled
+            )
             settled = next(open_at, len(own))
             own[:settled] = _without_vanished(own[:settled], committed[service])
             futures = [removed_by(own[:end]) for end in range(settled, len(own) + 1)]
-            amounts |= {at: max(one.get(at, 0) for one in futures) for at in futures[-1]}
+            amounts |= {at: max(future.get(at, 0) for future in futures) for at in futures[-1]}
             kept += own
         self._release(transaction, changes, amounts)
         self._changes[transaction] = kept
-        self._writers |= {(one.service, key): transaction for one in kept for key in one.writes}
+        self._writers |= {
+            (change.service, key): transaction for change in kept for key in change.writes
+        }
         for place, amount in amounts.items():
             self._changers[place][transaction] = amount
             self._taken[place] += amount
@@ -195,15 +199,15 @@ class SerialHolds:
     def _release(
         self, transaction: str, changes: Sequence[HeldChange], still_gone: Mapping[Place, int]
     ) -> None:
-        for one in changes:
-            for key, floor in one.floors.items():
-                self._floors[one.service, key] = min(
-                    floor, self._floors.get((one.service, key), inf)
+        for change in changes:
+            for key, floor in change.floors.items():
+                self._floors[change.service, key] = min(
+                    floor, self._floors.get((change.service, key), inf)
                 )
-        for one in self._changes.pop(transaction, ()):
-            for key in one.writes:
-                self._writers.pop((one.service, key), None)
-            for place in ((one.service, key) for key in one.deltas):
+        for change in self._changes.pop(transaction, ()):
+            for key in change.writes:
+                self._writers.pop((change.service, key), None)
+            for place in ((change.service, key) for key in change.deltas):
                 amount = self._changers[place].pop(transaction, 0)
                 self._taken[place] -= amount
                 self.released[place] += max(amount - still_gone.get(place, 0), 0)
@@ -211,11 +215,11 @@ class SerialHolds:
 
 def removed_by(changes: Sequence[HeldChange]) -> dict[Place, int]:
     """Return by how much these changes lower each quantity that they do not overwrite."""
-    written = {(one.service, key) for one in changes for key in one.writes}
+    written = {(change.service, key) for change in changes for key in change.writes}
     net: defaultdict[Place, int] = defaultdict(int)
-    for one in changes:
-        for key, delta in one.deltas.items():
-            net[one.service, key] += delta
+    for held in changes:
+        for key, delta in held.deltas.items():
+            net[held.service, key] += delta
     return {place: max(-delta, 0) for place, delta in net.items() if place not in written}
 
 
@@ -226,9 +230,9 @@ def _without_vanished(changes: list[HeldChange], committed: BatchState) -> list[
         change.apply(after)
     kept = {key for key in after.writes if after.value(key) or committed.value(key)}
     return [
-        one._replace(
-            writes={key: value for key, value in one.writes.items() if key in kept},
-            deltas={key: delta for key, delta in one.deltas.items() if key in kept},
+        change._replace(
+            writes={key: value for key, value in change.writes.items() if key in kept},
+            deltas={key: delta for key, delta in change.deltas.items() if key in kept},
         )
-        for one in changes
+        for change in changes
     ]

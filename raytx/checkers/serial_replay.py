@@ -201,9 +201,9 @@ class _Replay:
         records: Callable[[], Iterable[StoredRecord]],
         rows_of: Callable[[Sequence[str]], Iterable[LedgerRow]],
     ) -> None:
-        refused = [one for _, one in _decisions(records()) if self._is_refusal(one)]
+        refused = [logged for _, logged in _decisions(records()) if self._is_refusal(logged)]
         refused.sort(key=lambda one: one.since)
-        upcoming = _with_rows(((one.since, one) for one in refused), rows_of)
+        upcoming = _with_rows(((logged.since, logged) for logged in refused), rows_of)
         following = next(upcoming, None)
         for sequence, logged in _with_rows(_decisions(records()), rows_of):
             self._check_snapshots(sequence)
@@ -244,7 +244,7 @@ class _Replay:
                 self.found.counts["refusals"] += 1
                 del self._refusing[transaction]
             elif len(attempts) == ORDERS_MAX or any(
-                one.lacks_rows or one.is_inexact for one in attempts
+                attempt.lacks_rows or attempt.is_inexact for attempt in attempts
             ):
                 self.found.counts["refusals_left_out"] += 1
                 del self._refusing[transaction]
@@ -278,7 +278,7 @@ class _Replay:
             FlowRecords().extended(logged.flow_records).parts,
         )
         # Several orders of parallel steps may explain their results, but they ran in this one.
-        names = [one.step.name for part in parts for one in part.steps]
+        names = [answered.step.name for part in parts for answered in part.steps]
         changes = sorted(self._matching(logged).changes, key=lambda one: names.index(one.step))
         self._holds.hold(transaction, changes, parts[-1].unsettled, self._states)
         for service in self._states:
@@ -308,7 +308,9 @@ class _Replay:
                 ReplayDifference("result", transaction, attempts[0].problem)
             )
             raise _StopError(f"the replay diverges at {transaction}")
-        if not matching or any(one.effect() != matching[0].effect() for one in matching[1:]):
+        if not matching or any(
+            attempt.effect() != matching[0].effect() for attempt in matching[1:]
+        ):
             raise _StopError(f"the order of the parallel steps of {transaction} is unknown")
         return matching[0]
 
@@ -355,13 +357,13 @@ class _Replay:
         while self._snapshots and (before is None or self._snapshots[-1].sequence < before):
             snapshot = self._snapshots.pop()
             self.found.counts["snapshots"] += 1
-            for one in snapshot.answers:
-                if one.service in self._states and (due := self._answer(one)) != one:
-                    actual = f"{one.service}.{one.query}({one.request}) answered"
+            for answer in snapshot.answers:
+                if answer.service in self._states and (due := self._answer(answer)) != answer:
+                    actual = f"{answer.service}.{answer.query}({answer.request}) answered"
                     self._differs(
                         "snapshot",
                         f"position {snapshot.sequence}",
-                        f"{actual} {one.code or one.answer}",
+                        f"{actual} {answer.code or answer.answer}",
                         due.code or due.answer,
                     )
 
@@ -480,7 +482,7 @@ class _Attempt:
         if not self._commits:
             blocked = [step for step in blocked if step.name == self._decided.step]
         for step in blocked:
-            missing = saga.ancestors[step.name] - results.keys() - {one.name for one in waiting}
+            missing = saga.ancestors[step.name] - results.keys() - {step.name for step in waiting}
             self.lacks_rows |= any(saga.by_name[n].service not in self._states for n in missing)
         if blocked or not self._commits:
             raise _EndError(
@@ -512,7 +514,9 @@ class _Attempt:
         begun, logged = self._logged.begun, self._flow_records
         # The earlier parts have run at their own positions.
         earlier = logged.stages[:-1] if self._ends_part else logged.stages
-        count = max((one.number + 1 for one in earlier if one.part), default=begun.start_ms > 0)
+        count = max(
+            (stage.number + 1 for stage in earlier if stage.part), default=begun.start_ms > 0
+        )
         stages = logged.stages[:count]
         if logged.parts and not self._states.keys() <= self._app.serializable:
             raise _StopError("compensating steps are not replayed in a flow with several parts")
@@ -520,8 +524,8 @@ class _Attempt:
         known = _known_events(logged) if self._ends_part else None
         while True:
             # Hide the events that arrived only while the flow slept in its next `receive`.
-            waits = (one.wait for one in logged.stages[len(stages) :] if one.wait)
-            events = logged.events[: next((one.seen for one in waits if one.any_of), known)]
+            waits = (stage.wait for stage in logged.stages[len(stages) :] if stage.wait)
+            events = logged.events[: next((wait.seen for wait in waits if wait.any_of), known)]
             # After a wait, replay only the stages that this attempt produced, so that every step
             # passes through `_call`.
             records = FlowRecords(stages, logged.wakes, events)
@@ -675,7 +679,9 @@ class _Attempt:
             return below.scan(prefix, after, limit, reverse=reverse)
 
         layer = BatchState(read, keys, stored_scan=scan)
-        written = {key for one in self.changes if one.service == service for key in one.writes}
+        written = {
+            key for change in self.changes if change.service == service for key in change.writes
+        }
         state, context = SerialState(layer, held, self._blames_ended_hold, written), fresh_context()
         request = context.run(operation.read_stored_request, call.request)
         change = HeldChange(call.step, service, {}, {}, {})
@@ -763,13 +769,16 @@ def got_no_vote(answer: StepAnswer) -> bool:
 def _known_events(records: FlowRecords) -> int:
     """Return how many events a flow's shard has certainly seen."""
     taken, events = records.taken(), enumerate(records.events, 1)
-    return max((count for count, one in events if (one.event, one.item) in taken), default=0)
+    return max((count for count, event in events if (event.event, event.item) in taken), default=0)
 
 
 def _identity(stage: Staged) -> object:
     wait = stage.wait and wait_identity(stage.wait)
     # A step that was left out and then needed after all is logged after its siblings.
-    part = stage.part and ({identity_of(one.step) for one in stage.part.steps}, stage.part.undone)
+    part = stage.part and (
+        {identity_of(answered.step) for answered in stage.part.steps},
+        stage.part.undone,
+    )
     return wait, part, [(step.name, step.service, step.fingerprint) for step in stage.steps]
 
 

@@ -83,7 +83,7 @@ def _text(made: Backup, to: Path) -> Text:
         f"backup of {made.source} at {iso(made.taken_ms)}: {to}\n"
         f"{plural(made.transactions, 'transaction')}{still_open}; "
         f"{size(made.bytes)} in {made.seconds} s"
-        + "".join(f"\nleft out: {one}; {_remedy_for(one)}" for one in made.left_out)
+        + "".join(f"\nleft out: {omitted}; {_remedy_for(omitted)}" for omitted in made.left_out)
     )
 
 
@@ -149,7 +149,7 @@ def copy(
         text = (
             f"from {made.source}: {_audited(made.before)}\n"
             f"to {made.target}: {_audited(made.after)}\n"
-            + "".join(f"left out: {one}\n" for one in made.left_out)
+            + "".join(f"left out: {omitted}\n" for omitted in made.left_out)
             + "every row is the same; "
             + ("the source no longer starts" if move else "start only one of the two from now on")
         )
@@ -157,5 +157,7 @@ def copy(
 
 
 def _audited(report: AuditReport) -> str:
-    count = sum(one.committed + one.aborted + one.open for one in report.by_saga.values())
+    count = sum(
+        counts.committed + counts.aborted + counts.open for counts in report.by_saga.values()
+    )
     return f"audit ok, {plural(count, 'transaction')}, {report.open:,} open"

@@ -53,9 +53,15 @@ def doctor(
 
         findings += examine_cluster(place, address)
     failed = any(finding.health is Health.BAD for finding in findings)
-    result = {"ok": not failed, "checks": [one._asdict() for one in findings]}
+    result = {"ok": not failed, "checks": [diagnosis._asdict() for diagnosis in findings]}
     rows = [
-        (one.check, Text(one.health, _STYLES[one.health]), one.found, one.do) for one in findings
+        (
+            diagnosis.check,
+            Text(diagnosis.health, _STYLES[diagnosis.health]),
+            diagnosis.found,
+            diagnosis.do,
+        )
+        for diagnosis in findings
     ]
     print_result(result, make_table("check", "", "found", "what to do", rows=rows), as_json=as_json)
     raise typer.Exit(EXIT_BAD if failed else 0)

@@ -57,9 +57,9 @@ def export(
 
 def _text(made: Export, out: Path) -> Text:
     lines = [f"export of {made.source} at log position {made.position}: {out}"]
-    for one in made.services.values():
-        redacted = f", {plural(one.redacted, 'secret')} redacted" if one.redacted else ""
-        lines.append(f"{one.file}: {plural(one.keys, 'key')}{redacted}")
+    for service in made.services.values():
+        redacted = f", {plural(service.redacted, 'secret')} redacted" if service.redacted else ""
+        lines.append(f"{service.file}: {plural(service.keys, 'key')}{redacted}")
     lines += [f"left out: {name}, because {why}" for name, why in made.left_out.items()]
     lines.append(f"later commits: raytx changes --after {made.changes_after}")
     return Text("\n".join(lines))

@@ -42,9 +42,9 @@ def holds(
         found = stored_holds(store).listed(prefix)
     if len(found) > limit:
         print_note(f"showing {limit:,} of {len(found):,}: give a longer prefix or a higher --limit")
-    shown = [replace(one, key=redact(one.key)) for one in found[:limit]]
-    rows = [(one.key, f"{one.amount:,}", one.transaction) for one in shown]
+    shown = [replace(hold, key=redact(hold.key)) for hold in found[:limit]]
+    rows = [(hold.key, f"{hold.amount:,}", hold.transaction) for hold in shown]
     text = make_table("key", "amount", "transaction", rows=rows) if rows else "no matching holds"
     print_result(
-        {"holds": [asdict(one) for one in shown], "total": len(found)}, text, as_json=as_json
+        {"holds": [asdict(hold) for hold in shown], "total": len(found)}, text, as_json=as_json
     )

@@ -272,8 +272,10 @@ def _report_json(report: DrainReport) -> dict[str, Any]:
     return {
         "complete": report.complete,
         "seconds": report.seconds,
-        "left": [{name: getattr(one, name) for name in _LEFT_FIELDS} for one in report.left],
-        "parked": [one.transaction for one in report.parked],
+        "left": [
+            {name: getattr(summary, name) for name in _LEFT_FIELDS} for summary in report.left
+        ],
+        "parked": [summary.transaction for summary in report.parked],
         "sleeping": report.sleeping,
     }
 
@@ -287,8 +289,8 @@ def _report_lines(report: DrainReport) -> list[str]:
         still_open = f"{left} transactions were still open after {report.seconds} s"
         lines = [f"{still_open}; they continue at the next start"]
     lines += [
-        f"  {one.transaction}  {one.state}  {one.saga} v{one.version}"
-        for one in report.left[:_LISTED_MAX]
+        f"  {summary.transaction}  {summary.state}  {summary.saga} v{summary.version}"
+        for summary in report.left[:_LISTED_MAX]
     ]
     if len(report.left) > _LISTED_MAX:
         lines.append(f"  and {len(report.left) - _LISTED_MAX} more (`raytx list --state open`)")

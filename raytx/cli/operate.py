@@ -306,13 +306,17 @@ def acts(
     """
     with open_log(existing(data)) as log:
         found = log.acts(transaction and log.identify(transaction, "ID"), limit)
-    plain = [_action_json(one) for one in found]
+    plain = [_action_json(act) for act in found]
     table = make_table("time", "who", "action", "on", "step", "reason")
-    for one in plain:
-        on = one["transaction"] or _target(one["saga"], one["service"], one.get("schedule"))
-        on += f" version {one['version']}" if "version" in one else ""
-        step = f"served: {', '.join(one['served']) or 'none'}" if "served" in one else one["step"]
-        cells = (iso(one["stored_ms"]), one["who"], one["act"], on, step, one["reason"])
+    for entry in plain:
+        on = entry["transaction"] or _target(entry["saga"], entry["service"], entry.get("schedule"))
+        on += f" version {entry['version']}" if "version" in entry else ""
+        step = (
+            f"served: {', '.join(entry['served']) or 'none'}"
+            if "served" in entry
+            else entry["step"]
+        )
+        cells = (iso(entry["stored_ms"]), entry["who"], entry["act"], on, step, entry["reason"])
         table.add_row(*map(Text, cells))
     print_result(
         {"acts": plain}, table if found else "no operator actions are stored", as_json=as_json
@@ -330,7 +334,7 @@ def default_operator() -> str:
 
 def exit_code(results: list[Any]) -> int:
     """Return the exit code for the worst result, where unknown is worse than refused."""
-    done = {str(one.done) for one in results}
+    done = {str(result.done) for result in results}
     return EXIT_UNREACHABLE if "unknown" in done else EXIT_BAD if "refused" in done else 0
 
 
@@ -389,7 +393,7 @@ def _confirmed(action: str, found: list[ActionResult]) -> list[str]:
             "not confirmed, so nothing was changed (--dry-run lists the transactions, and --yes "
             "skips the question)"
         )
-    return [one.transaction for one in found]
+    return [result.transaction for result in found]
 
 
 def _is_confirmed(question: str) -> bool:
@@ -441,10 +445,14 @@ def _note_omitted_sleepers(operator: Operator, selection: Selection) -> None:
 
 def _exit_with(results: list[ActionResult], *, as_json: bool) -> NoReturn:
     table = make_table("transaction", "saga", "state before", "result", "code", "message")
-    for one in results:
-        done, message = one.done.replace("_", " "), redact(one.message)
-        table.add_row(*map(Text, (one.transaction, one.saga, one.state, done, one.code, message)))
-    plain = [redact(msgspec.to_builtins(one)) | {"transaction": one.transaction} for one in results]
-    result = {"counts": Counter(one.done for one in results), "transactions": plain}
+    for action in results:
+        done, message = action.done.replace("_", " "), redact(action.message)
+        table.add_row(
+            *map(Text, (action.transaction, action.saga, action.state, done, action.code, message))
+        )
+    plain = [
+        redact(msgspec.to_builtins(done)) | {"transaction": done.transaction} for done in results
+    ]
+    result = {"counts": Counter(done.done for done in results), "transactions": plain}
     print_result(result, table if results else "no matching transactions", as_json=as_json)
     raise typer.Exit(exit_code(results))

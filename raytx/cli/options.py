@@ -198,7 +198,9 @@ def as_command(function: Callable[..., None]) -> Callable[..., None]:
     @functools.wraps(function)
     def command(**arguments: Any) -> None:
         for name, kind in groups.items():
-            arguments[name] = kind(**{one.name: arguments.pop(one.name) for one in fields(kind)})
+            arguments[name] = kind(
+                **{field.name: arguments.pop(field.name) for field in fields(kind)}
+            )
         as_json = arguments.get("as_json", False)
         with report_errors(as_json=as_json), reserve_stdout() if as_json else nullcontext():
             function(**arguments)

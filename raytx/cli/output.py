@@ -263,9 +263,13 @@ def state_name(status: str) -> str:
 
 def outcome_lines(outcomes: Sequence[Mapping[str, Any]]) -> ReasonLines:
     rows, details = [], []
-    for one in outcomes:
-        rows.append((state_name(one["status"]), one["transaction"] or "-", one["key"] or "-"))
-        details.append("  ".join(filter(None, (one["code"], one["service"], one["message"]))))
+    for outcome in outcomes:
+        rows.append(
+            (state_name(outcome["status"]), outcome["transaction"] or "-", outcome["key"] or "-")
+        )
+        details.append(
+            "  ".join(filter(None, (outcome["code"], outcome["service"], outcome["message"])))
+        )
     styles = [STATE_STYLES.get(state, "") for state, _, _ in rows]
     return ReasonLines(("status", "transaction", "key", "details"), rows, details, styles)
 
@@ -283,9 +287,13 @@ def _audit_lines(report: AuditReport) -> Iterator[RenderableType]:
     if report.totals:
         rows = [(name, f"{value:,}") for name, value in report.totals.items()]
         yield make_table("total", "value", rows=rows, numbers=("value",))
-    for title, one in (("worst", report.worst_violation), ("first", report.first_violation)):
-        if one is not None:
-            yield Text(f"{title}: {one.check.value} {one.transaction} {redact(one.text)}", "red")
+    for title, violation in (("worst", report.worst_violation), ("first", report.first_violation)):
+        if violation is not None:
+            yield Text(
+                f"{title}: {violation.check.value} {violation.transaction} "
+                f"{redact(violation.text)}",
+                "red",
+            )
     if failed := [f"{name} {count}" for name, count in report.by_check.items() if count]:
         yield Text(f"violations by check: {', '.join(failed)}")
     for step in report.asserted_steps:

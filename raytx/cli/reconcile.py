@@ -75,10 +75,10 @@ def reconcile(
     for problem in found.problems:
         print_note(f"receipts are unknown: {problem}")
     result = {
-        "losses": [one._asdict() for one in found.losses],
+        "losses": [loss._asdict() for loss in found.losses],
         "services": found.services,
-        "parked": [_plain(one) for one in found.parked],
-        "sleeping": [_plain(one) for one in found.sleeping],
+        "parked": [_plain(work) for work in found.parked],
+        "sleeping": [_plain(work) for work in found.sleeping],
         "retried": redact(found.retried),
     }
     print_result(result, Group(*_text(found)), as_json=as_json)
@@ -105,7 +105,7 @@ def _text(found: Reconciliation) -> Iterator[RenderableType]:
     for loss in found.losses:
         yield Text(f"lost window: {iso(loss.kept_ms)} to {iso(loss.at_ms)}")
     for service in (*found.services, _UNKNOWN):
-        parked = [one for one in found.parked if service in (one.services or [_UNKNOWN])]
+        parked = [work for work in found.parked if service in (work.services or [_UNKNOWN])]
         if parked or service != _UNKNOWN:
             yield Text(f"\n{service}: {plural(len(parked), 'parked item')}")
         yield from map(_item, parked)

@@ -61,7 +61,7 @@ def settle(
         lines.append(f"accepted the database of {accept_loss} as it is now")
     chosen = dict.fromkeys(commit, Fate.COMMIT) | dict.fromkeys(roll_back, Fate.ROLL_BACK)
     found = settling.settle(place, deployed, chosen, dry_run=dry_run)
-    is_ok = not found.problems and all(one.fate is not Fate.IN_DOUBT for one in found.votes)
+    is_ok = not found.problems and all(vote.fate is not Fate.IN_DOUBT for vote in found.votes)
     text = Text(complete_commands("\n".join([*lines, *_lines(found, dry_run=dry_run)])))
     print_result({"ok": is_ok, **msgspec.to_builtins(found)}, text, as_json=as_json)
     raise typer.Exit(0 if is_ok else EXIT_BAD)
@@ -82,14 +82,15 @@ def _app_of(place: Place, chosen: str | None) -> App:
 
 def _lines(found: Settlement, *, dry_run: bool) -> Iterator[str]:
     unfinished = "would" if dry_run else "could not"
-    for one in found.votes:
-        what = f"{unfinished} {one.fate}" if one.fate in _DONE else one.fate
+    for settled in found.votes:
+        what = f"{unfinished} {settled.fate}" if settled.fate in _DONE else settled.fate
         yield (
-            f"{_DONE[one.fate] if one.is_finished else what}: {one.transaction} in {one.database} "
-            f"({one.service}), prepared {format_duration(one.age_ms)} ago: {one.reason}"
+            f"{_DONE[settled.fate] if settled.is_finished else what}: {settled.transaction} in "
+            f"{settled.database} "
+            f"({settled.service}), prepared {format_duration(settled.age_ms)} ago: {settled.reason}"
         )
     yield from (f"not settled: {problem}" for problem in found.problems.values())
-    if any(one.fate is Fate.IN_DOUBT for one in found.votes):
+    if any(vote.fate is Fate.IN_DOUBT for vote in found.votes):
         yield _IN_DOUBT
     if not (found.votes or found.problems):
         yield "no prepared transactions"

@@ -79,8 +79,8 @@ def show(
     if (has_locks or found.decision) and not found.ended_ms and not found.wait:
         found = with_live_state(found, statuses_if_running(place))
     failed = tracebacks_of(found, place.path / "logs")
-    plain = found.to_json() | {"tracebacks": [one._asdict() for one in failed]}
-    texts = [Text(f"\n{_raised_by(one)}:\n{one.text}") for one in failed]
+    plain = found.to_json() | {"tracebacks": [traceback._asdict() for traceback in failed]}
+    texts = [Text(f"\n{_raised_by(traceback)}:\n{traceback.text}") for traceback in failed]
     print_result(plain, Group(render(found), *texts), as_json=as_json)
 
 
@@ -121,15 +121,18 @@ def _heading(view: Timeline, now_ms: int) -> Text:
     if view.code:
         where = f" at {view.service}, step {view.step}" if view.service else ""
         heading.append(f"\n{view.decision} {view.code}{where}: {view.message}", style="red")
-    for one in view.parked:
-        where = f"step {one.step} " if one.step else ""
-        heading.append(f"\nparked: {where}{one.code}: {redact(one.message)}", style="bold yellow")
+    for parked in view.parked:
+        where = f"step {parked.step} " if parked.step else ""
+        heading.append(
+            f"\nparked: {where}{parked.code}: {redact(parked.message)}", style="bold yellow"
+        )
     for step in view.failing:
         heading.append(f"\nfailing: {step.describe()}", style="yellow")
-    for one in view.waiting:
-        waited = format_duration(max(now_ms - one.at_ms, 0))
+    for parked in view.waiting:
+        waited = format_duration(max(now_ms - parked.at_ms, 0))
         heading.append(
-            f"\nwaiting: step {one.step} since {iso(one.at_ms)} ({waited}): {redact(one.message)}",
+            f"\nwaiting: step {parked.step} since {iso(parked.at_ms)} ({waited}): "
+            f"{redact(parked.message)}",
             style="cyan",
         )
     if view.flow and view.wait:
@@ -175,12 +178,12 @@ def _sleep_text(wait: FlowWait, transaction: str, now_ms: int, *, is_due: bool) 
 def _lock_lines(view: Timeline) -> Iterator[Text]:
     for step in view.steps:
         if step.locks:
-            held = [f"{describe_lock(one.key)} ({one.mode})" for one in step.locks]
+            held = [f"{describe_lock(lock.key)} ({lock.mode})" for lock in step.locks]
             more = step.lock_count - len(held)
             rest = f" and {more:,} more" if more else ""
             yield Text(f"step {step.step} holds locks at {step.service}: {', '.join(held)}{rest}")
         if step.holds:
-            held = [f"{describe_lock(one.key)} ({one.change})" for one in step.holds]
+            held = [f"{describe_lock(key.key)} ({key.change})" for key in step.holds]
             rest = f" and {more:,} more" if (more := step.hold_count - len(held)) else ""
             yield Text(f"step {step.step} holds at {step.service}: {', '.join(held)}{rest}")
 
@@ -194,9 +197,9 @@ def _send_lines(view: Timeline) -> Iterator[Text]:
 
 
 def _flow_lines(flow: FlowView, decision: str) -> Iterator[Text]:
-    for one in flow.events:
-        mark = "" if one.taken else " (never taken)" if decision else " (not taken yet)"
-        yield Text(f"event {event_name(one.event, one.item)}: {_one_line(one.body)}{mark}")
+    for event in flow.events:
+        mark = "" if event.taken else " (never taken)" if decision else " (not taken yet)"
+        yield Text(f"event {event_name(event.event, event.item)}: {_one_line(event.body)}{mark}")
     if decision == "COMMIT":
         yield Text(f"value: {_one_line(flow.value)}")
 
@@ -213,12 +216,14 @@ def _raised_by(one: Traceback) -> str:
 def event_lines(events: Sequence[TimelineEvent], began_ms: int) -> ReasonLines:
     """List events one per line, omitting messages that an earlier event already showed."""
     rows, reasons, shown = [], [], set[str]()
-    for one in events:
-        after = f"{'+' if one.at_ms >= began_ms else ''}{format_duration(one.at_ms - began_ms)}"
-        tries = str(one.attempts or "")
-        rows.append((_clock(one.at_ms, began_ms), after, one.source, one.step, tries, one.what))
-        reasons.append(f"{one.code}  {'' if one.message in shown else one.message}".strip())
-        shown.add(one.message)
+    for event in events:
+        after = f"{'+' if event.at_ms >= began_ms else ''}{format_duration(event.at_ms - began_ms)}"
+        tries = str(event.attempts or "")
+        rows.append(
+            (_clock(event.at_ms, began_ms), after, event.source, event.step, tries, event.what)
+        )
+        reasons.append(f"{event.code}  {'' if event.message in shown else event.message}".strip())
+        shown.add(event.message)
     return ReasonLines(
         ("time", "after", "source", "step", "tries", "what", "code  message"),
         rows,
@@ -241,8 +246,8 @@ class Waterfall:
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         plain = not options.encoding.lower().startswith("utf")
-        names = max((len(one.step) for one in self._lanes), default=0)
-        names += max((len(one.service) for one in self._lanes), default=0)
+        names = max((len(lane.step) for lane in self._lanes), default=0)
+        names += max((len(lane.service) for lane in self._lanes), default=0)
         room = options.max_width - _OTHER_COLUMNS - names
         yield self._bars(min(max(room, BAR_MIN), BAR_MAX), plain=plain)
 
@@ -290,13 +295,13 @@ class Waterfall:
         has_no_vote = step.state == "ASKED" or step.is_performed or step.is_tombstone
         voted_ms = 0 if has_no_vote else step.prepared_ms
         done_ms = 0 if step.state in ("", "ASKED", "PREPARED", "REFUSED") else step.finished_ms
-        is_parked = any(one.step == step.step for one in self._view.parked)
-        waits = any(one.step == step.step for one in self._view.waiting)
+        is_parked = any(parked.step == step.step for parked in self._view.parked)
+        waits = any(parked.step == step.step for parked in self._view.waiting)
         waits = waits or any(
-            (one.transaction, one.step) == (self._view.transaction, step.step)
-            for one in self._view.lock_waits
+            (waiter.transaction, waiter.step) == (self._view.transaction, step.step)
+            for waiter in self._view.lock_waits
         )
-        fails = any(one.step == step.step for one in self._view.failing)
+        fails = any(failure.step == step.step for failure in self._view.failing)
         marks = {
             "parked": is_parked,
             "waiting": waits,

@@ -78,10 +78,10 @@ def status(
         "deployment": output.deployment_json(record, place.data),
         "healthy": is_healthy(observed, advice),
         "open": None if observed.unreadable else observed.backlog.open,
-        "waiting": [one._asdict() for one in observed.backlog.waiting],
+        "waiting": [waiting._asdict() for waiting in observed.backlog.waiting],
         "paused": _pauses_json(place) if observed.paused else [],
         "pinned": _pins_json(observed),
-        "losses": [one._asdict() for one in observed.losses],
+        "losses": [loss._asdict() for loss in observed.losses],
         "code": {
             "digest": record.code,
             "changed": changed,
@@ -89,8 +89,8 @@ def status(
             "folders": code.folders if code else [],
             "deploying": observed.deploying,
         },
-        "advice": [one._asdict() for one in advice],
-        "actors": [_without_keys(one) for one in actors],
+        "advice": [item._asdict() for item in advice],
+        "actors": [_without_keys(actor) for actor in actors],
         "sleeping": [
             {"saga": saga, "version": version, "transactions": count}
             for (saga, version), count in sorted(observed.backlog.sleepers.items())
@@ -98,8 +98,8 @@ def status(
         "deferred": dict(observed.backlog.deferred),
         "databases": database_reports(actors),
         "holds": holds_by_service(actors),
-        "lock_waits": [one._asdict() for one in lock_waiters(actors)],
-        "schedules": [one._asdict() for one in schedule_reports(actors)],
+        "lock_waits": [waiter._asdict() for waiter in lock_waiters(actors)],
+        "schedules": [report._asdict() for report in schedule_reports(actors)],
     }
     text = Group(
         output.deployment_text(record, place.data),
@@ -173,9 +173,9 @@ def advice_text(advice: Sequence[Advice]) -> RenderableType:
     if not advice:
         return Text("no problems found", "green")
     table = Table(box=None, pad_edge=False, show_header=False)
-    for one in advice:
-        severity = Text(one.severity, _STYLES[one.severity])
-        table.add_row(severity, Text(one.what), Text(complete_commands(one.do)))
+    for item in advice:
+        severity = Text(item.severity, _STYLES[item.severity])
+        table.add_row(severity, Text(item.what), Text(complete_commands(item.do)))
     return table
 
 
@@ -183,16 +183,16 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
     backlog = observed.backlog
     known = plural(backlog.open, "open transaction")
     yield "open transactions: unknown" if observed.unreadable else known
-    for one in backlog.waiting:
+    for waiting in backlog.waiting:
         yield (
-            f"{one.transactions} waiting at {one.service}, step {one.step}; the oldest since "
-            f"{iso(one.since_ms)}: {one.reason}"
+            f"{waiting.transactions} waiting at {waiting.service}, step {waiting.step}; the oldest "
+            f"since {iso(waiting.since_ms)}: {waiting.reason}"
         )
     for (saga, version), count in sorted(backlog.sleepers.items()):
         yield f"{plural(count, 'sleeping flow')} of {saga} version {version}"
     yield from database_lines(observed.actors)
     yield from hold_lines(observed.actors)
-    yield from (one.describe() for one in schedule_reports(observed.actors))
+    yield from (report.describe() for report in schedule_reports(observed.actors))
     yield from lock_wait_lines(observed.actors, observed.now_ms)
 
 
@@ -213,9 +213,9 @@ def _pins_json(observed: Observed) -> list[dict[str, Any]]:
 def _pauses_json(place: Place) -> list[dict[str, Any]]:
     with open_log(place) as log:
         return [
-            {"saga": one.saga, "service": one.service, "at_ms": one.at_ms}
-            | {"who": redact(one.who), "reason": redact(one.reason)}
-            for one in log.pauses().paused
+            {"saga": pause.saga, "service": pause.service, "at_ms": pause.at_ms}
+            | {"who": redact(pause.who), "reason": redact(pause.reason)}
+            for pause in log.pauses().paused
         ]
 
 

@@ -143,10 +143,10 @@ def submit_all(
 ) -> Iterator[dict[str, Any]]:
     """Submit transactions, a limited number at a time, and yield their outcomes in order."""
     in_flight: deque[tuple[Submission, Handle | RaytxError]] = deque()
-    for one in submissions:
+    for submission in submissions:
         if len(in_flight) == IN_FLIGHT_MAX:
             yield _outcome(client, *in_flight.popleft(), timeout_s)
-        in_flight.append((one, _submit(client, one)))
+        in_flight.append((submission, _submit(client, submission)))
     while in_flight:
         yield _outcome(client, *in_flight.popleft(), timeout_s)
 
@@ -200,7 +200,7 @@ def _progress(
     client: Client, submission: Submission, handle: Handle, timeout_s: float | None
 ) -> Outcome | Waiting:
     """Wait until the transaction has an outcome or starts a sleep that is too long to wait for."""
-    flows = (one.name for one in client.deployment.app.sagas if isinstance(one, Flow))
+    flows = (saga.name for saga in client.deployment.app.sagas if isinstance(saga, Flow))
     if (submission.at or submission.saga in flows) and timeout_s is None:
         while (wait := handle.waiting().answer()) is not None:
             left_s = wait.until.timestamp() - time.time()
@@ -421,7 +421,10 @@ def _check_key(key: str | None, is_known: Callable[[str], bool]) -> None:
 
 def _ambiguity(key: str) -> str:
     """Return advice for a key that could be mistaken for another key, or "" for any other key."""
-    if any(one.isspace() or unicodedata.category(one) == "Cf" for one in (key[0], key[-1])):
+    if any(
+        character.isspace() or unicodedata.category(character) == "Cf"
+        for character in (key[0], key[-1])
+    ):
         return f"remove the spaces or invisible characters at the ends of {key!r}"
     if not unicodedata.is_normalized("NFC", key):
         normalized = unicodedata.normalize("NFC", key)

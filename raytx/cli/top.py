@@ -159,7 +159,7 @@ class StatusReader:
                 self._deployment = attach(self.place.path)
             statuses = self._deployment.statuses(self._timeout_s)
             with open_log(self.place) as log:
-                paused = [f"paused: {describe_pause(one)}" for one in log.pauses().paused]
+                paused = [f"paused: {describe_pause(pause)}" for pause in log.pauses().paused]
                 return statuses, sum(log.sleeper_counts().values()), paused
         except RaytxError as error:
             return [], None, [f"{error.code}: {error.message}"]
@@ -178,19 +178,21 @@ def frame(
         "seconds": window.seconds,
         "totals": _totals(window) | {"sleeping": sleeping},
         "limit": limit and limit._asdict(),
-        "lock_waits": [one._asdict() for one in lock_waiters(after)],
+        "lock_waits": [waiter._asdict() for waiter in lock_waiters(after)],
         "sagas": [_saga(name, own) for name, own in sagas.items()],
         "services": [
-            _service(one, window)
+            _service(status, window)
             | {
-                "breaker": breakers.get(one["role"]),
-                "workers": _workers(one["role"], after, window),
+                "breaker": breakers.get(status["role"]),
+                "workers": _workers(status["role"], after, window),
             }
-            for one in after
-            if one["role"] not in (LOG, ORCHESTRATOR) and not service_of_worker(one["name"])
+            for status in after
+            if status["role"] not in (LOG, ORCHESTRATOR) and not service_of_worker(status["name"])
         ],
-        "shards": [_shard(one, window) for one in after if one["role"] == ORCHESTRATOR],
-        "log": next((_log(one, window.of(LOG)) for one in after if one["role"] == LOG), None),
+        "shards": [_shard(status, window) for status in after if status["role"] == ORCHESTRATOR],
+        "log": next(
+            (_log(status, window.of(LOG)) for status in after if status["role"] == LOG), None
+        ),
     }
 
 
@@ -279,7 +281,9 @@ def _process(status: Status) -> dict[str, Any]:
 
 def _outcome_rates(window: MetricsWindow) -> dict[str, float | None]:
     outcomes = ("committed", "aborted")
-    return {f"{one}_per_s": window.rate("transactions", outcome=one) for one in outcomes}
+    return {
+        f"{outcome}_per_s": window.rate("transactions", outcome=outcome) for outcome in outcomes
+    }
 
 
 def _quantiles(window: MetricsWindow, prefix: str, metric: str, **labels: str) -> dict[str, Any]:
@@ -341,11 +345,11 @@ def _latency(service: Mapping[str, Any]) -> dict[str, Any]:
 
 def _lock_rows(found: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [
-        one
-        | {name: one[name][: output.ID_CHARS] for name in ("transaction", "holder")}
-        | {"lock": describe_awaited(one["key"])}
-        | {"waited": format_duration(max((found["at_ms"] or 0) - one["since_ms"], 0))}
-        for one in found["lock_waits"][:_LOCK_ROWS_MAX]
+        wait
+        | {name: wait[name][: output.ID_CHARS] for name in ("transaction", "holder")}
+        | {"lock": describe_awaited(wait["key"])}
+        | {"waited": format_duration(max((found["at_ms"] or 0) - wait["since_ms"], 0))}
+        for wait in found["lock_waits"][:_LOCK_ROWS_MAX]
     ]
 
 

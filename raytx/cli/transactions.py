@@ -82,7 +82,7 @@ def list_transactions(
         if not found:
             print_note(unknown_code_hint(query.code, log))
             print_note(unknown_label(query, log, lambda: deployed_app(place), is_hint=True))
-    plain = [_summary_json(one) for one in found]
+    plain = [_summary_json(summary) for summary in found]
     table = transactions_table(found, time.time_ns() // 1_000_000, output.console().width)
     reasons = [] if as_json else [*_parked_messages(found), *_failing_messages(place, found)]
     shown = Group(table, *reasons) if found else "no matching transactions"
@@ -103,20 +103,20 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
         "code": lambda one: ", ".join(dict.fromkeys(code for code, _ in _reasons(one))),
         "service/step": lambda one: ", ".join(dict.fromkeys(step for _, step in _reasons(one))),
     }
-    if any(one.wait for one in found):
+    if any(summary.wait for summary in found):
         cells["waiting for"] = lambda one: awaited(one.wait) if one.wait else ""
         cells["until"] = lambda one: age(one.wait.until_ms, now_ms) if one.wait else ""
         if not any(map(_reasons, found)):
             del cells["code"], cells["service/step"]
     headers = [name for name in cells if width >= _WIDTH_NEEDED.get(name, 0)]
     return output.make_table(
-        *headers, rows=([cells[name](one) for name in headers] for one in found)
+        *headers, rows=([cells[name](summary) for name in headers] for summary in found)
     )
 
 
 def _parked_messages(found: Sequence[TransactionSummary]) -> list[Text]:
     """List each distinct reason for parking once, since the messages are too long for a column."""
-    steps = [step for one in found for step in one.parked_steps if step.message]
+    steps = [step for summary in found for step in summary.parked_steps if step.message]
     return _by_message((step.transaction, step.message) for step in steps)
 
 
@@ -124,14 +124,17 @@ def _failing_messages(place: Place, found: Sequence[TransactionSummary]) -> list
     """Ask the shards why the decided transactions that are not parked have not ended yet."""
     decided_before_ms = time.time_ns() // 1_000_000 - _FINISHING_MS
     late = {
-        one.transaction
-        for one in found
-        if 0 < one.decided_ms < decided_before_ms and not (one.ended_ms or one.parked)
+        summary.transaction
+        for summary in found
+        if 0 < summary.decided_ms < decided_before_ms and not (summary.ended_ms or summary.parked)
     }
     return _by_message(
-        (one.transaction, f"{one.service}/{one.step} is failing: {one.code}: {one.message}")
-        for one in (failing_in(statuses_if_running(place)) if late else ())
-        if one.transaction in late
+        (
+            failure.transaction,
+            f"{failure.service}/{failure.step} is failing: {failure.code}: {failure.message}",
+        )
+        for failure in (failing_in(statuses_if_running(place)) if late else ())
+        if failure.transaction in late
     )
 
 

@@ -352,7 +352,9 @@ def _webhook_secret(given: list[str]) -> str | dict[str, str]:
     files |= {saga: Path(file) for saga, file in _by_saga(option, "files", given).items()}
     secrets = {saga: _secret(option, file, SECRET_VARIABLE) or "" for saga, file in files.items()}
     return (
-        secrets["*"] if len(secrets) == 1 else {saga: one for saga, one in secrets.items() if one}
+        secrets["*"]
+        if len(secrets) == 1
+        else {saga: secret for saga, secret in secrets.items() if secret}
     )
 
 

@@ -83,7 +83,7 @@ class ActionReport(NamedTuple):
     @property
     def transactions(self) -> list[dict[str, Any]]:
         found = self.value if isinstance(self.value, list) else [self.value]
-        return [one for one in found if isinstance(one, dict)]
+        return [item for item in found if isinstance(item, dict)]
 
 
 class ActionPages:
@@ -168,7 +168,11 @@ class ActionPages:
         more: bool = False,
     ) -> Response:
         known = self._site.queries.summaries(action.transactions)
-        possible = [one for one in action.transactions if action.applies_to(known.get(one))]
+        possible = [
+            transaction
+            for transaction in action.transactions
+            if action.applies_to(known.get(transaction))
+        ]
         return self._site.render(
             request,
             "confirm.html",

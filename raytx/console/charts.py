@@ -89,7 +89,7 @@ class RecentMetrics:
     def _window(self) -> MetricsWindow:
         newest = self._samples[-1]
         first_ms = newest.at_ms - WINDOW_MS
-        first = next(one for one in self._samples if one.at_ms >= first_ms)
+        first = next(sample for sample in self._samples if sample.at_ms >= first_ms)
         return MetricsWindow.between(first.statuses, newest.statuses)
 
 
@@ -180,16 +180,16 @@ class Picture(NamedTuple):
 
 
 def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_ms: int) -> Plot:
-    values = [value for one in series for _, value in one.points if value is not None]
+    values = [value for plotted in series for _, value in plotted.points if value is not None]
     top = axis_end(max(values, default=0.0))
     lines = []
-    for one in series:
-        last = one.points[-1][1] if one.points else None
+    for curve in series:
+        last = curve.points[-1][1] if curve.points else None
         text = "" if last is None else plain_number(last)
-        lines.append(Line(one.name, one.kind, _path(one, begin_ms, end_ms, top), text))
+        lines.append(Line(curve.name, curve.kind, _path(curve, begin_ms, end_ms, top), text))
     steps = (top * number / _VALUE_TICKS for number in range(_VALUE_TICKS + 1))
     y_ticks = [Tick(_y(value, top), short_number(value)) for value in steps]
-    now = "; ".join(f"{one.name} {one.last or 'unknown'}" for one in lines)
+    now = "; ".join(f"{line.name} {line.last or 'unknown'}" for line in lines)
     summary = f"{title}, now, in {unit}: {now}"
     return Plot(title, unit, lines, _time_ticks(begin_ms, end_ms), y_ticks, summary)
 
@@ -225,7 +225,9 @@ def picture(found: Timeline, now_ms: int, failed: Sequence[Traceback]) -> Pictur
 
 
 def _drawn_lane(scale: Scale, lane: TimelineLane, began_ms: int) -> DrawnLane:
-    bars = [_bar(scale, one.from_ms, one.to_ms, one.phase, going=one.going) for one in lane.spans]
+    bars = [
+        _bar(scale, span.from_ms, span.to_ms, span.phase, going=span.going) for span in lane.spans
+    ]
     marks = [
         Bar(scale.column(at), _BAR_MIN, "parked", f"parked after {format_duration(at - began_ms)}")
         for at in lane.parked_ms

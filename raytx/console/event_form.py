@@ -163,9 +163,9 @@ def _stage_of(records: FlowRecords, event: Event[Any], sent: str | None) -> int 
     and an old form must not answer a later wait that the operator has not seen.
     """
     waits = {
-        str(one.number): one.number
-        for one in records.stages
-        if one.wait and event.name in one.wait.events
+        str(stage.number): stage.number
+        for stage in records.stages
+        if stage.wait and event.name in stage.wait.events
     }
     if sent is None:
         return waits.get(str(len(records.stages) - 1)) if records.wait else None
@@ -210,13 +210,13 @@ def _send(
 def _document(fields: list[Field] | None, form: Mapping[str, str]) -> Any:
     if fields is None:
         return read_document(form.get("body", "").encode())
-    entries = (one.read(form.get(PREFIX + one.name, "")) for one in fields)
+    entries = (field.read(form.get(PREFIX + field.name, "")) for field in fields)
     members = {name: value for entry in entries for name, value in entry.items()}
     return members.get(fields[0].name) if fields and fields[0].is_body else members
 
 
 def _errors_by_field(error: ValidationError, fields: list[Field]) -> dict[str, str]:
-    names, errors = {one.name for one in fields}, dict[str, str]()
+    names, errors = {field.name for field in fields}, dict[str, str]()
     for item in error.errors():
         if not item["loc"] or item["loc"][0] not in names:
             return {WHOLE: redact(describe(error))}
@@ -235,7 +235,7 @@ def _options(part: Schema, schema: Schema) -> list[Schema]:
     if "$ref" in part:
         return [schema["$defs"][part["$ref"].rpartition("/")[2]]]
     alternatives = part.get("anyOf") or part.get("oneOf") or ()
-    return [one for each in alternatives for one in _options(each, schema)] or [part]
+    return [option for each in alternatives for option in _options(each, schema)] or [part]
 
 
 def _choices(option: Schema) -> dict[str, str]:
@@ -243,19 +243,19 @@ def _choices(option: Schema) -> dict[str, str]:
         return {"true": "Yes", "false": "No"}
     values = [option["const"]] if "const" in option else option.get("enum", [])
     return {
-        json.dumps(one): "Yes" if one is True else "No" if one is False else str(one)
-        for one in values
+        json.dumps(value): "Yes" if value is True else "No" if value is False else str(value)
+        for value in values
     }
 
 
 def _field(name: str, part: Schema, options: list[Schema], *, is_required: bool) -> Field | None:
     """Build the HTML input for a field; return None if no single input fits the field's types."""
-    typed = [one for one in options if one.get("type") != "null"]
-    choices = {value: label for one in typed for value, label in _choices(one).items()}
-    is_flat = all(one.get("type") in _SCALARS or _choices(one) for one in typed)
+    typed = [option for option in options if option.get("type") != "null"]
+    choices = {value: label for option in typed for value, label in _choices(option).items()}
+    is_flat = all(option.get("type") in _SCALARS or _choices(option) for option in typed)
     if not typed or not is_flat or (choices and not all(map(_choices, typed))):
         return None
-    types, form = {one.get("type") for one in typed}, typed[0].get("format", "")
+    types, form = {option.get("type") for option in typed}, typed[0].get("format", "")
     # A Decimal may be a number or a string, but only a string preserves all its digits.
     kind = "choice" if choices else "text" if "string" in types else "number"
     if kind == "text" and (form == "password" or is_secret_name(name)):
@@ -297,9 +297,9 @@ def _skeleton(part: Schema, schema: Schema, levels: int) -> Any:
         # Omit optional fields so that they keep their defaults. Include constants, because a
         # constant may determine which model applies.
         return {
-            name: _skeleton(one, schema, levels - 1)
-            for name, one in properties.items()
-            if name in option.get("required", ()) or "const" in one
+            name: _skeleton(member, schema, levels - 1)
+            for name, member in properties.items()
+            if name in option.get("required", ()) or "const" in member
         }
     values = [option["const"]] if "const" in option else option.get("enum")
     return values[0] if values else _EMPTY.get(option.get("type", ""))

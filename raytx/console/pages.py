@@ -220,7 +220,7 @@ def waiting(site: Site, request: Request) -> Response:
 
 def parked(site: Site, request: Request) -> Response:
     found = site.queries.find(TransactionQuery(parked=True, limit=LIMIT_MAX + 1))
-    steps = [(one, step) for one in found[:LIMIT_MAX] for step in one.parked_steps]
+    steps = [(summary, step) for summary in found[:LIMIT_MAX] for step in summary.parked_steps]
     more = len(found) > LIMIT_MAX
     return site.render(request, "parked.html", found=steps, more=more, shown=LIMIT_MAX)
 
@@ -245,7 +245,7 @@ def services(site: Site, request: Request) -> Response:
 
 def shards(site: Site, request: Request) -> Response:
     window = site.connection.window()
-    statuses = [one for one in site.statuses if one["role"] in ("log", "orchestrator")]
+    statuses = [status for status in site.statuses if status["role"] in ("log", "orchestrator")]
     with open_log(site.queries.place) as log:
         return site.render(
             request,
@@ -254,7 +254,10 @@ def shards(site: Site, request: Request) -> Response:
             log=log,
             epochs=log.epochs(),
             metrics=_log_metrics(window.of("log")) if statuses else {},
-            rows={one["name"]: _shard_metrics(window.shards.of(one["name"])) for one in statuses},
+            rows={
+                status["name"]: _shard_metrics(window.shards.of(status["name"]))
+                for status in statuses
+            },
         )
 
 
@@ -389,11 +392,11 @@ class FirstSeen:
     def dated(self, alerts: Iterable[Alert], now_ms: int) -> list[Alert]:
         found = list(alerts)
         with self._lock:
-            first_ms = {one.name: self._first_ms.get(one.name, now_ms) for one in found}
+            first_ms = {alert.name: self._first_ms.get(alert.name, now_ms) for alert in found}
             self._first_ms = first_ms
         dated = [
-            one if one.since_ms else one._replace(since_ms=first_ms[one.name], exact=False)
-            for one in found
+            alert if alert.since_ms else alert._replace(since_ms=first_ms[alert.name], exact=False)
+            for alert in found
         ]
         return sorted(dated, key=lambda one: _SEVERITIES.index(one.severity))
 
@@ -403,13 +406,15 @@ def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> It
     for rule in health.RULES:
         name = rule.__name__
         if observed.actors or name in _RULES_WHILE_DOWN:
-            for one in rule(observed):
-                identity, link = f"{name} {_NUMBERS.sub('#', one.what)}", _PAGES.get(name, "")
-                yield Alert(identity, one.severity.value, one.what, one.do, link, one.since_ms)
+            for advice in rule(observed):
+                identity, link = f"{name} {_NUMBERS.sub('#', advice.what)}", _PAGES.get(name, "")
+                yield Alert(
+                    identity, advice.severity.value, advice.what, advice.do, link, advice.since_ms
+                )
 
 
 def _headline(alerts: list[Alert]) -> str:
-    problems = sum(one.severity != "info" for one in alerts)
+    problems = sum(alert.severity != "info" for alert in alerts)
     if problems:
         return plural(problems, "problem")
     return "Connecting" if alerts else "No problems"

@@ -81,7 +81,7 @@ class Queries:
 
     def find(self, query: TransactionQuery) -> list[TransactionSummary]:
         with open_log(self.place) as log:
-            return [_redacted(one) for one in log.find(query)]
+            return [_redacted(summary) for summary in log.find(query)]
 
     def matching(self, action: str, filters: Filters, limit: int) -> list[str]:
         if filters.state in ("", "open"):
@@ -95,7 +95,7 @@ class Queries:
         if action == "retry" or not (filters.sleeping or filters.key):
             filters = filters._replace(sleeping="no")
         query = self.with_known_names(filters._replace(after="").query(limit))
-        return [one.transaction for one in self.find(query)]
+        return [summary.transaction for summary in self.find(query)]
 
     def failures(self) -> list[FailureGroup]:
         with open_log(self.place) as log:
@@ -110,8 +110,12 @@ class Queries:
         return found
 
     def flow_of(self, saga: str, version: int) -> Flow | None:
-        found = (one for one in self.app.sagas if (one.name, one.version) == (saga, version))
-        return next((one for one in found if isinstance(one, Flow)), None)
+        found = (
+            deployed
+            for deployed in self.app.sagas
+            if (deployed.name, deployed.version) == (saga, version)
+        )
+        return next((saga for saga in found if isinstance(saga, Flow)), None)
 
     def with_known_names(self, query: TransactionQuery) -> TransactionQuery:
         sagas, services = self.deployed()
@@ -124,11 +128,15 @@ class Queries:
 
     def pins(self) -> dict[str, Pin]:
         with open_log(self.place) as log:
-            return {one.saga: one for one in log.pauses().pins}
+            return {pin.saga: pin for pin in log.pauses().pins}
 
     def summaries(self, transactions: Sequence[str]) -> dict[str, TransactionSummary]:
         with open_log(self.place) as log:
-            return {one.transaction: _redacted(one) for one in map(log.lookup, transactions) if one}
+            return {
+                summary.transaction: _redacted(summary)
+                for summary in map(log.lookup, transactions)
+                if summary
+            }
 
     def observed(self, actors: Sequence[dict[str, Any]]) -> Observed:
         record = self.place.record()

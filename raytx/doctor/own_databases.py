@@ -36,7 +36,7 @@ def _examine(app: App, databases: ServiceDatabases) -> Iterator[Diagnosis]:
         yield Diagnosis(f"database {name}", Health.BAD, problem, _MANUAL)
     for name, database in databases.reached.items():
         check, count = f"database {name}", f"{len(votes[name])} prepared"
-        old = [one for one in votes[name] if one.age_ms >= VOTE_AGE_MS_MAX]
+        old = [vote for vote in votes[name] if vote.age_ms >= VOTE_AGE_MS_MAX]
         if old:
             yield Diagnosis(
                 check, Health.BAD, f"{count}; {old[0].describe()}", "run `raytx settle`"

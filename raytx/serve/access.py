@@ -44,7 +44,7 @@ class HttpAccess:
             )
         self._callers = _callers_by_secret(token, tokens)
         has_token = bool(self._callers)
-        self._origins = [_checked_origin(one, has_token=has_token) for one in allowed_origins]
+        self._origins = [_checked_origin(origin, has_token=has_token) for origin in allowed_origins]
         names = frozenset(name.lower() for name in allowed_hosts)
         self._any_host = ANY_HOST in names
         # Cache the result, because most requests name the same host.
@@ -96,10 +96,10 @@ class HttpAccess:
 
 def _callers_by_secret(token: str | None, tokens: Iterable[Token] | None) -> dict[bytes, Caller]:
     callers = {} if token is None else {token.encode(): _UNLIMITED}
-    for one in tokens or ():
-        for secret in one.secret:
-            if callers.setdefault(secret.encode(), Caller(one)).token is not one:
-                raise config_error(f"token {one.name!r}: another token has the same secret")
+    for known in tokens or ():
+        for secret in known.secret:
+            if callers.setdefault(secret.encode(), Caller(known)).token is not known:
+                raise config_error(f"token {known.name!r}: another token has the same secret")
     # An empty list must not open the API to callers without a token.
     if tokens is not None and not callers:
         raise config_error("tokens: the list is empty: give at least one Token, or omit the list")

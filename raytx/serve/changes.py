@@ -27,8 +27,8 @@ async def change_page(
 
     def read(start: FeedPosition | None) -> tuple[list[ChangeDocument], FeedPosition, bool]:
         page = read_page(deployment.place, start, limit)
-        allowed = (one for one in page.commits if caller.has("changes", one.begun.saga))
-        changes = [ChangeDocument(**json_commit(app, one, styles)) for one in allowed]
+        allowed = (commit for commit in page.commits if caller.has("changes", commit.begun.saga))
+        changes = [ChangeDocument(**json_commit(app, commit, styles)) for commit in allowed]
         return changes, page.position, page.has_more
 
     hang_up = asyncio.create_task(_until_disconnected(request))

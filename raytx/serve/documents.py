@@ -218,7 +218,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def as_page(found: list[TransactionSummary], limit: int) -> Page:
     """Make a page of the first `limit` transactions; a further one means that more pages follow."""
     return Page(
-        transactions=[_listed(one) for one in found[:limit]],
+        transactions=[_listed(summary) for summary in found[:limit]],
         next=found[limit - 1].transaction if len(found) > limit else None,
     )
 

@@ -137,7 +137,7 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
 def _events(sagas: Iterable[Saga]) -> dict[str, list[type[BaseModel]]]:
     """Return each event's models, including those of older flows that may still be sleeping."""
     found: dict[str, list[type[BaseModel]]] = {}
-    for event in (one for saga in sagas if isinstance(saga, Flow) for one in saga.events):
+    for event in (event for saga in sagas if isinstance(saga, Flow) for event in saga.events):
         if event.body_model not in found.setdefault(event.name, []):
             found[event.name].append(event.body_model)
     return found

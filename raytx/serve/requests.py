@@ -178,11 +178,13 @@ def _single_text(request: Request, name: str) -> str:
 
 def _texts(request: Request, name: str) -> list[str]:
     """Decode all values of a parameter, and reject an ambiguous encoding."""
-    given = [one for key, _, one in _parameters(request) if unquote_to_bytes(key) == name.encode()]
+    given = [
+        value for key, _, value in _parameters(request) if unquote_to_bytes(key) == name.encode()
+    ]
     if problem := next(filter(None, map(_ambiguity, given)), ""):
         raise RequestError(HTTPStatus.BAD_REQUEST, f"{name}: {problem}", name)
     try:
-        return [unquote_to_bytes(one).decode() for one in given]
+        return [unquote_to_bytes(value).decode() for value in given]
     except UnicodeDecodeError:
         raise _invalid_parameter(name, "is not UTF-8: write é as %C3%A9") from None
 
@@ -213,7 +215,7 @@ def queries_of(document: Any) -> dict[str, tuple[str, str, Any]]:
     queries = document.get("queries")
     if document.keys() != {"queries"} or not isinstance(queries, dict):
         raise _invalid_body("queries", 'write {"queries": {"NAME": QUERY, ...}}')
-    return {label: _query_of(label, one) for label, one in queries.items()}
+    return {label: _query_of(label, query) for label, query in queries.items()}
 
 
 def _query_of(label: str, given: Any) -> tuple[str, str, Any]:

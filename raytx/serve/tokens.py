@@ -134,7 +134,7 @@ def read_tokens(path: Path) -> list[Token]:
         raise config_error(f"--tokens: {path} cannot be read as TOML: {error}") from None
     if not tables:
         raise config_error(f"--tokens: {path} has no tokens")
-    known = {one.name for one in fields(Token)} - {"name"}
+    known = {member.name for member in fields(Token)} - {"name"}
     for name, table in tables.items():
         if not isinstance(table, dict) or "secret" not in table:
             raise config_error('--tokens: each token is a table: write [NAME] and secret = "..."')
@@ -147,7 +147,9 @@ def read_tokens(path: Path) -> list[Token]:
 def check_rights(tokens: Iterable[Token], app: App) -> None:
     """Raise E_CONFIG if a right names something that the app does not have."""
     known: dict[str, set[str]] = dict.fromkeys(_VERBS, {saga.name for saga in app.sagas})  # noqa: RUF024 - never changed
-    known["events"] = {one for saga in app.sagas if isinstance(saga, Flow) for one in saga.by_event}
+    known["events"] = {
+        event for saga in app.sagas if isinstance(saga, Flow) for event in saga.by_event
+    }
     known["queries"] = {
         f"{service.name}.{name}"
         for service in app.services
@@ -164,5 +166,5 @@ def check_rights(tokens: Iterable[Token], app: App) -> None:
 
 def _is_texts(value: object) -> bool:
     return isinstance(value, list | tuple | set | frozenset) and all(
-        isinstance(one, str) for one in value
+        isinstance(item, str) for item in value
     )

@@ -170,8 +170,8 @@ class Webhooks:
                 # every outcome that counts as read must already be queued.
                 self._position, self._behind, found = await asyncio.to_thread(self._read, waiting)
                 self._left_over = []
-                for one in found:
-                    self._start(one)
+                for summary in found:
+                    self._start(summary)
                 if (state := self._state()) != written:
                     await asyncio.to_thread(self._save, state)
                     written = state
@@ -210,8 +210,8 @@ class Webhooks:
             history, head = log.resume(self._position)
             # A failover may have cut off the end of the log.
             behind = {saga: min(last, head) for saga, last in self._behind.items()}
-            found = [one for one in map(log.lookup, self._left_over) if one is not None]
-            waiting.update(one.saga for one in found)
+            found = [summary for summary in map(log.lookup, self._left_over) if summary is not None]
+            waiting.update(summary.saga for summary in found)
             for saga in [saga for saga in behind if waiting[saga] < WAITING_MAX]:
                 more, last = _catch_up(
                     log, saga, behind.pop(saga), head, WAITING_MAX - waiting[saga]
@@ -340,7 +340,7 @@ def _signers(
             f"the webhook of {min(unsigned)} has no secret: give it its own, or give one for all "
             "sagas"
         )
-    return {saga: Signer(one) for saga, one in secrets.items()}
+    return {saga: Signer(secret) for saga, secret in secrets.items()}
 
 
 def _catch_up(

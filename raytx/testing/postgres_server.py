@@ -222,7 +222,7 @@ class PostgresServer:
 
 
 def url_of_all(*servers: PostgresServer) -> str:
-    return ",".join([servers[0].url, *(str(one.directory) for one in servers[1:])])
+    return ",".join([servers[0].url, *(str(server.directory) for server in servers[1:])])
 
 
 def find_programs() -> Path | None:

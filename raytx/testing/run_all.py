@@ -278,10 +278,12 @@ def _simulated(app: App) -> App:
     async def nothing(_tx: object, _input: object) -> None: ...
 
     sagas = [
-        replace(one, run=nothing, services=[], example=None) if _uses_databases(one) else one
-        for one in app.sagas
+        replace(saga, run=nothing, services=[], example=None) if _uses_databases(saga) else saga
+        for saga in app.sagas
     ]
-    services = [one for one in app.services if one.raytx_kind is not ServiceKind.DATABASE]
+    services = [
+        service for service in app.services if service.raytx_kind is not ServiceKind.DATABASE
+    ]
     return replace(app, services=services, sagas=sagas)
 
 
@@ -312,7 +314,9 @@ def _run_schedules(
     plan: CheckPlan, path: str, sagas: list[str], progress: Progress, results: Results
 ) -> None:
     first, services = Case(plan.first_seed, plan.variation), load_app(path).by_service
-    searches = {Search(partial(_run_batch, plan, path, one), first, services): one for one in sagas}
+    searches = {
+        Search(partial(_run_batch, plan, path, saga), first, services): saga for saga in sagas
+    }
     batch = POSTGRES_BATCH if plan.postgres else BATCH
     if plan.minutes:
         turns = by_time([*searches], plan.minutes, batch, FAILURES_MAX)

@@ -90,8 +90,8 @@ LOG: Final = (
         (
             Edit(
                 f"{_LOG_CONTENTS}.expired",
-                "one.ended_ms < watermark_ms and not _is_held(one)",
-                "one.decided",
+                "stored.ended_ms < watermark_ms and not _is_held(stored)",
+                "stored.decided",
             ),
         ),
         "trip",

@@ -87,7 +87,7 @@ def run_batch(
 
 def why_no_snapshots(operations: Mapping[str, Operation]) -> str:
     """Return why the open steps of these operations cannot be undone on a copy, or ""."""
-    calling = [name for name, one in operations.items() if one.calls_outside]
+    calling = [name for name, operation in operations.items() if operation.calls_outside]
     if not calling:
         return ""
     return (
@@ -185,7 +185,7 @@ class BatchRunner:
             self.quarantine.note_replies(outcome.reply for outcome in outcomes)
         if tables.is_synced:
             return outcomes
-        return [Handled(one.work, not_yet_durable(one.reply)) for one in outcomes]
+        return [Handled(outcome.work, not_yet_durable(outcome.reply)) for outcome in outcomes]
 
     def holds(self) -> Holds | None:
         return None if self.locks is None else self.locks.holds
@@ -219,7 +219,7 @@ class BatchRunner:
 
     def check_applied(self, redo: RedoReply) -> None:
         """Like `check_kind`, for the log's votes, which only a serializable service can redo."""
-        rows = (decode_lock(one.rows[-1]).row for one in redo.votes)
+        rows = (decode_lock(commit.rows[-1]).row for commit in redo.votes)
         keys = [(row.transaction, row.step) for row in rows]
         applied, own = self._store.load(keys), self._store.retention
         listed_under = Retention(redo.watermark_ms, frozenset(redo.exempt))

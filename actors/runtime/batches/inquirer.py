@@ -105,7 +105,9 @@ class Inquirer:
             answers = []
         # An empty prepare gives a reason to wait, and any other command is the decision. A step
         # whose commit or rollback keeps failing is therefore not in doubt.
-        waiting = {(one.transaction, one.step) for batch in answers for one in batch.commands}
+        waiting = {
+            (command.transaction, command.step) for batch in answers for command in batch.commands
+        }
         waiting.update(self._let_sleep(held, answers))
         if doubted := self._in_doubt.answered(held, waiting):
             log_event(

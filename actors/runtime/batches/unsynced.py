@@ -81,14 +81,15 @@ def may_skip_sync(commands: Iterable[Command], locks: LockTable) -> bool:
 def asks_for_few_votes(commands: Collection[Command]) -> bool:
     """Whether a batch has only a few prepares, and their votes will be carried."""
     return len(commands) <= UNSYNCED_MESSAGES_MAX and all(
-        one.kind is _PREPARE and not one.stores_vote for one in commands
+        command.kind is _PREPARE and not command.stores_vote for command in commands
     )
 
 
 def expects_sync(commands: Iterable[Command]) -> bool:
     """Forecast from its messages alone whether a serializable service's batch will sync."""
     return any(
-        one.stores_vote if one.kind is _PREPARE else not one.may_skip_sync for one in commands
+        command.stores_vote if command.kind is _PREPARE else not command.may_skip_sync
+        for command in commands
     )
 
 
@@ -100,11 +101,17 @@ def not_yet_durable(reply: Reply | None) -> Reply | None:
 
 def commits_to_redo(held: Iterable[Inquiry], position: Position) -> Iterator[Command]:
     """Yield a commit for each lock row whose execution the log has committed."""
-    committed = {one.transaction: one.execution for one in position.committing}
-    for one in held:
-        if committed.get(one.transaction) == one.execution:
+    committed = {commit.transaction: commit.execution for commit in position.committing}
+    for inquiry in held:
+        if committed.get(inquiry.transaction) == inquiry.execution:
             yield Command(
-                one.transaction, one.step, Kind.COMMIT, 0, one.epoch, "", execution=one.execution
+                inquiry.transaction,
+                inquiry.step,
+                Kind.COMMIT,
+                0,
+                inquiry.epoch,
+                "",
+                execution=inquiry.execution,
             )
 
 

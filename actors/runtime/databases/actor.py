@@ -200,7 +200,7 @@ class DatabaseActor(ServiceActor):
 
     async def _inquire(self, inquiries: list[Inquiry]) -> None:
         self._meter.inquiries += len(inquiries)
-        self._meter.wounds += sum(one.wound for one in inquiries)
+        self._meter.wounds += sum(inquiry.wound for inquiry in inquiries)
         self._obey(await self._owner.ask_holders(inquiries))
         self._inquiry_calls -= 1
 

@@ -154,8 +154,8 @@ class DatabaseConnection:
     def purge(self, retention: Retention, losses: Iterable[Loss]) -> None:
         spared = "".join(
             "AND extract(epoch FROM sealed_at) * 1000 "
-            f"NOT BETWEEN {one.kept_ms - CLOCK_SKEW_MS:d} AND {one.at_ms + CLOCK_SKEW_MS:d} "
-            for one in losses
+            f"NOT BETWEEN {loss.kept_ms - CLOCK_SKEW_MS:d} AND {loss.at_ms + CLOCK_SKEW_MS:d} "
+            for loss in losses
         )
         exempt = ", ".join(map(literal, retention.exempt))
         self.rows(

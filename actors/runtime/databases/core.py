@@ -346,9 +346,9 @@ class DatabaseCore:
         known = (vote.execution for vote in self.votes if vote.transaction == transaction)
         if commits:
             return jobs.Finish(
-                transaction, tuple(one for one in known if one != execution), execution
+                transaction, tuple(number for number in known if number != execution), execution
             )
-        return jobs.Finish(transaction, tuple(one for one in known if one <= execution))
+        return jobs.Finish(transaction, tuple(number for number in known if number <= execution))
 
     def _end(self, entry: SqlEntry | None, end: jobs.Finish, work: Work | None = None) -> None:
         """Drop an entry and finish votes. On the entry's lane, this follows any running seal."""
@@ -380,16 +380,16 @@ class DatabaseCore:
             status = (
                 Status.NOT_SERVING if result.cause is FailureCause.UNREACHABLE else Status.ERROR
             )
-            for one in filter(None, (work, *waiting)):
-                self._reply(one, status, result.code, result.message)
+            for message in filter(None, (work, *waiting)):
+                self._reply(message, status, result.code, result.message)
             return
         for execution in (*end.rollbacks, end.commit):
             self.votes.pop(Vote(end.transaction, execution), None)
         self.mark = max(self.mark, result.number)
         if work is not None:
             self._acknowledge(work, is_missing=bool(end.commit and not result.number))
-        for one in waiting:
-            self._finish(one)
+        for message in waiting:
+            self._finish(message)
 
     def _acknowledge(self, work: Work, *, is_missing: bool) -> None:
         command = work.command

@@ -127,8 +127,8 @@ def _evaluated(result: Any) -> Any:
             result[key] = _evaluated(value)
     elif is_dataclass(type(result)):
         result = copy(result)
-        for one in fields(result):
-            object.__setattr__(result, one.name, _evaluated(getattr(result, one.name)))
+        for field in fields(result):
+            object.__setattr__(result, field.name, _evaluated(getattr(result, field.name)))
     return result
 
 

@@ -94,13 +94,15 @@ class SqlEntry:
         return found.answer if found and found.fingerprint == _fingerprint(command) else None
 
     def repeats_past(self) -> bool:
-        return self.kept.keys() == {name for name, one in (self.past or {}).items() if one.is_kept}
+        return self.kept.keys() == {
+            name for name, step in (self.past or {}).items() if step.is_kept
+        }
 
     def encoded_steps(self, order: OrderName) -> bytes:
         commands = (self.works[at].command for at in range(len(self.answers)))
         steps = {
-            one.step: RecordedStep(_fingerprint(one), answer, one.step in self.kept)
-            for one, answer in zip(commands, self.answers, strict=True)
+            command.step: RecordedStep(_fingerprint(command), answer, command.step in self.kept)
+            for command, answer in zip(commands, self.answers, strict=True)
         }
         given = RecordedStep(bytes.fromhex(order.fingerprint), Answer(b""), is_kept=False)
         return msgspec.msgpack.encode({_INPUT: given} | (self.past or steps))

@@ -57,22 +57,24 @@ class Sweeper:
             self._core.handle(work)
 
     def note_sent(self, replies: list[Handled]) -> None:
-        for one in replies:
-            self._silent.pop(id(one.work), None)
+        for outcome in replies:
+            self._silent.pop(id(outcome.work), None)
 
     def tick(self) -> None:
         core = self._core
         core.effects.replies.extend(core.reruns)
         core.reruns.clear()
-        slow = [one for one in core.entries.values() if self._has_waited(one, TICK_MS)]
-        if queued := [one for one in slow if one.lane is None]:
+        slow = [entry for entry in core.entries.values() if self._has_waited(entry, TICK_MS)]
+        if queued := [entry for entry in slow if entry.lane is None]:
             self._wait_for_lanes(queued)
         for entry in slow:
             if not entry.is_reported and self._has_waited(entry, REPORT_AFTER_MS):
                 core.report(entry)
         self._report_silent()
         running = {
-            one: one.busy_ms for one in core.by_lane.values() if self._has_waited(one, TICK_MS)
+            entry: entry.busy_ms
+            for entry in core.by_lane.values()
+            if self._has_waited(entry, TICK_MS)
         }
         if running and not self._is_finding_waits:
             self._is_finding_waits = True
@@ -91,13 +93,15 @@ class Sweeper:
     def report(self) -> dict[str, Any]:
         """Describe the database for the service's status."""
         core = self._core
-        unsealed = [one for one in core.entries.values() if one.vote not in core.votes]
+        unsealed = [entry for entry in core.entries.values() if entry.vote not in core.votes]
         oldest = sorted(core.votes, key=core.votes.__getitem__)[:VOTES_SHOWN_MAX]
         return {
-            "open": sum(one.lane is not None for one in unsealed),
-            "waiting": sum(one.lane is None or one.lock is not None for one in unsealed),
+            "open": sum(entry.lane is not None for entry in unsealed),
+            "waiting": sum(entry.lane is None or entry.lock is not None for entry in unsealed),
             "prepared": len(core.votes),
-            "votes": [one._asdict() | {"age_ms": core.now_ms - core.votes[one]} for one in oldest],
+            "votes": [
+                vote._asdict() | {"age_ms": core.now_ms - core.votes[vote]} for vote in oldest
+            ],
             "problem": (core.problem() or ("", ""))[1],
             "has_lost": core.has_lost,
             "mark": core.mark,
@@ -126,20 +130,22 @@ class Sweeper:
 
     def _on_waits(self, running: dict[SqlEntry, int | None], waits: Waits | Failure) -> None:
         self._is_finding_waits, core = False, self._core
-        core.interrupt(tuple(one.ticket for one in running if not core.is_live(one)))
+        core.interrupt(tuple(entry.ticket for entry in running if not core.is_live(entry)))
         if isinstance(waits, Failure):
             return
         owners: dict[Blocker, SqlEntry] = {
-            one.ticket: one for one in filter(core.is_live, core.by_lane.values())
+            entry.ticket: entry for entry in filter(core.is_live, core.by_lane.values())
         }
         wounds: dict[SqlEntry, bool] = {}
-        current = [one for one, ms in running.items() if core.is_live(one) and one.busy_ms == ms]
-        granted = [one for one in current if one.lock and not waits.get(one.ticket)]
+        current = [
+            entry for entry, ms in running.items() if core.is_live(entry) and entry.busy_ms == ms
+        ]
+        granted = [entry for entry in current if entry.lock and not waits.get(entry.ticket)]
         for entry in granted:
             core.end_wait(entry)
-        for entry in (one for one in current if waits.get(one.ticket)):
+        for entry in (entry for entry in current if waits.get(entry.ticket)):
             ahead = list(_blockers(entry.ticket, waits))
-            root = next((one for one in ahead if one not in waits), ahead[0])
+            root = next((blocker for blocker in ahead if blocker not in waits), ahead[0])
             if entry.lock != (lock := LockWait(A_ROW, _name_of(owners.get(root, root)))):
                 entry.lock = lock
                 core.report(entry)
@@ -175,7 +181,7 @@ class Sweeper:
     def _note_votes(self, found: dict[Vote, int], known: set[Vote]) -> None:
         """Adopt the database's list of votes, and ask about those that have no entry."""
         core = self._core
-        owned = {one.vote for one in core.by_lane.values()}
+        owned = {entry.vote for entry in core.by_lane.values()}
         for vote in known - found.keys() - owned:
             core.votes.pop(vote, None)
         for vote, age_ms in found.items():
@@ -189,10 +195,14 @@ class Sweeper:
     def _end_strays(self, tickets: list[int]) -> None:
         """End the sessions of predecessors, of broken connections, and of handlers that hang."""
         core, before = self._core, self._strays
-        live = {one.ticket for one in core.by_lane.values() if core.is_live(one)}
+        live = {entry.ticket for entry in core.by_lane.values() if core.is_live(entry)}
         # A higher ticket belongs to a successor.
-        self._strays = {one for one in tickets if one < core.next_ticket} - live
-        stale = (one for one in sorted(self._strays) if one < self._first_ticket or one in before)
+        self._strays = {ticket for ticket in tickets if ticket < core.next_ticket} - live
+        stale = (
+            ticket
+            for ticket in sorted(self._strays)
+            if ticket < self._first_ticket or ticket in before
+        )
         core.interrupt(tuple(stale), ends=True)
 
     def _ask_about(
@@ -223,9 +233,9 @@ class Sweeper:
 def _blockers(waiter: Blocker, waits: Waits) -> Iterator[Blocker]:
     """Yield every session that a waiter depends on. In a deadlock, that includes the waiter."""
     found = list(dict.fromkeys(waits[waiter]))
-    for one in found:
-        yield one
-        found += [other for other in waits.get(one, ()) if other not in found]
+    for node in found:
+        yield node
+        found += [other for other in waits.get(node, ()) if other not in found]
 
 
 def _name_of(holder: SqlEntry | Blocker) -> str:

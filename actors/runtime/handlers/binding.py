@@ -213,8 +213,8 @@ def _annotations(
     try:
         given = typing.get_type_hints(function, include_extras=keeps_constraints)
         hints = {
-            name: without_aliases(one, include_extras=keeps_constraints)
-            for name, one in given.items()
+            name: without_aliases(annotation, include_extras=keeps_constraints)
+            for name, annotation in given.items()
         }
     except (NameError, TypeError, AttributeError) as error:
         raise definition_error(
@@ -249,7 +249,7 @@ def _expect_model(cls: type, method: str, what: str, bare: Any, exact: Any) -> t
     if isinstance(bare, type) and issubclass(bare, BaseModel):
         return bare
     problem = f"got {'nothing' if bare is None else name_of(bare)}"
-    if bare is not None and not any(one in (Refused, NotYet) for one in _members(bare)):
+    if bare is not None and not any(member in (Refused, NotYet) for member in _members(bare)):
         try:
             return model_for(exact)
         except TypeError as error:
@@ -384,10 +384,12 @@ def check_state_method(cls: type, method: str) -> None:
         raise definition_error(cls, method, bad_name)
     function = _plain_method(cls, method)
     may_await = _kind_of(cls) is ServiceKind.DATABASE
-    for one in _wrapped(function):
-        if not may_await and (inspect.iscoroutinefunction(one) or inspect.isasyncgenfunction(one)):
+    for layer in _wrapped(function):
+        if not may_await and (
+            inspect.iscoroutinefunction(layer) or inspect.isasyncgenfunction(layer)
+        ):
             raise definition_error(cls, method, f"is `async def`, but {why_synchronous}: {right}")
-        if inspect.isgeneratorfunction(one) or inspect.isasyncgenfunction(one):
+        if inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer):
             raise definition_error(cls, method, _HAS_YIELD)
     given = len(signature_of(function).parameters) - 1
     if given != _STATE_AND_REQUEST:

@@ -155,7 +155,9 @@ class Operation:
 
     def parts(self) -> dict[str, Any]:
         """Return this operation's constructor arguments, so that a subclass can wrap it."""
-        return {one.name: getattr(self, one.name) for one in fields(Operation) if one.init}
+        return {
+            member.name: getattr(self, member.name) for member in fields(Operation) if member.init
+        }
 
     @property
     def asks(self) -> bool:

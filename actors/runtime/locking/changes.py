@@ -32,7 +32,7 @@ def steps_of(rows: Iterable[LockRow]) -> list[LockRow]:
     steps: dict[str, LockRow] = {}
     for lock in rows:
         if lock.earlier:
-            steps.update((one.row.step, one) for one in lock.earlier)
+            steps.update((row.row.step, row) for row in lock.earlier)
         for name in lock.undone:
             steps[name] = _emptied(steps[name], RowState.ROLLED_BACK)
         steps[lock.row.step] = lock
@@ -46,10 +46,10 @@ def changes_without(
 
     `before` is the entry's `Stake.lowest`, and `replaced` is its `Entry.replaced_lowest`.
     """
-    own = [one for one in steps if one.row.operation not in BUILT_IN]
-    kept = [one for one in own if one.row.step not in undone]
+    own = [lock for lock in steps if lock.row.operation not in BUILT_IN]
+    kept = [lock for lock in own if lock.row.step not in undone]
     # Up to the first undone step, nothing changes, so nothing more needs to be reserved.
-    first = next((n for n, one in enumerate(own) if one.row.step in undone), len(own))
+    first = next((n for n, lock in enumerate(own) if lock.row.step in undone), len(own))
     writes, deltas, since = net_of(kept, first)
     # No later undo or hold can go below the lowest point of the steps that stay.
     ever = net_of(kept).lowest
@@ -98,15 +98,15 @@ def hold_of(
     See `Part.unsettled`. `read` returns the values on which the part's changes are based.
     """
     steps = [
-        _emptied(one, RowState.REFUSED) if one.row.state is RowState.REFUSED else one
-        for one in steps_of(rows)
-        if one.row.operation not in BUILT_IN
+        _emptied(lock, RowState.REFUSED) if lock.row.state is RowState.REFUSED else lock
+        for lock in steps_of(rows)
+        if lock.row.operation not in BUILT_IN
     ]
-    is_open = [unsettled is None or one.row.step in unsettled for one in steps]
+    is_open = [unsettled is None or lock.row.step in unsettled for lock in steps]
     settled = [*is_open, True].index(True)
     writes = net_of(steps[:settled]).writes
     if gone := {key for key, value in writes.items() if value is None and read(key) is None}:
-        steps[:settled] = (_without_keys(one, gone) for one in steps[:settled])
+        steps[:settled] = (_without_keys(lock, gone) for lock in steps[:settled])
     last = rows[-1]
     row = Row(
         last.row.transaction, HOLD, HOLD, RowState.PREPARED, b"", b"", b"", "", "", 0, now_ms, 0

@@ -114,7 +114,9 @@ class Contests:
             # The blocker is an older waiter, which deals its own wounds.
             return
         if blocker.uses:
-            yield from (one for one in waiter.rivals or () if one.rows and one.age > waiter.age)
+            yield from (
+                entry for entry in waiter.rivals or () if entry.rows and entry.age > waiter.age
+            )
             return
         key, needs = blocker.key, waiter.needs or NOTHING
         for holder in (blocker.entry, *self._locks.holders(key)):

@@ -164,7 +164,7 @@ class Escrow(Generic[E]):
         """Yield the other entries that may be behind these uses; for each, the latest first."""
         for key, use in uses:
             for index in (self.ceilings,) if use is Use.REFUSAL else (self.changers, self.floors):
-                yield from (one for one in reversed(index.get(key, {})) if one is not entry)
+                yield from (other for other in reversed(index.get(key, {})) if other is not entry)
 
     def uses(self, entry: E, stake: Stake) -> Iterator[KeyUse]:
         for key in stake.all_keys:
@@ -193,15 +193,19 @@ class Escrow(Generic[E]):
         if (amount := self._beyond_hold(entry, stake, key)) <= changers.get(entry, 0):
             return False
         left = self.low(key, entry) - self._held(entry, key) - amount
-        others = (one for one in (floors | changers if left < 0 else floors) if one is not entry)
-        return any(left < floors.get(one, 0) != UNBOUNDED for one in others)
+        others = (
+            other for other in (floors | changers if left < 0 else floors) if other is not entry
+        )
+        return any(left < floors.get(entry, 0) != UNBOUNDED for entry in others)
 
     def _breaks_ceiling(self, entry: E, stake: Stake, key: str) -> bool:
         if (added := stake.highest.get(key, 0)) <= self._adders.get(key, {}).get(entry, 0):
             return False
         # A refusal does not rely on holds, which may end at any time.
         most = self._with_adds(key, entry) - self._held(entry, key) + added
-        return any(most >= limit for one, limit in self.ceilings[key].items() if one is not entry)
+        return any(
+            most >= limit for other, limit in self.ceilings[key].items() if other is not entry
+        )
 
     def _with_adds(self, key: str, entry: E) -> int:
         return self._available(key, entry) + _of_others(self._adders.get(key, {}), entry)

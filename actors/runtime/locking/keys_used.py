@@ -238,7 +238,7 @@ class KeysUsed:
     def keys(self) -> Iterator[str]:
         pending = self._pending_in(ALL_KEYS)
         # An update of an existing key does not change the result of an iteration.
-        changes = {key: one for key, one in pending.items() if self._locks.may_be_absent(key)}
+        changes = {key: value for key, value in pending.items() if self._locks.may_be_absent(key)}
         keys = self._committed.layered({**changes, **self._own_values()}, []).keys()
         return map(itemgetter(0), self._ranged(((key, b"") for key in keys), ALL_KEYS, changes))
 
@@ -424,7 +424,7 @@ def carried_form(lock: LockRow) -> bytes:
 
 def check_hold_size(steps: Iterable[LockRow], lock: LockRow) -> None:
     """Raise `RefusedRequest` if a step would make the hold of these earlier steps too large."""
-    size = sum(_held_bytes(one) for one in (*steps, lock) if one.row.operation not in BUILT_IN)
+    size = sum(_held_bytes(row) for row in (*steps, lock) if row.row.operation not in BUILT_IN)
     if size > HOLD_BYTES_MAX:
         raise RefusedRequest(
             ErrorCode.TOO_LARGE,

@@ -423,7 +423,7 @@ class LockTable:
                 found[writers[key][-1]] = key
             if key in readers:
                 since = writers[key][-1].order if key in writers else ""
-                found.update((one, key) for one in readers[key] if one.order > since)
+                found.update((entry, key) for entry in readers[key] if entry.order > since)
         if needs.ranges or self._scanners:
             found.update(self._range_conflicts(needs))
         found.pop(entry, None)

@@ -65,8 +65,10 @@ class HeldRefusals:
 
     def report(self, holds: Holds, now_ms: int) -> dict[str, Any] | None:
         """Describe the hold that has refused the most steps, among those that still exist."""
-        self._recent = {k: one for k, one in self._recent.items() if now_ms - one[0] < REFUSALS_MS}
-        for hold, count in Counter(one for _, one in self._recent.values()).most_common():
+        self._recent = {
+            k: refusal for k, refusal in self._recent.items() if now_ms - refusal[0] < REFUSALS_MS
+        }
+        for hold, count in Counter(wait for _, wait in self._recent.values()).most_common():
             key, holder = repr(hold.key), hold.holder
             if holder in holds.executions:
                 return {"steps": count, "within_ms": REFUSALS_MS, "key": key, "holder": holder}

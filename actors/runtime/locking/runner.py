@@ -153,8 +153,8 @@ class SerializableRunner(BatchRunner):
     def commits_of(self, redo: RedoReply) -> list[Work]:
         """Return the messages that redo commits from the carried votes in the log."""
         works, retention = [], Retention(redo.watermark_ms, frozenset(redo.exempt))
-        for one in redo.votes:
-            rows = list(map(decode_lock, one.rows))
+        for commit in redo.votes:
+            rows = list(map(decode_lock, commit.rows))
             row, execution = rows[-1].row, rows[-1].execution
             epoch = self.fence.epochs.get(partition_of(row.transaction), 0)
             command = Command(row.transaction, row.step, _COMMIT, 0, epoch, "", execution=execution)
@@ -515,7 +515,9 @@ class SerializableRunner(BatchRunner):
                 self.locks.drop(entry)
             return _ack(command, batch)
         if entry.commits:
-            entry.commits = [one for one in entry.commits if one.command.step != command.step]
+            entry.commits = [
+                commit for commit in entry.commits if commit.command.step != command.step
+            ]
         entry.commits.append(work)
         if entry.ahead:
             self._touched[entry] = None
@@ -698,7 +700,7 @@ def _work_of(lock: LockRow, held: int) -> Work:
 def _reply_to(command: Command, entry: Entry) -> Reply:
     """Return a step's vote with its conditions, or report what the step is waiting for."""
     if command.position < entry.placed:
-        after = [(one.transaction, one.ticket) for one in entry.ahead] if entry.ahead else ()
+        after = [(other.transaction, other.ticket) for other in entry.ahead] if entry.ahead else ()
         lock, is_read_only = entry.rows[command.step], not entry.granted.exclusive
         carried = carried_form(lock) if entry.is_carried else None
         vote = ledger.vote(

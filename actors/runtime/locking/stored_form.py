@@ -37,7 +37,9 @@ def completed(stored: Iterable[LockRow]) -> list[LockRow]:
     for lock in stored:
         by_transaction.setdefault(lock.row.transaction, []).append(lock)
     order = attrgetter("execution", "position")
-    locks = (one for rows in by_transaction.values() for one in _completed(sorted(rows, key=order)))
+    locks = (
+        lock for rows in by_transaction.values() for lock in _completed(sorted(rows, key=order))
+    )
     return sorted(locks, key=attrgetter("row.transaction", "row.step"))
 
 
@@ -58,5 +60,5 @@ def _completed(rows: list[LockRow]) -> Iterator[LockRow]:
                 kept += held
                 yield replace(lock, earlier=held)
             else:
-                kept = [one for one in kept if one.row.step not in lock.undone]
+                kept = [row for row in kept if row.row.step not in lock.undone]
                 yield replace(lock, writes=net_of(kept).writes) if lock.undone else lock

@@ -62,24 +62,26 @@ def name_of(migration: object) -> str:
 def identities_of(migrations: Iterable[object]) -> list[Identity]:
     return [
         Identity(
-            name_of(one),
+            name_of(migration),
             COMPILER,
-            _digest(one, is_whole=False),
-            _digest(one, is_whole=True),
-            getattr(one, COMPATIBLE, None) is True,
+            _digest(migration, is_whole=False),
+            _digest(migration, is_whole=True),
+            getattr(migration, COMPATIBLE, None) is True,
         )
-        for one in migrations
+        for migration in migrations
     ]
 
 
 def encode_identities(identities: Sequence[Identity]) -> str:
-    return json.dumps([one if one.is_compatible else one[:-1] for one in identities])
+    return json.dumps(
+        [identity if identity.is_compatible else identity[:-1] for identity in identities]
+    )
 
 
 def decode_identities(stored: str | None) -> list[Identity]:
     """Decode the meta value `STATE_MIGRATIONS`, which a store without migrations lacks."""
     entries = json.loads(stored or "[]")
-    return [Identity(one) if isinstance(one, str) else Identity(*one) for one in entries]
+    return [Identity(entry) if isinstance(entry, str) else Identity(*entry) for entry in entries]
 
 
 def _digest(migration: object, *, is_whole: bool) -> str:
@@ -144,21 +146,26 @@ class _Describer:
 def _instructions(code: CodeType) -> list[str | CodeType]:
     """List what code does. Local variables appear as numbers, so they can be renamed."""
     found: list[str | CodeType] = []
-    for one in dis.get_instructions(code):
-        if one.opcode in dis.hasconst:
-            constant = code.co_consts[one.arg or 0]
+    for instruction in dis.get_instructions(code):
+        if instruction.opcode in dis.hasconst:
+            constant = code.co_consts[instruction.arg or 0]
             is_set = isinstance(constant, frozenset)
             text = repr(sorted(map(repr, constant)) if is_set else constant)
             found.append(constant if isinstance(constant, CodeType) else text)
-        elif one.opname != "NOP":
-            found.append(f"{one.opname} {one.argval if one.opcode in dis.hasname else one.arg}")
+        elif instruction.opname != "NOP":
+            argument = instruction.argval if instruction.opcode in dis.hasname else instruction.arg
+            found.append(f"{instruction.opname} {argument}")
     return found
 
 
 def _captured(function: FunctionType) -> list[Any]:
     """List the values in a function's closure, except for variables that it assigns."""
     code, found = function.__code__, []
-    assigned = {one.argval for one in dis.get_instructions(code) if one.opname == "STORE_DEREF"}
+    assigned = {
+        instruction.argval
+        for instruction in dis.get_instructions(code)
+        if instruction.opname == "STORE_DEREF"
+    }
     for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
         # A cell may be empty.
         with suppress(ValueError):

@@ -112,7 +112,7 @@ class Migrator:
         inquiries = list(runner.still_open(runner.open_keys(ALL_ROWS)).values())
         if not inquiries:
             return
-        load = partial(self._owner.flows, sorted({one.transaction for one in inquiries}))
+        load = partial(self._owner.flows, sorted({inquiry.transaction for inquiry in inquiries}))
         await self._await_new_owners(inquiries, await call_until_answered(load))
         # Until they were fenced, the shards could still log a decision or a part.
         position = await call_until_answered(self._owner.position)
@@ -130,12 +130,12 @@ class Migrator:
     ) -> None:
         """Wait until the shards that received these votes are fenced, and so cannot commit them."""
         newest: dict[int, int] = {}
-        for one in inquiries:
-            partition = partition_of(one.transaction)
+        for inquiry in inquiries:
+            partition = partition_of(inquiry.transaction)
             # Many wakes carry over into the epoch's bits. If the flow has woken again since its
             # vote, the result is too low, but the execution is over anyway.
-            wakes = len(flows[one.transaction].wakes) if one.transaction in flows else 0
-            execution = one.execution - wakes * EXECUTIONS_PER_WAKE
+            wakes = len(flows[inquiry.transaction].wakes) if inquiry.transaction in flows else 0
+            execution = inquiry.execution - wakes * EXECUTIONS_PER_WAKE
             newest[partition] = max(newest.get(partition, 0), execution)
         for partition, execution in newest.items():
             ask = partial(self._owner.epoch_of, partition)
@@ -191,17 +191,17 @@ def _decisions(
     inquiries: Sequence[Inquiry], position: Position, flows: Mapping[str, FlowRecords]
 ) -> Iterator[Command]:
     """Yield the commits first, so that no rollback voids a decided entry that is behind it."""
-    committed = {one.transaction: one.execution for one in position.committing}
-    for one in sorted(inquiries, key=lambda one: one.transaction not in committed):
-        decided = committed.get(one.transaction, 0)
-        kind, execution = (Kind.COMMIT, decided) if decided else (Kind.ROLLBACK, one.execution)
-        held = flows[one.transaction].held_part if one.transaction in flows else NO_PART
+    committed = {commit.transaction: commit.execution for commit in position.committing}
+    for inquiry in sorted(inquiries, key=lambda one: one.transaction not in committed):
+        decided = committed.get(inquiry.transaction, 0)
+        kind, execution = (Kind.COMMIT, decided) if decided else (Kind.ROLLBACK, inquiry.execution)
+        held = flows[inquiry.transaction].held_part if inquiry.transaction in flows else NO_PART
         yield Command(
-            one.transaction,
-            one.step,
+            inquiry.transaction,
+            inquiry.step,
             kind,
             0,
-            one.epoch,
+            inquiry.epoch,
             "",
             execution=execution,
             held=held.execution,

@@ -101,17 +101,19 @@ def pending_migrations(
     """
     migrations: Sequence[StateMigration] = service.state_migrations
     applied, listed = decode_identities(stored), identities_of(migrations)
-    if lacking := [one for one in applied[len(listed) :] if not one.is_compatible]:
+    if lacking := [
+        migration for migration in applied[len(listed) :] if not migration.is_compatible
+    ]:
         raise config_error(
             f"service {service.name!r}: its state has had the migration {lacking[0].name}, which "
             f"this code lacks ({len(listed)} of {len(applied)}): deploy code that has it. To undo "
             "a migration, append another that reverses it. If this code can use the migrated "
             "state, first deploy the migration with @backward_compatible"
         )
-    for position, one in enumerate(applied[: len(listed)]):
+    for position, identity in enumerate(applied[: len(listed)]):
         if problem := _mismatch(position, applied, listed, is_deploy=is_deploy):
             raise config_error(
-                f"service {service.name!r}: its state has had {one.name} as state_migrations"
+                f"service {service.name!r}: its state has had {identity.name} as state_migrations"
                 f"[{position}], but {problem}"
             )
     return migrations[len(applied) :]
@@ -128,8 +130,8 @@ def _mismatch(
         return f"this code has {now.name} there, which would never run: {rule}"
     if before.compiler != now.compiler or before.whole == now.whole:
         return ""
-    for other, one in enumerate(listed):
-        if one.whole == before.whole and one not in applied[other : other + 1]:
+    for other, identity in enumerate(listed):
+        if identity.whole == before.whole and identity not in applied[other : other + 1]:
             return f"this code has moved it to [{other}], and has another migration there: {rule}"
     if is_deploy and now.name != stand_in and before.essence != now.essence:
         return (

@@ -172,7 +172,7 @@ class View:
         if undo is None or not undo.reaches(position):
             raise _expired(service)
         self._service, self._operations, self._undo = service, operations, undo
-        self._committing = {one.transaction: one for one in position.committing}
+        self._committing = {commit.transaction: commit for commit in position.committing}
         before = undo.back_to(position)
         self._scratch = BatchState(
             store.value_for_query,

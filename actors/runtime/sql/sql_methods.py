@@ -23,7 +23,7 @@ _COMPENSATING: Final = ("prepare_", "commit_", "rollback_", "perform_", "query_"
 def methods_with_connection(service: Any) -> Iterator[tuple[str, Callable[..., Any]]]:
     cls = type(service)
     prefixes = ("transact_", "query_") if service.raytx_kind.locks else _COMPENSATING
-    for name in [one for one in dir(cls) if one.startswith(prefixes) or one == "audit"]:
+    for name in [member for member in dir(cls) if member.startswith(prefixes) or member == "audit"]:
         if inspect.isfunction(method := inspect.getattr_static(cls, name)):
             yield name, method
 

@@ -155,15 +155,15 @@ class SqlBatchRunner(BatchRunner):
 def with_connection(operations: Mapping[str, Operation]) -> dict[str, Operation]:
     """Wrap a `SqlService`'s operations in the form that `SqlBatchRunner` calls."""
     return {
-        name: one
-        if one.is_async
+        name: operation
+        if operation.is_async
         else replace(
-            one,
-            run=partial(_in_savepoint, one.run),
-            commit=one.commit and partial(_in_savepoint, one.commit),
-            rollback=one.rollback and partial(_in_savepoint, one.rollback),
+            operation,
+            run=partial(_in_savepoint, operation.run),
+            commit=operation.commit and partial(_in_savepoint, operation.commit),
+            rollback=operation.rollback and partial(_in_savepoint, operation.rollback),
         )
-        for name, one in operations.items()
+        for name, operation in operations.items()
     }
 
 

@@ -229,7 +229,7 @@ def _parts_of(value: object) -> Iterable[object]:
     if isinstance(value, BaseModel):
         return [getattr(value, name, None) for name in type(value).model_fields]
     if is_dataclass(value):
-        return [getattr(value, one.name, None) for one in fields(value)]
+        return [getattr(value, field.name, None) for field in fields(value)]
     if isinstance(value, dict):
         return value.values()
     return value if isinstance(value, list | tuple | set | frozenset) else ()

@@ -138,7 +138,9 @@ class KeyGuesser:
         if self._guesses >= GUESSES_MAX:
             return []
         if self._fields is None:
-            self._fields = list(_fields([_decoded(one) for one in self._requests], _DEPTH_MAX))
+            self._fields = list(
+                _fields([_decoded(request) for request in self._requests], _DEPTH_MAX)
+            )
         for before, part, after in _splits(key):
             if fields := [field for field in self._fields if part in field]:
                 self._guesses += 1
@@ -174,10 +176,10 @@ def _fields(values: list[Any], depth: int) -> Iterator[set[str]]:
         if depth < _DEPTH_MAX and len(names) > min(_FIELDS_MAX, *map(len, maps)):
             yield from _fields(names, 0)
         if len(names) > _FIELDS_MAX:
-            yield from _fields([value for one in maps for value in one.values()], depth - 1)
+            yield from _fields([value for mapping in maps for value in mapping.values()], depth - 1)
         else:
             for name in names:
-                yield from _fields([one.get(name) for one in maps], depth - 1)
+                yield from _fields([mapping.get(name) for mapping in maps], depth - 1)
 
 
 def _decoded(request: bytes) -> Any:

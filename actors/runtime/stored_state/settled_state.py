@@ -68,7 +68,7 @@ def unapplied_votes(
     service: str, store: StoreSnapshot, votes: Sequence[StoredVotes]
 ) -> list[list[LockRow]]:
     """Return the lock rows of each carried commit that has no ledger row yet, in log order."""
-    entries = [list(map(decode_lock, rows)) for one in votes if (rows := one.rows_at(service))]
+    entries = [list(map(decode_lock, rows)) for vote in votes if (rows := vote.rows_at(service))]
     query = f"SELECT txn, step FROM {store.prefix}ledger WHERE txn IN"
     applied = set(map(tuple, store.rows_in(query, [rows[-1].row.transaction for rows in entries])))
     return [

@@ -389,7 +389,7 @@ class QueryState(State):
 
     def holds(self, prefix: str = "") -> list[Hold]:
         prefix = _checked_bound("prefix", prefix, "holds")
-        return [one for one in self._holds.listed(prefix) if one.amount] if self._holds else []
+        return [hold for hold in self._holds.listed(prefix) if hold.amount] if self._holds else []
 
     def end(self) -> None:
         """Reject any further use of this state, because the query's view of the data has ended."""

@@ -389,7 +389,7 @@ class Store:
         if len(key) > self.tables.key_length_max:
             return self._read_value(key)
         peek = self._values.peek
-        missing = (one for one in guesser.like(key) if peek(one, _MISS) is _MISS)
+        missing = (guess for guess in guesser.like(key) if peek(guess, _MISS) is _MISS)
         found: dict[str, bytes | None] = dict.fromkeys([key, *islice(missing, READ_AHEAD_MAX)])
         for row in self.tables.values(list(found)):
             found[row[0]] = self._checked(*row)

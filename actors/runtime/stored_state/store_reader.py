@@ -235,7 +235,7 @@ def locked_steps(lock: LockRow) -> list[LockedStep]:
     """Return the step of a lock row or, for a hold, each of its steps."""
     if not lock.is_hold:
         return [_locked_step(lock)]
-    return [replace(_locked_step(one), locks={}, is_held=True) for one in lock.earlier]
+    return [replace(_locked_step(row), locks={}, is_held=True) for row in lock.earlier]
 
 
 def lock_modes(lock: LockRow) -> dict[str | None, str]:

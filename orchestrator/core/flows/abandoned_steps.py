@@ -40,7 +40,9 @@ def given_up_by(following: Next, flow: FlowProgress) -> list[tuple[StagedStep, b
         return []
     else:
         names, answers = set(following.record.abandoned), following.record.answers
-    refused = {one.step for one in answers if one.code and not one.code.startswith("E_")}
+    refused = {
+        answer.step for answer in answers if answer.code and not answer.code.startswith("E_")
+    }
     return [(step, step.name in refused) for step in flow.logged_steps() if step.name in names]
 
 
@@ -64,7 +66,9 @@ def note_reply(flow: FlowProgress, progress: StepProgress, code: str) -> None:
         # A step that did not vote yes has no known hold, so the flow's fallback step does not wait
         # for the rollback. Waiting could take long: the provider may be down, or a cancelled call
         # may take a minute to settle.
-        answer = next((one for one in logged_answers(flow.records) if one.step == name), None)
+        answer = next(
+            (answer for answer in logged_answers(flow.records) if answer.step == name), None
+        )
         # A replaced step has no answer if the shard has lost it, but may have voted yes.
         # If it has not, its service reports with this code that the first undo has returned.
         flow.unreleased[name] = code != UNANSWERED if answer is None else not answer.code

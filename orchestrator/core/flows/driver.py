@@ -159,14 +159,18 @@ class FlowDriver(Driver[Transaction]):
         while sent:
             steps = following.steps if isinstance(following, Send) else []
             stage, sent = sent[: len(steps)], sent[len(steps) :]
-            if not steps or [*map(_request_of, steps)] != [_request_of(one.step) for one in stage]:
+            if not steps or [*map(_request_of, steps)] != [
+                _request_of(progress.step) for progress in stage
+            ]:
                 self._executions.restart(txn)
                 return
-            flow.answers = {one.step.name: _answer_of(one) for one in stage}
+            flow.answers = {progress.step.name: _answer_of(progress) for progress in stage}
             answers = [answer for answer in flow.answers.values() if answer is not None]
             flow.unanswered = len(stage) - len(answers)
-            refused = [one for one in stage if one.vote.refusal]
-            if fatal := next((one for one in refused if not self.takes_refusal(txn, one)), None):
+            refused = [progress for progress in stage if progress.vote.refusal]
+            if fatal := next(
+                (progress for progress in refused if not self.takes_refusal(txn, progress)), None
+            ):
                 self._prepares.conclude_refusal(txn, fatal)
             elif flow.unanswered and sent:
                 self._executions.restart(txn)
@@ -234,15 +238,15 @@ class FlowDriver(Driver[Transaction]):
         if flow.sleep is not None and not flow.unreleased:
             self._sleep(txn, flow.sleep)
         delayed = [
-            one
-            for one in map(txn.steps.get, flow.answers)
-            if one and one.phase is Phase.WAITING and one.due_ms == NEVER_MS
-            if one.step.service == service
+            progress
+            for progress in map(txn.steps.get, flow.answers)
+            if progress and progress.phase is Phase.WAITING and progress.due_ms == NEVER_MS
+            if progress.step.service == service
         ]
         if not abandoned_steps.must_wait(txn, flow, service):
-            for one in delayed:
-                self._prepares.send(txn, one)
-        elif any(one.timeout_ms == NEVER_MS for one in delayed):
+            for other in delayed:
+                self._prepares.send(txn, other)
+        elif any(progress.timeout_ms == NEVER_MS for progress in delayed):
             self._protocol.parking.park_if_failing(txn, progress)
 
     def due_ms(self, txn: Transaction) -> int:
@@ -297,7 +301,7 @@ class FlowDriver(Driver[Transaction]):
             return False
         awaited = map(txn.steps.get, flow.answers)
         return progress.phase < Phase.FINISHING or any(
-            one and one.phase is Phase.WAITING for one in awaited
+            progress and progress.phase is Phase.WAITING for progress in awaited
         )
 
     def end_of_abort(self, txn: Transaction) -> FlowEnd:
@@ -309,7 +313,9 @@ class FlowDriver(Driver[Transaction]):
         if not (execution.stalled or execution.has_changed or rests_on_others(execution)):
             return end
         locking = {step.name for step in end.locking}
-        return replace(end, answers=[one for one in end.answers if one.step not in locking])
+        return replace(
+            end, answers=[answer for answer in end.answers if answer.step not in locking]
+        )
 
     def plan_finish(self, txn: Transaction, decided: Decided) -> FinishPlan:
         flow = _flow_of(txn)
@@ -354,7 +360,7 @@ class FlowDriver(Driver[Transaction]):
             # Update the waits first, because the flow may leave memory after its next record.
             self._protocol.attempts.review_waits(txn)
         assert flow.run is not None
-        answers = [one for one in flow.answers.values() if one is not None]
+        answers = [answer for answer in flow.answers.values() if answer is not None]
         self._follow(txn, self._resume(txn, flow.run, answers))
 
     def _await_siblings(self, txn: Transaction) -> None:
@@ -371,10 +377,11 @@ class FlowDriver(Driver[Transaction]):
         run, awaited = flow.run, flow.answers
         assert run is not None
         if failed.keys() <= awaited.keys():
-            missing = (name for name, one in awaited.items() if one is None)
+            missing = (name for name, answer in awaited.items() if answer is None)
             given_up = {name: StepAnswer(name, b"", UNANSWERED, _NOT_NEEDED) for name in missing}
             given_up |= failed
-            end = self._resume(txn, run, [given_up.get(n) or one for n, one in awaited.items()])  # type: ignore[misc]  # no answer is None now
+            answers = [given_up.get(name) or answer for name, answer in awaited.items()]
+            end = self._resume(txn, run, answers)  # type: ignore[arg-type]  # none is None now
             if isinstance(end, Fail) and end.step in failed and not end.is_fault:
                 self._fail(txn, end)
                 return
@@ -412,8 +419,8 @@ class FlowDriver(Driver[Transaction]):
         assert flow.run is not None
         flow.has_new_refusal = False
         answers = [
-            one or StepAnswer(name, b"", UNANSWERED, _NOT_NEEDED)
-            for name, one in flow.answers.items()
+            answer or StepAnswer(name, b"", UNANSWERED, _NOT_NEEDED)
+            for name, answer in flow.answers.items()
         ]
         following = flow.run.answer_early(answers, self._call.wall_ms)
         if following is None:
@@ -588,7 +595,7 @@ class _LatestStageFirst:
         if txn.may_be_parked:
             return txn.steps
         if UNLOGGED < (stage := self._current_stage(txn)) < cast("StagedStep", step).stage:
-            return [one.name for one in self._stages[stage].steps]
+            return [step.name for step in self._stages[stage].steps]
         return ()
 
     def _current_stage(self, txn: Transaction) -> int:

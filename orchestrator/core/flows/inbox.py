@@ -33,7 +33,7 @@ class Inbox:
         # The positions of the events of each name. Taken events are removed lazily.
         self._queues: dict[str, deque[int]] = {}
         # The events that the logged stages list, each with its stage's number.
-        self._logged = deque((stage.number, one) for stage in stages for one in stage.taken)
+        self._logged = deque((stage.number, event) for stage in stages for event in stage.taken)
         self.extend(events)
 
     @property

@@ -75,7 +75,7 @@ class Parts:
         for stage in stages:
             if stage.part is not None:
                 self._note(stage.number, stage.part)
-                self.logged.update((one.step.name, one) for one in stage.part.steps)
+                self.logged.update((answered.step.name, answered) for answered in stage.part.steps)
                 unsettled = stage.part.unsettled
         if unsettled is not None:
             self._settle(unsettled)
@@ -99,12 +99,14 @@ class Parts:
         if not self.steps or self.steps[-1].operation == SEAL:
             return []
         sent = (step.service for step in self.steps if step.answer and not step.answer.is_left_out)
-        services = (one for one in dict.fromkeys(sent) if one in self._databases)
-        return [_built_in(seal_name(one), one, SEAL, NO_FIELDS) for one in services]
+        services = (service for service in dict.fromkeys(sent) if service in self._databases)
+        return [_built_in(seal_name(service), service, SEAL, NO_FIELDS) for service in services]
 
     def is_replayed(self, stage: Staged) -> bool:
         """Whether the function has asked for all steps of the stage's part."""
-        return not (stage.part and any(one.step.name in self.logged for one in stage.part.steps))
+        return not (
+            stage.part and any(answered.step.name in self.logged for answered in stage.part.steps)
+        )
 
     def to_undo(self, abandoned: Iterable[FlowStep]) -> list[FlowStep]:
         return [step for step in abandoned if step.name not in self._undone]
@@ -132,7 +134,9 @@ class Parts:
     def built_ins(self, abandoned: Iterable[FlowStep]) -> list[FlowStep]:
         """Return the resumes and undos that must precede any further step."""
         services = self._services if self.must_resume else ()
-        steps = [_built_in(resume_step(one).name, one, RESUME, NO_FIELDS) for one in services]
+        steps = [
+            _built_in(resume_step(service).name, service, RESUME, NO_FIELDS) for service in services
+        ]
         by_service: dict[str, list[str]] = {}
         for step in self.to_undo(abandoned):
             by_service.setdefault(step.service, []).append(step.name)
@@ -163,7 +167,9 @@ class Parts:
             if step.operation == UNDO
             for name in msgspec.msgpack.decode(step.request)
         ]
-        part = Part(0, _answered([one for one in steps if one.operation not in BUILT_IN]), undone)
+        part = Part(
+            0, _answered([step for step in steps if step.operation not in BUILT_IN]), undone
+        )
         self._note(stage, part)
         names = {step.name for step in revocable} - self._settled
         first = {service: name for name, service in reversed(self._held.items()) if name in names}
@@ -174,7 +180,11 @@ class Parts:
         self.last_stage = stage
         self._services |= dict.fromkeys(part.services)
         self._undone |= dict.fromkeys(part.undone)
-        self._held |= {one.step.name: one.step.service for one in part.steps if not one.answer.code}
+        self._held |= {
+            answered.step.name: answered.step.service
+            for answered in part.steps
+            if not answered.answer.code
+        }
         for name in part.undone:
             self._held.pop(name, None)
 

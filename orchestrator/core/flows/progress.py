@@ -111,8 +111,8 @@ class FlowProgress:
         if self.sleep is not None:
             # The postponed stage has the last answers and events, but will never be logged.
             sleep, part = self.sleep, self.sleep.part.steps if self.sleep.part else ()
-            answers = [*sleep.answers, *(one.answer for one in part)]
-            return FlowEnd(answers, [one.step for one in part], taken=sleep.taken)
+            answers = [*sleep.answers, *(answered.answer for answered in part)]
+            return FlowEnd(answers, [answered.step for answered in part], taken=sleep.taken)
         return FlowEnd() if self.run is None else self.run.end_of_abort()
 
     def logged_steps(self) -> Iterator[StagedStep]:
@@ -162,15 +162,17 @@ def logged_answers(records: FlowRecords) -> Iterator[StepAnswer]:
     for stage in records.stages:
         yield from stage.answers
         if stage.part is not None:
-            yield from (one.answer for one in stage.part.steps)
+            yield from (answered.answer for answered in stage.part.steps)
 
 
 def results_so_far(records: FlowRecords) -> list[StepResult]:
     """The results of a sleeping flow's steps, except those that were refused or undone."""
     undone = {name for part in records.parts for name in part.undone}
     undone.update(step.name for stage in records.replaced().values() for step in stage.steps)
-    answers = (one for one in logged_answers(records) if not (one.code or one.step in undone))
-    return [StepResult(plain_name(one.step), one.result) for one in answers]
+    answers = (
+        answer for answer in logged_answers(records) if not (answer.code or answer.step in undone)
+    )
+    return [StepResult(plain_name(answer.step), answer.result) for answer in answers]
 
 
 def needless_steps(decided: Decided) -> list[str]:
@@ -185,7 +187,7 @@ def needless_steps(decided: Decided) -> list[str]:
     if end.locking and end.locking[-1].operation == SEAL:
         sealed = {step.service for step in end.locking if step.operation == SEAL}
         commits -= {
-            one.name for one in end.locking if one.service in sealed and one.operation != SEAL
+            step.name for step in end.locking if step.service in sealed and step.operation != SEAL
         }
     if all(step.name in commits for step in end.locking):
         return []

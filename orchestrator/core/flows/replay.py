@@ -131,7 +131,7 @@ class ReplayCursor:
     def _compare(self, steps: list[FlowStep], stored: list[LoggedStep]) -> Fail | None:
         """Return a failure unless the function has asked for the logged steps again."""
         asked = [(step.name, step.service, step.operation) for step in steps]
-        if asked != [identity_of(one)[:3] for one in stored]:
+        if asked != [identity_of(step)[:3] for step in stored]:
             return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
         for step, old in zip(steps, stored, strict=True):
             if not (_was_sent(old, step.request) or _unsort(step, old) or self._extends(step, old)):

@@ -60,5 +60,5 @@ class ResidentFlows:
             found.run.close()
 
     def drop_partitions(self, partitions: Collection[int]) -> None:
-        for transaction in [one for one in self._flows if partition_of(one) in partitions]:
+        for transaction in [txn for txn in self._flows if partition_of(txn) in partitions]:
             self.drop(transaction)

@@ -298,7 +298,7 @@ class FlowRun(ReplayCursor):
         steps = [step for step in self._parts.steps if step.answer is not None]
         places = {step.name: place for place, step in enumerate(steps)}
         # A step that was left out appears in a `Send` only if it must be sent after all.
-        locking = {one.name: one for one in steps if one.answer and not one.answer.is_left_out}
+        locking = {step.name: step for step in steps if step.answer and not step.answer.is_left_out}
         following = self.restart(wall_ms)
         while isinstance(following, Send) and any(step.name in locking for step in following.steps):
             # A step that is sent after all follows its siblings at its service, and so in the part.
@@ -503,7 +503,7 @@ class FlowRun(ReplayCursor):
             return self._mismatch(f"asked for {steps_text(steps)}", steps[0].site)
         if number == len(self.stages):
             return Send(
-                steps, self._new_stage([logged_step_of(one) for one in steps], None, wall_ms)
+                steps, self._new_stage([logged_step_of(step) for step in steps], None, wall_ms)
             )
         if failure := self._compare(steps, self.stages[number].steps):
             return failure

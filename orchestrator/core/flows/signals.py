@@ -137,7 +137,9 @@ class Signals:
 
     def hand_over(self, partitions: Collection[int]) -> None:
         """Ask callers to resend their events, because another shard owns these partitions."""
-        for record in [one for one in self._senders if partition_of(one.transaction) in partitions]:
+        for record in [
+            event for event in self._senders if partition_of(event.transaction) in partitions
+        ]:
             self.held.pop(record.transaction, None)
             self._ask_to_retry(record, NOT_THE_OWNER)
 

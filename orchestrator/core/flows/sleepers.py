@@ -98,9 +98,9 @@ class Sleepers:
         self._timeouts: set[int] = set()
 
     def count_recovered(self, transactions: Iterable[StoredTransaction]) -> None:
-        for one in transactions:
-            if one.woken_ms or (one.flow and one.flow.wakes):
-                self._quota.add(one.begun.transaction)
+        for stored in transactions:
+            if stored.woken_ms or (stored.flow and stored.flow.wakes):
+                self._quota.add(stored.begun.transaction)
 
     @property
     def crowded(self) -> list[str]:
@@ -162,7 +162,9 @@ class Sleepers:
         """Answer callers about an open transaction that may be asleep, or cancel it."""
         identity, flow = stored.begun.transaction, stored.flow or FlowRecords()
         fitting = self._recovery.permitted(stored, self._recovery.fitting(stored, subscribers))
-        is_cancelled = stored.decided is not None or any(one.cancel for one in fitting)
+        is_cancelled = stored.decided is not None or any(
+            subscriber.cancel for subscriber in fitting
+        )
         receipts = self._protocol.receipts
         if identity in self._waking:
             self._waking[identity] += fitting
@@ -223,20 +225,20 @@ class Sleepers:
         self._is_asking = False
         if self._polls:
             self.ask_soon(POLL_MS)
-        lanes = {one.saga for one in due if one.stage == DEFERRED_STAGE}
+        lanes = {item.saga for item in due if item.stage == DEFERRED_STAGE}
         rooms = {name: self._delivery.lanes.room(name, self._call.now_ms) for name in lanes}
-        for one in due:
-            identity = one.transaction
+        for due_flow in due:
+            identity = due_flow.transaction
             is_known = identity in self._waking or identity in self._open.by_id
             if is_known or not self._open.owns(identity):
                 continue
-            if one.stage != DEFERRED_STAGE:
-                if not one.saga or self._quota.take(one.saga):
-                    self._wake(identity, one.stage, [])
-            elif rooms[one.saga]:
-                rooms[one.saga] -= 1
-                self._delivery.lanes.note_wake(identity, one.saga)
-                self._wake(identity, one.stage, [])
+            if due_flow.stage != DEFERRED_STAGE:
+                if not due_flow.saga or self._quota.take(due_flow.saga):
+                    self._wake(identity, due_flow.stage, [])
+            elif rooms[due_flow.saga]:
+                rooms[due_flow.saga] -= 1
+                self._delivery.lanes.note_wake(identity, due_flow.saga)
+                self._wake(identity, due_flow.stage, [])
 
     def on_woken(self, record: Woken, result: AppendResult) -> None:
         """Resume a flow from the records in the log's reply to its Woken record."""
@@ -267,7 +269,7 @@ class Sleepers:
 
     def hand_over(self, partitions: Collection[int]) -> None:
         """Redirect callers to the shard that now owns these partitions."""
-        for identity in [one for one in self._waking if partition_of(one) in partitions]:
+        for identity in [txn for txn in self._waking if partition_of(txn) in partitions]:
             self._aborting.pop(identity, None)
             self._ask_to_retry(self._waking.pop(identity))
             if (resident := self._resuming.pop(identity, None)) is not None:
@@ -280,12 +282,12 @@ class Sleepers:
         identity, flow = check.transaction, stored.flow or FlowRecords()
         has_woken = identity in self._waking or identity in self._open.by_id
         if check.committed:
-            self._ask_to_retry(one for one in callers if not one.cancel)
-            for caller in (one.caller for one in callers if one.cancel):
+            self._ask_to_retry(caller for caller in callers if not caller.cancel)
+            for caller in (caller.caller for caller in callers if caller.cancel):
                 self._call.reject(caller, ErrorCode.TOO_LATE, check.proof)
         elif check.problem or has_woken or not self._open.owns(identity):
-            for one in callers:
-                self._call.ask_to_retry(one.caller, check.problem or ABOUT_TO_WAKE)
+            for subscriber in callers:
+                self._call.ask_to_retry(subscriber.caller, check.problem or ABOUT_TO_WAKE)
         else:
             self._cancel(stored, len(flow.stages) - 1, callers)
 

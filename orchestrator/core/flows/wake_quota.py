@@ -33,13 +33,13 @@ class WakeQuota:
     def measure(self) -> dict[str, int]:
         """Recount the woken flows, and return the remaining capacity of each of their sagas."""
         by_id, is_idle = self._open.by_id, self._open.is_idle
-        self._woken = {one for one in self._woken if one in by_id}
+        self._woken = {txn for txn in self._woken if txn in by_id}
         self._used.clear()
-        for one in self._woken:
-            txn = by_id[one]
-            is_parent = one in self._open.parents.get(txn.begun.saga, ())
+        for identity in self._woken:
+            txn = by_id[identity]
+            is_parent = identity in self._open.parents.get(txn.begun.saga, ())
             if txn.decided is None or (is_parent and not _waits_for_a_wake(txn)):
-                self._used[txn.begun.saga] += 1 if is_idle(one) else PARKED_PER_SLOT
+                self._used[txn.begun.saga] += 1 if is_idle(identity) else PARKED_PER_SLOT
         return {saga: self.room(saga) for saga in sorted(self._used)}
 
     def room(self, saga: str = "") -> int:
@@ -62,9 +62,9 @@ class WakeQuota:
 def _waits_for_a_wake(txn: Transaction) -> bool:
     """Whether a signal is held until its target wakes, which may need the sender's room."""
     return any(
-        one.step.service == OWN_SERVICE
-        and one.phase is not Phase.DONE
-        and one.error_code == ErrorCode.NOT_READY
-        and isinstance(decode_send(one.request), SignalStep)
-        for one in txn.steps.values()
+        progress.step.service == OWN_SERVICE
+        and progress.phase is not Phase.DONE
+        and progress.error_code == ErrorCode.NOT_READY
+        and isinstance(decode_send(progress.request), SignalStep)
+        for progress in txn.steps.values()
     )

@@ -37,8 +37,10 @@ def definitions_of(app: App, app_path: str, code: str) -> Definitions:
     """
     sagas = {version_key(saga.name, saga.version): definition_of(app, saga) for saga in app.sagas}
     migrations = {
-        one.name: [each.label for each in identities_of(getattr(one, "state_migrations", ()))]
-        for one in app.services
+        service.name: [
+            each.label for each in identities_of(getattr(service, "state_migrations", ()))
+        ]
+        for service in app.services
     }
     with_any = {service: names for service, names in migrations.items() if names}
     return Definitions(
@@ -48,7 +50,7 @@ def definitions_of(app: App, app_path: str, code: str) -> Definitions:
         sagas,
         with_any,
         json_styles=styles_of(app),
-        databases={name: address_of(one) for name, one in app.databases.items()},
+        databases={name: address_of(service) for name, service in app.databases.items()},
     )
 
 
@@ -65,7 +67,9 @@ def stored_definitions(place: Place) -> Definitions | None:
     if code is None or not code.files:
         return None
     sagas = {
-        key: SagaDefinition({one.step: StepDefinition(one.service, one.operation) for one in steps})
+        key: SagaDefinition(
+            {shape.step: StepDefinition(shape.service, shape.operation) for shape in steps}
+        )
         for key, steps in code.sagas.items()
     }
     return Definitions(record.app, record.code, None, sagas)
@@ -145,8 +149,12 @@ def _source_digest(app: App, app_path: str) -> str:
         *(flow.run for flow in flows),
         *(event.model for flow in flows for event in flow.events),
     ]
-    modules = {inspect.getmodule(one.func if isinstance(one, partial) else one) for one in parts}
-    packages = {_package_of(one) for one in modules if one and getattr(one, "__file__", None)}
+    modules = {
+        inspect.getmodule(form.func if isinstance(form, partial) else form) for form in parts
+    }
+    packages = {
+        _package_of(module) for module in modules if module and getattr(module, "__file__", None)
+    }
     digests = sorted(digest for package in packages for digest in _file_digests(package))
     return hashlib.sha256(b"".join(digests)).hexdigest()[:16]
 

@@ -360,10 +360,10 @@ def _run(
         lines: list[str] = []
         answer = child.ask(task, lines.append)
         notes = [msgspec.json.decode(line, type=str | Obstacle) for line in lines]
-        found += [one for one in notes if isinstance(one, Obstacle)]
+        found += [note for note in notes if isinstance(note, Obstacle)]
         if answer is not None:
             return found, crashed
-        task.after = next((one for one in reversed(notes) if isinstance(one, str)), "")
+        task.after = next((note for note in reversed(notes) if isinstance(note, str)), "")
         if not task.after:
             raise child.has_exited("checks the app against open transactions")
         crashed.append(task.after)

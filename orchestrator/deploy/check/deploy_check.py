@@ -125,7 +125,7 @@ def obstacles_of(
         of_versions = list(_changed_versions(log, only, app, before, definitions))
     yield from of_versions
     # Replaying the transactions of a changed version would only repeat its obstacle.
-    refused = {txn for one in of_versions for txn in one.transactions}
+    refused = {txn for obstacle in of_versions for txn in obstacle.transactions}
     remaining, last = iter(previous), NextRequests("", {})
     for replay in _replays(place, app, only, after, starting):
         # Both sequences are sorted by id.
@@ -231,7 +231,9 @@ def _broken_pins(
 
 def _selected(log: StoreSnapshot, only: Collection[str] | None) -> list[Unfinished]:
     wanted = None if only is None else set(only)
-    return [one for one in unfinished_in(log) if wanted is None or one.id in wanted]
+    return [
+        unfinished for unfinished in unfinished_in(log) if wanted is None or unfinished.id in wanted
+    ]
 
 
 def _changed_versions(
@@ -242,8 +244,8 @@ def _changed_versions(
     new: Definitions,
 ) -> Iterator[Obstacle]:
     by_version: dict[tuple[str, int], list[str]] = defaultdict(list)
-    for one in _selected(log, only):
-        by_version[one.saga, one.version].append(one.id)
+    for unfinished in _selected(log, only):
+        by_version[unfinished.saga, unfinished.version].append(unfinished.id)
     for (saga, _), ids in by_version.items():
         for error in _version_errors(load_stored(log, ids[:1])[0], app, before, new):
             yield Obstacle(error.message, ids, saga)
@@ -262,7 +264,7 @@ def _version_errors(
         elif old is not None and (problems := list(_changed_steps(old, new.sagas[key]))):
             yield version_refusal(begun, "; ".join(problems))
         return
-    is_parked_for_it = any(one.code == ErrorCode.UNKNOWN_SAGA for one in oldest.parked)
+    is_parked_for_it = any(parked.code == ErrorCode.UNKNOWN_SAGA for parked in oldest.parked)
     # If the last deployment also lacked this version, the missing version is no reason to refuse
     # the new deployment.
     if old is not None or (before is None and not is_parked_for_it):
@@ -305,8 +307,8 @@ def _replays(
             name: stack.enter_context(closing(place.read_service(name)))
             for name in (manifest.services if manifest else ())
         }
-        ids = [one.id for one in _selected(log, only) if one.id > after]
-        votes = {one.transaction: one for one in logged_votes(log)}
+        ids = [unfinished.id for unfinished in _selected(log, only) if unfinished.id > after]
+        votes = {logged.transaction: logged for logged in logged_votes(log)}
         for start in range(0, len(ids), CHUNK_SIZE):
             chunk = ids[start : start + CHUNK_SIZE]
             rows = _stored_rows(ledgers, votes, chunk)

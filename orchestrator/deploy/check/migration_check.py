@@ -40,7 +40,7 @@ def applied_migrations(place: Place) -> dict[str, list[str]]:
     for name in manifest.services if manifest else ():
         with closing(place.read_service(name)) as store:
             if applied := decode_identities(store.meta.get(STATE_MIGRATIONS)):
-                found[name] = [one.label for one in applied]
+                found[name] = [identity.label for identity in applied]
     return found
 
 
@@ -62,10 +62,12 @@ def migration_obstacles(
 def one_way_warnings(place: Place, app: App) -> Iterator[str]:
     """Describe the new migrations after which the deployed code cannot start again."""
     applied, record = applied_migrations(place), place.record()
-    for service in (one for one in app.services if record and one.name in record.services):
+    for service in (
+        service for service in app.services if record and service.name in record.services
+    ):
         listed = identities_of(getattr(service, "state_migrations", ()))
         new = listed[len(applied.get(service.name, ())) :]
-        if names := ", ".join(one.name for one in new if not one.is_compatible):
+        if names := ", ".join(identity.name for identity in new if not identity.is_compatible):
             yield (
                 f"this deploy cannot be taken back: once service {service.name!r} has had the "
                 f"migration {names}, `raytx reload --previous` is refused. If the deployed code "
@@ -92,7 +94,9 @@ class MigrationTrials:
         """Like `migration_obstacles`, but without the audits."""
         found = list(_obstacles(self._place, self._services, self._progress, self._try))
         if not found:
-            self._services = [one for one in self._services if self._may_fail_later(one)]
+            self._services = [
+                service for service in self._services if self._may_fail_later(service)
+            ]
         return found
 
     def close(self) -> None:
@@ -176,7 +180,9 @@ def _obstacles(
     check: Callable[[_Trial], None],
 ) -> Iterator[Obstacle]:
     manifest = place.manifest()
-    for service in (one for one in services if manifest and one.name in manifest.services):
+    for service in (
+        service for service in services if manifest and service.name in manifest.services
+    ):
         try:
             # The log is opened first, so that the store has the lock rows that the log refers to.
             with (

@@ -37,18 +37,22 @@ def ending_soon(place: Place, transactions: Collection[str], until_ms: float) ->
     ids = sorted(transactions)
     with closing(place.read_log()) as log:
         return {
-            one.begun.transaction
+            stored.begun.transaction
             for start in range(0, len(ids), CHUNK_SIZE)
-            for one in load_stored(log, ids[start : start + CHUNK_SIZE])
-            if not one.parked and ((one.flow and one.flow.wake_ms) or 0) < until_ms
+            for stored in load_stored(log, ids[start : start + CHUNK_SIZE])
+            if not stored.parked and ((stored.flow and stored.flow.wake_ms) or 0) < until_ms
         }
 
 
 def _refusal(obstacles: Sequence[Obstacle]) -> DefiniteError:
     kinds: dict[str, list[Obstacle]] = {}
-    for one in obstacles:
-        kind = one.message.replace(one.transactions[0], "") if one.transactions else one.message
-        kinds.setdefault(kind, []).append(one)
+    for obstacle in obstacles:
+        kind = (
+            obstacle.message.replace(obstacle.transactions[0], "")
+            if obstacle.transactions
+            else obstacle.message
+        )
+        kinds.setdefault(kind, []).append(obstacle)
     lines = [_describe(same) for same in kinds.values()]
     if len(lines) == 1:
         return config_error(lines[0])
@@ -58,7 +62,7 @@ def _refusal(obstacles: Sequence[Obstacle]) -> DefiniteError:
 
 def _describe(same: Sequence[Obstacle]) -> str:
     first = same[0]
-    more = len({txn for one in same for txn in one.transactions}) - 1
+    more = len({txn for obstacle in same for txn in obstacle.transactions}) - 1
     if more < 1:
         return first.message
     return first.message.replace(

@@ -46,9 +46,9 @@ class ReleaseCheck(ABC):
     def latest_obstacles(self) -> list[Obstacle]:
         """Check only the transactions that have begun or advanced since they passed this check."""
         with closing(self._place.read_log()) as log:
-            now = progress_of(log, [one.id for one in unfinished_in(log)])
+            now = progress_of(log, [unfinished.id for unfinished in unfinished_in(log)])
         found = self.obstacles([txn for txn in now if now[txn] != self._passed.get(txn)])
-        failed = {txn for one in found for txn in one.transactions}
+        failed = {txn for obstacle in found for txn in obstacle.transactions}
         self._passed = {txn: now[txn] for txn in now.keys() - failed}
         return found
 
@@ -59,7 +59,7 @@ class ReleaseCheck(ABC):
 
         `waiting` is called at every poll. Transactions that begin meanwhile do not count.
         """
-        ids = {txn for one in found for txn in one.transactions}
+        ids = {txn for obstacle in found for txn in obstacle.transactions}
         until_ms = (self._clock.wall_s() + until_s - self._clock.monotonic_s()) * 1_000
         if not (soon := ids and ending_soon(self._place, ids, until_ms)):
             return found
@@ -68,6 +68,10 @@ class ReleaseCheck(ABC):
             waiting()
             self._clock.sleep(POLL_S)
             with closing(self._place.read_log()) as log:
-                soon &= {one.id for one in unfinished_in(log)}
+                soon &= {unfinished.id for unfinished in unfinished_in(log)}
         left = self.obstacles(ids)
-        return [one for one in left if not one.transactions or ids.intersection(one.transactions)]
+        return [
+            obstacle
+            for obstacle in left
+            if not obstacle.transactions or ids.intersection(obstacle.transactions)
+        ]

@@ -153,14 +153,16 @@ class Replay:
         self._service_rows, self._rows = rows, {row.step: row for _, row in rows}
         self._refusal = partial(version_refusal, stored.begun)
         self._decision = stored.decided.decision if stored.decided else None
-        self._parked = {one.step for one in stored.parked} | {one.step for one in stored.resolved}
+        self._parked = {parked.step for parked in stored.parked} | {
+            resolution.step for resolution in stored.resolved
+        }
         self._failing_services = {
-            one.service
-            for one in stored.parked
-            if (one.step, one.code) == (WHOLE_TRANSACTION, ErrorCode.SERVICE_ERROR)
+            parked.service
+            for parked in stored.parked
+            if (parked.step, parked.code) == (WHOLE_TRANSACTION, ErrorCode.SERVICE_ERROR)
         }
         self._is_quarantined = any(
-            one.code in (ErrorCode.QUARANTINED, ErrorCode.SUSPECT) for one in stored.parked
+            parked.code in (ErrorCode.QUARANTINED, ErrorCode.SUSPECT) for parked in stored.parked
         )
 
     def check(self, previous: NextRequests) -> None:
@@ -429,7 +431,7 @@ class FlowReplay(Replay):
         """
         end = self._end()
         logged = [step for stage in self._records().stages for step in stage.steps]
-        logged += [one.step for part in self._records().parts for one in part.steps]
+        logged += [answered.step for part in self._records().parts for answered in part.steps]
         for step in (*logged, *end.locking, *end.performs):
             if step.service != OWN_SERVICE and step.operation not in BUILT_IN:
                 self._check_deployed(step.name, step.service, step.operation)
@@ -476,8 +478,8 @@ class FlowReplay(Replay):
     def _check_start(self, step: LoggedStep) -> None:
         """Check that the new code accepts a transaction that the flow has yet to start."""
         send = decode_send(step.request)
-        done = [one.step for one in self._records().sent] + [
-            one.step for one in self._stored.resolved
+        done = [sent.step for sent in self._records().sent] + [
+            resolution.step for resolution in self._stored.resolved
         ]
         if not isinstance(send, StartStep) or step.name in done:
             return

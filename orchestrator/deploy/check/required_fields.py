@@ -70,7 +70,11 @@ def _newly_required(before: Schema, after: Schema) -> Iterator[str]:
         olds = list(_models(old_value, dict(before.get("$defs", {}))))
         news = list(_models(new_value, dict(after.get("$defs", {}))))
         for old in olds:
-            same = [one for one in news if len(news) == 1 or one.get("title") == old.get("title")]
+            same = [
+                candidate
+                for candidate in news
+                if len(news) == 1 or candidate.get("title") == old.get("title")
+            ]
             if not same or (id(old), id(new := same[0])) in seen:
                 continue
             seen.add((id(old), id(new)))

@@ -47,17 +47,17 @@ def _dependents(place: Place, before: Definitions, name: str) -> Iterator[str]:
     yield from noted or ()
     if running := place.running():
         yield from (
-            one.transaction for one in votes_in(live_reports(running)) if one.service == name
+            vote.transaction for vote in votes_in(live_reports(running)) if vote.service == name
         )
     users = {
         key
         for key, saga in before.sagas.items()
-        if any(one.rpartition(".")[0] == name for one in saga.operations)
+        if any(operation.rpartition(".")[0] == name for operation in saga.operations)
     }
     with closing(place.read_log_of_any_release()) as log:
         rows = log.rows("SELECT txn, saga, version FROM transactions WHERE ended_sequence = 0")
         ids = [txn for txn, saga, version in rows if version_key(saga, version) in users]
         for start in range(0, len(ids), CHUNK_SIZE):
-            for one in load_stored(log, ids[start : start + CHUNK_SIZE]):
-                if noted is None or (one.decided and name in one.decided.sealed):
-                    yield one.begun.transaction
+            for stored in load_stored(log, ids[start : start + CHUNK_SIZE]):
+                if noted is None or (stored.decided and name in stored.decided.sealed):
+                    yield stored.begun.transaction

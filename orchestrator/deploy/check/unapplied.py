@@ -38,7 +38,7 @@ class PendingChanges(NamedTuple):
 def pending_changes(service: str, store: StoreSnapshot, log: StoreSnapshot) -> PendingChanges:
     locks = intact_locks(load_lock_rows(store))
     holds = {lock.row.transaction: lock for lock in locks if lock.is_hold}
-    entries = list(_logged_entries([one for one in locks if not one.is_hold], log))
+    entries = list(_logged_entries([lock for lock in locks if not lock.is_hold], log))
     commits = [rows for rows, part in entries if part is None]
     writes: Writes = {}
     ledger: list[Row] = []
@@ -74,7 +74,9 @@ def stranded_commits(place: Place, app: App) -> Iterator[Obstacle]:
     """Yield an obstacle for each service that the app leaves unable to redo its commits."""
     with closing(place.read_log_of_any_release()) as log:
         votes = logged_votes(log)
-    for name in sorted({one.service for each in votes for one in each.entries} - app.serializable):
+    for name in sorted(
+        {carried.service for each in votes for carried in each.entries} - app.serializable
+    ):
         with closing(place.read_service(name)) as store:
             entries = unapplied_votes(name, store, votes)
         if ids := [rows[-1].row.transaction for rows in entries]:

@@ -150,7 +150,7 @@ class ActorGroup:
             self._halted.add_done_callback(lambda _: self.clock.close())
         if not self._wait_for_threads(stretched(RELEASE_S_MAX)):
             # An exception ends a loop in Python code, but not a call that is blocked in C code.
-            for ident in self._threads() - {one.ident for one in self.calls.values()}:
+            for ident in self._threads() - {thread.ident for thread in self.calls.values()}:
                 interrupt_thread(ident, ActorEnded)
             if not self._wait_for_threads(RELEASE_S_MAX / 5):
                 return False
@@ -172,13 +172,17 @@ class ActorGroup:
         return not any(thread.is_alive() for thread in self._own_threads())
 
     def _own_threads(self) -> list[threading.Thread]:
-        writers = [w.own_thread for one in list(self._current.values()) for w in one.writers]
+        writers = [
+            w.own_thread
+            for incarnation in list(self._current.values())
+            for w in incarnation.writers
+        ]
         return [self.loop.thread, *self.loop.workers, *writers]
 
     def _threads(self) -> set[int]:
         """Return the idents of the threads that may run the app's code."""
-        alive = (one.ident for one in self._own_threads() if one.is_alive())
-        calling = (one.ident for one in self.calls.values())
+        alive = (thread.ident for thread in self._own_threads() if thread.is_alive())
+        calling = (thread.ident for thread in self.calls.values())
         return {ident for ident in (*alive, *calling) if ident}
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:

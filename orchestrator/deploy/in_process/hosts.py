@@ -129,12 +129,14 @@ class _Hosts:
         self.shares.pop(host, None)
         host.announce_end("its last client in this program was closed")
         if is_released := host.stop():
-            self.by_path = {path: one for path, one in self.by_path.items() if one is not host}
+            self.by_path = {
+                path: other for path, other in self.by_path.items() if other is not host
+            }
         return is_released
 
     def stop_all(self) -> None:
         """Stop the deployments of clients that were dropped without being closed."""
-        for deployment in [one for shares in self.shares.values() for one in shares]:
+        for deployment in [deployment for shares in self.shares.values() for deployment in shares]:
             deployment.detach()
 
     def leave_to_parent(self) -> None:

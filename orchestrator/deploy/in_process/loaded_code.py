@@ -81,8 +81,8 @@ def _describe(value: Any, modules: set[str], seen: set[int]) -> Iterator[str]:
     if isinstance(value, _CONSTANTS):
         yield repr(value)
     elif isinstance(value, list | tuple):
-        for one in value:
-            yield from _describe(one, modules, seen)
+        for item in value:
+            yield from _describe(item, modules, seen)
     elif isinstance(value, partial):
         yield from _describe([value.func, value.args, *value.keywords.items()], modules, seen)
     elif isinstance(value, CodeType):
@@ -100,7 +100,7 @@ def _in_class(kind: type) -> list[Any]:
     fields = kind.model_fields if issubclass(kind, BaseModel) else {}
     return [
         kind.__bases__,
-        *(one for one in vars(kind).values() if isinstance(one, FunctionType)),
+        *(member for member in vars(kind).values() if isinstance(member, FunctionType)),
         *(
             (name, str(field.annotation), field.annotation, field.default, field.alias)
             for name, field in fields.items()

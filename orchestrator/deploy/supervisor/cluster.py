@@ -445,9 +445,9 @@ class ActorRepair:
         statuses = statuses_of(self._record, STATUS_S) if self._may_act() else []
         now_s = time.monotonic()
         self._waiting_since_s = {
-            one["name"]: self._waiting_since_s.get(one["name"], now_s)
-            for one in statuses
-            if _waits_for_database(one)
+            status["name"]: self._waiting_since_s.get(status["name"], now_s)
+            for status in statuses
+            if _waits_for_database(status)
         }
         if any(now_s - since_s >= CUT_OFF_S for since_s in self._waiting_since_s.values()):
             self._move(list(self._waiting_since_s))

@@ -363,7 +363,7 @@ def node_problems(
     timeout_s: float = START_S_MAX,
     **options: Any,
 ) -> dict[str, str]:
-    check = partial(problem_of_this_node, data, app_path, [one["NodeID"] for one in store_nodes])
+    check = partial(problem_of_this_node, data, app_path, [node["NodeID"] for node in store_nodes])
     return {
         node: f"cannot run raytx ({_last_line(answer)}): install the same version on every node"
         if isinstance(answer, RayError)
@@ -496,7 +496,7 @@ class Launcher:
     def create(self, name: str, node: str = "") -> None:
         """Create an actor, preferably on the given node. Raises ValueError if the actor exists."""
         launches = launches_of(self.place, self.record, self._app)
-        _, actor_class, spec = next(one for one in launches if one.name == name)
+        _, actor_class, spec = next(launch for launch in launches if launch.name == name)
         options: dict[str, Any] = {
             "name": name,
             "namespace": namespace_of(name, self.record.namespace),
@@ -533,7 +533,9 @@ class Launcher:
                 if self._report_migrations(last, progress) or len(waiting) < count:
                     patience.renew()
                 if patience.is_over():
-                    slow = ", ".join(f"{one} ({_describe(last.get(one, {}))})" for one in waiting)
+                    slow = ", ".join(
+                        f"{actor} ({_describe(last.get(actor, {}))})" for actor in waiting
+                    )
                     raise unreachable_error(
                         f"these actors are not serving after {START_S_MAX:.0f} s: {slow}"
                         + (
@@ -556,9 +558,9 @@ class Launcher:
     ) -> bool:
         """Show the progress of state migrations, and return whether any is running."""
         lines = [
-            f"{name} is {one['detail']}"
-            for name, one in statuses.items()
-            if one.get("is_migrating")
+            f"{name} is {status['detail']}"
+            for name, status in statuses.items()
+            if status.get("is_migrating")
         ]
         if lines and time.monotonic() >= self._report_due_s:
             self._report_due_s = time.monotonic() + PROGRESS_S
@@ -619,7 +621,9 @@ class Launcher:
         if not self.record.on_cluster:
             variables[CODE_PATH] = join_paths(self._code)
             if not self.head.own:
-                entries = (one for one in [*self._code, *import_path()] if os.pathsep not in one)
+                entries = (
+                    entry for entry in [*self._code, *import_path()] if os.pathsep not in entry
+                )
                 variables["PYTHONPATH"] = os.pathsep.join(entries)
         return {"runtime_env": {"env_vars": variables}}
 
@@ -688,7 +692,8 @@ def nodes_with(*resources: str | None) -> list[Node]:
     return [
         node
         for node in ray.nodes()
-        if node["Alive"] and any(not one or one in node["Resources"] for one in resources)
+        if node["Alive"]
+        and any(not resource or resource in node["Resources"] for resource in resources)
     ]
 
 

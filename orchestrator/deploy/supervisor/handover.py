@@ -125,7 +125,9 @@ class _HandoverOnRay(Handover[Checker]):
     def _record_of(self, outline: Outline) -> DeploymentRecord:
         old, suffix = self._old, uuid.uuid4().hex[:8]
         before = fetch_code(self._place, old.code)
-        others = [one for one in old.warnings if before is None or one not in before.warnings]
+        others = [
+            warning for warning in old.warnings if before is None or warning not in before.warnings
+        ]
         return replace(
             old,
             run=of_reload(old.run, suffix),

@@ -409,8 +409,10 @@ def kill_run(record: DeploymentRecord) -> None:
 def kill_other_runs(namespace: str) -> None:
     """Kill the shards and services that this run has replaced, or that were to replace it."""
     with suppress(RayError, ConnectionError):
-        for one in ray.util.list_named_actors(all_namespaces=True) if ray.is_initialized() else []:
-            name, found = one["name"], one["namespace"]
+        for actor in (
+            ray.util.list_named_actors(all_namespaces=True) if ray.is_initialized() else []
+        ):
+            name, found = actor["name"], actor["namespace"]
             if of_start(found) == of_start(namespace) and found != namespace_of(name, namespace):
                 kill_actors(found, [name])
 

@@ -75,7 +75,7 @@ def _is_forked() -> bool:
     import json  # noqa: PLC0415 - other processes import this file for its names
     import socket  # noqa: PLC0415
 
-    head = next((one for one in sys.argv if one.startswith(_TEMP_DIR)), "")
+    head = next((argument for argument in sys.argv if argument.startswith(_TEMP_DIR)), "")
     try:
         request = {
             "arguments": sys.argv,

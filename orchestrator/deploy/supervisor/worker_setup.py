@@ -17,12 +17,14 @@ _CONTEXT, _LANGUAGE = "--serialized-runtime-env-context=", "--language="
 
 
 def main(arguments: list[str]) -> None:
-    given = next((one for one in arguments if one.startswith(_CONTEXT)), "")
+    given = next((argument for argument in arguments if argument.startswith(_CONTEXT)), "")
     context = json.loads(given.removeprefix(_CONTEXT) or "{}")
     variables = context.get("env_vars") or {}
     if not context or (RUN in variables and not context.get("command_prefix")):
         os.environ.update(variables)
-        command = [one for one in arguments if not one.startswith((_CONTEXT, _LANGUAGE))]
+        command = [
+            argument for argument in arguments if not argument.startswith((_CONTEXT, _LANGUAGE))
+        ]
     else:
         ray = find_spec("ray")
         assert ray is not None

@@ -69,11 +69,11 @@ class LogContents(Contents):
 
     def undecided_sleepers(self, transactions: Sequence[str]) -> list[str]:
         return [
-            one.begun.transaction
-            for one in self.stored(transactions)
-            if one.flow
-            and one.flow.wake_ms not in (None, WAKE_CANCELLED)
-            and not one.flow.abandoned()
+            stored.begun.transaction
+            for stored in self.stored(transactions)
+            if stored.flow
+            and stored.flow.wake_ms not in (None, WAKE_CANCELLED)
+            and not stored.flow.abandoned()
         ]
 
     def stored(
@@ -81,13 +81,17 @@ class LogContents(Contents):
     ) -> list[StoredTransaction]:
         found = [self.transactions[txn] for txn in transactions if txn in self.transactions]
         return [
-            replace(one, flow=FlowRecords(wake_ms=one.flow.wake_ms)) if brief and one.flow else one
-            for one in found
+            replace(stored, flow=FlowRecords(wake_ms=stored.flow.wake_ms))
+            if brief and stored.flow
+            else stored
+            for stored in found
         ]
 
     def sizes(self, transactions: Sequence[str], *, brief: bool = False) -> Counter[str]:
         found = self.stored(transactions, brief=brief)
-        return Counter({one.begun.transaction: len(msgspec.msgpack.encode(one)) for one in found})
+        return Counter(
+            {stored.begun.transaction: len(msgspec.msgpack.encode(stored)) for stored in found}
+        )
 
     def close(self) -> None:
         """Do nothing; `LogLookups` requires this method, but there is nothing to release."""
@@ -96,14 +100,14 @@ class LogContents(Contents):
         return self.transactions.get(self.keys.get(digest_of_key(key), ""))
 
     def held(self) -> dict[str, StoredTransaction]:
-        return {txn: one for txn, one in self.transactions.items() if _is_held(one)}
+        return {txn: stored for txn, stored in self.transactions.items() if _is_held(stored)}
 
     def expired(self, watermark_ms: int) -> list[str]:
         end = oldest_id(watermark_ms)
         return [
             txn
-            for txn, one in self.transactions.items()
-            if txn < end and one.ended_ms < watermark_ms and not _is_held(one)
+            for txn, stored in self.transactions.items()
+            if txn < end and stored.ended_ms < watermark_ms and not _is_held(stored)
         ]
 
     def opened(self, txn: str) -> OpenTransaction:
@@ -197,7 +201,7 @@ class LogContents(Contents):
 
     def _set_step(self, txn: str, field: str, step: str, records: list[Any]) -> None:
         before = getattr(self.transactions.get(txn), field, ())
-        self._update(txn, **{field: [one for one in before if one.step != step] + records})
+        self._update(txn, **{field: [parked for parked in before if parked.step != step] + records})
 
     def _update(self, txn: str, **fields: Any) -> None:
         if stored := self.transactions.get(txn):
@@ -211,13 +215,13 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
         contents = self.contents
         held = sorted(item for item in contents.held().items() if item[0] not in contents.sleepers)
         return LogMemory(
-            {txn: contents.opened(txn) for txn, one in held if not one.ended_ms},
-            {txn: contents.opened(txn) for txn, one in held if one.ended_ms},
+            {txn: contents.opened(txn) for txn, stored in held if not stored.ended_ms},
+            {txn: contents.opened(txn) for txn, stored in held if stored.ended_ms},
             {key: Owner(*row[1:]) for key, row in contents.owners.items()},
             {key: ShardProgress(*row[1:]) for key, row in contents.shards.items()},
             {key: row[1:] for key, row in contents.stores.items()},
             Pauses(
-                self.meta("pauses_version"), [one for _, one in sorted(contents.paused.items())]
+                self.meta("pauses_version"), [pause for _, pause in sorted(contents.paused.items())]
             ),
             max(contents.acts, default=0),
         )
@@ -265,17 +269,17 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
 
     def acts_of(self, transactions: Sequence[str]) -> list[Act]:
         return [
-            one.act for one in self.contents.acts.values() if one.act.transaction in transactions
+            act.act for act in self.contents.acts.values() if act.act.transaction in transactions
         ]
 
     def purge(self, watermark_ms: int, acts_before_ms: int, limit: int) -> int:
         expired = sorted(self.contents.expired(watermark_ms))[:limit]
         older = list(self.contents.acts.values())[:-1]
-        self._purged = expired, [one.number for one in older if one.stored_ms < acts_before_ms]
+        self._purged = expired, [act.number for act in older if act.stored_ms < acts_before_ms]
         return len(expired)
 
 
 def _is_held(transaction: StoredTransaction) -> bool:
-    if transaction.resolved and any(one.awaited for one in transaction.resolved):
+    if transaction.resolved and any(resolution.awaited for resolution in transaction.resolved):
         return True
     return not transaction.ended_ms

@@ -150,7 +150,11 @@ class SharedSavepoints:
         self._set_failure_aside(borrower)
         if any(savepoint.is_mixed for savepoint in self._stack) and not self._has_failed():
             self._drop_unwritten(unless_of=None)
-        own = [one for one in self._stack if one.owner is borrower and one.number > since]
+        own = [
+            savepoint
+            for savepoint in self._stack
+            if savepoint.owner is borrower and savepoint.number > since
+        ]
         if not own or self._has_conflict:
             return
         if not self._has_failed():
@@ -253,5 +257,7 @@ class SharedSavepoints:
 def _end_nested(borrower: Borrower, name: str | None) -> int:
     """Forget a nested transaction and those in it, and return its number. None stands for all."""
     since = 0 if name is None else borrower.nested[name]
-    borrower.nested = {one: number for one, number in borrower.nested.items() if number < since}
+    borrower.nested = {
+        savepoint: number for savepoint, number in borrower.nested.items() if number < since
+    }
     return since

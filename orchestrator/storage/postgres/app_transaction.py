@@ -249,7 +249,9 @@ def guarded(driver: psycopg.Connection[Any]) -> Iterator[psycopg.Connection[Any]
     adapters, attributes = AdaptersMap(driver.adapters), vars(driver)
     before, limits = attributes.copy(), (driver.prepare_threshold, driver.prepared_max)
     try:
-        attributes.update({name: one.copy() for name, one in before.items() if type(one) is list})
+        attributes.update(
+            {name: value.copy() for name, value in before.items() if type(value) is list}
+        )
         attributes.update(dict.fromkeys(_ENDING_METHODS, _refuse_to_end), _adapters=adapters)
         yield driver
     finally:
@@ -277,7 +279,7 @@ def without_values() -> Iterator[None]:
                 error.args = (text_of(cast("psycopg.Error", error.__cause__)),)
             members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
             linked = {error.__cause__, error.__context__, *members}
-            errors.extend(one for one in linked if one is not None and one not in errors)
+            errors.extend(cause for cause in linked if cause is not None and cause not in errors)
         raise
 
 

@@ -93,7 +93,7 @@ class PostgresConnection(PostgresSql):
             raise
 
     def rows(self, query: str, values: Sequence[Any] = ()) -> list[Columns]:
-        escaped = [_escape(one) if isinstance(one, str) else one for one in values]
+        escaped = [_escape(value) if isinstance(value, str) else value for value in values]
         prepare = None if values and not query.startswith("DECLARE") else False
         cursor = self._cursor.execute(_numbered(query), escaped, binary=True, prepare=prepare)
         return [] if cursor.rownumber is None else cursor.fetchall()

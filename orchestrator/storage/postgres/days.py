@@ -138,7 +138,7 @@ def drop_day(
             connection.rows(query, [array(kind, values)])
         return
     connection.script(f"LOCK TABLE {', '.join(store.by_day)}")
-    if not any(one.values for one in kept.values()):
+    if not any(table.values for table in kept.values()):
         connection.script(f"DROP TABLE {', '.join(table + old for table in kept)}")
         connection.rows(f"DELETE FROM days {_THE_DAY}", [store.number, day])
         return

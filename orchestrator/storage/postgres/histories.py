@@ -89,10 +89,10 @@ def replaced_tables(
     then only recorded.
     """
     lineage = connection.value(f"SELECT lineage FROM histories WHERE floor = {PRESENT}")
-    ids = {name: one for name, one in connection.rows(_TABLE_IDS) if name in names}
+    ids = {name: table_id for name, table_id in connection.rows(_TABLE_IDS) if name in names}
     noted = connection.value("SELECT table_ids FROM catalog WHERE store = ?", [store.number])
     before = json.loads(noted).get(lineage, {})
-    replaced = sorted(name for name, one in before.items() if ids.get(name) != one)
+    replaced = sorted(name for name, table_id in before.items() if ids.get(name) != table_id)
     if not replaced:
         connection.rows(
             "UPDATE catalog SET table_ids = ? WHERE store = ?",

@@ -109,7 +109,7 @@ class PostgresLogTables(PostgresTables, SqlLogTables):
         write_meta(connection, self._store, "base_sequence", base)
         for table in ("parkings", "resolutions"):
             connection.rows(f"DELETE FROM {table} WHERE {others}", values)
-        sequences = [one for row in rows for one in row[2:]] + other_sequences(connection, ids)
+        sequences = [value for row in rows for value in row[2:]] + other_sequences(connection, ids)
         kept = {
             "transactions": Kept("txn", "text", ids),
             "flow_records": Kept("txn", "text", ids),

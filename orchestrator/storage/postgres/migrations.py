@@ -47,7 +47,9 @@ def migrate(connection: PostgresConnection, url: DatabaseUrl) -> None:
 
 
 def _outdated(connection: PostgresConnection, url: DatabaseUrl) -> list[StoreEntry]:
-    return [one for one in read_catalog(connection, url).values() if one.version < SCHEMA_VERSION]
+    return [
+        entry for entry in read_catalog(connection, url).values() if entry.version < SCHEMA_VERSION
+    ]
 
 
 def _migrate_store(connection: PostgresConnection, store: StoreEntry) -> None:

@@ -259,5 +259,5 @@ class PostgresPlace(Place):
 
 
 def _manifest_of(catalog: Mapping[str, StoreEntry]) -> Manifest:
-    services = {service_of(kind): one.uuid for kind, one in catalog.items() if kind != LOG_KIND}
+    services = {service_of(kind): entry.uuid for kind, entry in catalog.items() if kind != LOG_KIND}
     return Manifest(DIRECTORY_SCHEMA, catalog[LOG_KIND].uuid, services)

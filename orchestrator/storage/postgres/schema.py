@@ -252,7 +252,7 @@ class StoreEntry(NamedTuple):
     @property
     def missing_tables(self) -> list[str]:
         """The tables that `migration` adds, without the prefix."""
-        return [one.removeprefix(self.prefix) for one in _CREATED.findall(self.migration)]
+        return [created.removeprefix(self.prefix) for created in _CREATED.findall(self.migration)]
 
 
 def partitioned_tables(script: str) -> list[str]:
@@ -353,4 +353,6 @@ def _script(prefix: str, version: int) -> str:
 
 
 def _migrations(prefix: str, migrations: tuple[Migration, ...]) -> str:
-    return "".join(one.service if prefix else one.log for one in migrations).format(p=prefix)
+    return "".join(
+        migration.service if prefix else migration.log for migration in migrations
+    ).format(p=prefix)

@@ -50,7 +50,7 @@ class PostgresServiceTables(PostgresTables, SqlServiceTables):
         insert = f"INSERT INTO {table} SELECT * FROM unnest(?::text[], ?::bytea[], ?::bigint[])"
         update = (
             f"UPDATE {self.prefix}locks old SET data = new.data, crc = new.crc FROM unnest("
-            f"{', '.join(f'?::{one}[]' for one in _LOCK_TYPES)}) new ({LOCK_COLUMNS}) "
+            f"{', '.join(f'?::{sql_type}[]' for sql_type in _LOCK_TYPES)}) new ({LOCK_COLUMNS}) "
             "WHERE (old.txn, old.step) = (new.txn, new.step)"
         )
 

@@ -454,15 +454,15 @@ class Statement(NamedTuple):
 
 def statements_of(changes: type[LogChanges | ServiceChanges]) -> Mapping[str, Statement]:
     writes = writes_of(changes).items()
-    return {name: Statement(one.columns.split(", "), _text_of(one)) for name, one in writes}
+    return {name: Statement(write.columns.split(", "), _text_of(write)) for name, write in writes}
 
 
 def _text_of(write: Write) -> str:
     table = f"{{p}}{write.table}"
     insert = f"INSERT INTO {table} ({write.columns}) SELECT * FROM {{rows}}"
     source = "excluded" if write.verb == "upsert" else "c"
-    changes = ", ".join(f"{one} = {source}.{one}" for one in write.changed)
-    same = " AND ".join(f"t.{one} = c.{one}" for one in write.key.split(", "))
+    changes = ", ".join(f"{column} = {source}.{column}" for column in write.changed)
+    same = " AND ".join(f"t.{column} = c.{column}" for column in write.key.split(", "))
     return {
         "insert": insert,
         "add": f"{insert} ON CONFLICT DO NOTHING",
@@ -487,7 +487,7 @@ class TurnFunction:
             name: [type_of(column) for column in statement.columns]
             for name, statement in statements.items()
         }
-        fields = [f"?::{one}[]" for some in self._types.values() for one in some]
+        fields = [f"?::{sql_type}[]" for some in self._types.values() for sql_type in some]
         numbers, body = count(1), []
         for columns, text in statements.values():
             arrays = [f"changes.f{next(numbers)}" for _ in columns]
@@ -500,7 +500,7 @@ class TurnFunction:
             "RETURNS void LANGUAGE plpgsql AS $$ BEGIN\n"
             f"IF NOT claim($1, $2, $3, $4, $5) THEN RETURN; END IF;\n{''.join(body)}END $$"
         )
-        claim = ", ".join(f"?::{one}" for one in _CLAIM_TYPES)
+        claim = ", ".join(f"?::{sql_type}" for sql_type in _CLAIM_TYPES)
         self.call = f"SELECT {prefix}turn({claim}, ROW({', '.join(fields)}))"
         self.unsynced_call = f"{self.call}, set_config('synchronous_commit', 'off', true)"
         self.no_changes = [None] * len(fields)

@@ -48,7 +48,9 @@ class DatabaseUrl(NamedTuple):
         named = os.environ.get("RAYTX_DATA", "")
         url, found = split_url(named) if is_url(named) else (None, {})
         given = {name: os.environ.get(self.variable(name), "") for name in _SECRETS}
-        return (found if url == self else {}) | {name: one for name, one in given.items() if one}
+        return (found if url == self else {}) | {
+            name: value for name, value in given.items() if value
+        }
 
     def variable(self, secret: str) -> str:
         return f"RAYTX_{secret}_{self._digest()}".upper()

@@ -120,7 +120,7 @@ def file_system_of(path: Path) -> str:
     place = _nearest(path.absolute())
     mount = None
     if not HAS_PROC:
-        mounts = (Mount(number, *one) for number, one in enumerate(mounted_file_systems(), 1))
+        mounts = (Mount(number, *mount) for number, mount in enumerate(mounted_file_systems(), 1))
         return mount.kind if (mount := mount_of(place, mounts)) else ""
     with contextlib.suppress(OSError):
         text = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="surrogateescape")
@@ -163,7 +163,7 @@ def mount_of(place: Path, mounts: Iterable[Mount], number: int = 0) -> Mount | N
     by_number = {mount.number: mount for mount in mounts}
     if number in by_number:
         return by_number[number]
-    above = {str(one) for one in (place, *place.parents)}
+    above = {str(path) for path in (place, *place.parents)}
     found = [mount for mount in mounts if mount.mount_point in above]
     return max(reversed(found), key=lambda mount: len(mount.mount_point), default=None)
 

@@ -58,8 +58,10 @@ class ForkGate:
         self._one_fork.acquire()
         self._forked, self._is_child_safe = threading.Event(), False
         # Pause the loops first, because a loop that waits at the closed gate could not be paused.
-        others = [one for one in self.loops.copy().items() if one[0] != threading.current_thread()]
-        are_paused = all(self._pause(*one) for one in others)
+        others = [
+            pair for pair in self.loops.copy().items() if pair[0] != threading.current_thread()
+        ]
+        are_paused = all(self._pause(*pair) for pair in others)
         with self._changed:
             self._is_closed, own = True, {threading.get_ident()}
             is_idle = self._changed.wait_for(lambda: self._jobs.keys() <= own, WAIT_S_MAX)

@@ -33,8 +33,8 @@ def statements(*sql: str) -> Migration:
     """
 
     def apply(connection: sqlite3.Connection) -> None:
-        for one in sql:
-            connection.execute(one)
+        for statement in sql:
+            connection.execute(statement)
 
     return apply
 

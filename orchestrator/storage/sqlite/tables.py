@@ -87,10 +87,10 @@ def _statement(write: Write) -> str:
         marks = ", ".join("?" for _ in columns.split(", "))
         verb = f"INSERT OR {_ON_CONFLICT[write.verb]}"
         return f"{verb} INTO {write.table} ({columns}) VALUES ({marks})"
-    where = " AND ".join(f"{one} = ?" for one in write.key.split(", "))
+    where = " AND ".join(f"{column} = ?" for column in write.key.split(", "))
     if write.verb == "delete":
         return f"DELETE FROM {write.table} WHERE {where}"
-    changes = ", ".join(f"{one} = ?" for one in write.changed)
+    changes = ", ".join(f"{column} = ?" for column in write.changed)
     return f"UPDATE {write.table} SET {changes} WHERE {where}"
 
 
@@ -336,7 +336,9 @@ class SqliteLogTables(SqliteTables, SqlLogTables):
     def _forget_buckets(self, forgotten: Sequence[str]) -> None:
         query = "SELECT 1 FROM transactions WHERE txn >= ? AND txn < ? LIMIT 1"
         buckets = {txn[:BUCKET_DIGITS] for txn in forgotten}
-        emptied = [one for one in buckets if not self.sql.rows(query, (one, one + AFTER_HEX))]
+        emptied = [
+            bucket for bucket in buckets if not self.sql.rows(query, (bucket, bucket + AFTER_HEX))
+        ]
         if emptied:
             self._execute(
                 "DELETE FROM facets WHERE facet = ? AND stretch = ?",

@@ -125,7 +125,7 @@ def check_app(
             samples = list(recorded.samples)
             reports.append(_check(harness, samples, _case_numbers(cases, case), {}, recorded))
     if flows is None:
-        flows = [one.name for one in checks if not services or services_of(one) & {*services}]
+        flows = [flow.name for flow in checks if not services or services_of(flow) & {*services}]
     return reports + [check.report(app) for flow, check in checks.items() if flow.name in flows]
 
 
@@ -241,11 +241,11 @@ def _check(
     for name, requests in queries.items():
         check_query(harness, name, requests, samples)
     conflicting = ConflictingRequests(harness, samples)
-    for one, other in conflicting.pairs():
-        check_pair(harness, one, other)
+    for first, other in conflicting.pairs():
+        check_pair(harness, first, other)
     if queries and not harness.locks and takes_snapshots(service):
-        for one, other in conflicting.commit_pairs():
-            commutes(harness, one, other, queries)
+        for first, other in conflicting.commit_pairs():
+            commutes(harness, first, other, queries)
     cases = () if harness.locks else cases
     for case in cases if samples else ():
         run_random_case(harness, conflicting, case)
@@ -337,9 +337,9 @@ class _CleanRun:
         flows = [saga for saga in app.sagas if isinstance(saga, Flow) and saga.example]
         in_flows = {name for flow in flows for name in services_of(flow)}
         self._harnesses = {
-            one.name: ContractHarness(one, setup)
-            for one in app.services
-            if one.name not in databases
+            service.name: ContractHarness(service, setup)
+            for service in app.services
+            if service.name not in databases
         }
         self.recorded = {
             name: _Recorded(harness, name in in_flows) for name, harness in self._harnesses.items()
@@ -371,7 +371,7 @@ class _CleanRun:
                 )
         if self._database is not None:
             self._database.save()
-        return {name: list(one.journal.entries) for name, one in self._harnesses.items()}
+        return {name: list(harness.journal.entries) for name, harness in self._harnesses.items()}
 
     def run_examples(self, count: int) -> dict[Flow, FlowCheck]:
         """Run the first few examples of every saga and flow that has examples."""
@@ -446,7 +446,7 @@ class _CleanRun:
                 self._send(Kind.ROLLBACK, step, sample)
                 # The states that were saved before later steps may include this step's effect.
                 self._has_abandoned = True
-        self._held = [one for one in self._held if one.step.name not in steps]
+        self._held = [held for held in self._held if held.step.name not in steps]
 
     def end(self, flow: Flow, payload: bytes, last: Next, *, keep: bool) -> None:
         for database in self._databases.values():
@@ -456,7 +456,7 @@ class _CleanRun:
         else:
             self._roll_back()
         if isinstance(last, Commit):
-            for step in (one for one in last.end.performs if one.service != OWN_SERVICE):
+            for step in (step for step in last.end.performs if step.service != OWN_SERVICE):
                 sample = Sample(step.operation, prepares=False, request=step.request)
                 self.recorded[step.service].samples.setdefault(sample)
                 if keep:
@@ -519,7 +519,7 @@ class _CleanRun:
         if harness.locks and lock is None:
             return
         names = self._prepared if isinstance(saga, Flow) else saga.ancestors[step.name]
-        earlier = [one for name, one in self._prepared.items() if name in names]
+        earlier = [step for name, step in self._prepared.items() if name in names]
         prepared = PreparedStep(step.service, step.operation, lock, self._held[-1].before)
         self._prepared[step.name] = prepared
         self._patterns.prepared(prepared, earlier)

@@ -60,8 +60,8 @@ class DatabaseHarness:
         self._service, self._verdicts = service, Verdicts(0)
         self._options, settings = options, _with_scratch_database(service, options)
         operations = {
-            name: replace(one, run=partial(self._confined, one.run))
-            for name, one in service.bound.items()
+            name: replace(operation, run=partial(self._confined, operation.run))
+            for name, operation in service.bound.items()
         }
         shared = self._shared = Shared(settings, options["dbname"], operations)
         with redirected(options):
@@ -208,7 +208,7 @@ class DatabaseHarness:
             self._is_invalid = getattr(result, "cause", None) is jobs.FailureCause.INVALID
             then(result)
         handled, core.reruns = core.take_effects().replies + core.reruns, []
-        return [one.reply for one in handled if one.reply]
+        return [outcome.reply for outcome in handled if outcome.reply]
 
 
 def _with_scratch_database(service: Any, options: Mapping[str, Any]) -> Any:

@@ -68,5 +68,6 @@ def _variants(value: Any, schema: dict[str, Any], definitions: dict[str, Any]) -
     if isinstance(value, dict):
         for name, field in schema.get("properties", {}).items():
             yield from (
-                value | {name: one} for one in _variants(value.get(name), field, definitions)
+                value | {name: variant}
+                for variant in _variants(value.get(name), field, definitions)
             )

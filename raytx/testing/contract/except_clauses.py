@@ -18,7 +18,7 @@ def passed_clause(suspended: Sequence[Any], step: FlowStep) -> str:
 
     `suspended` has the flow's function, followed by the branches of its gathers.
     """
-    function, *branches = (list(frames_of([one])) for one in suspended)
+    function, *branches = (list(frames_of([coroutine])) for coroutine in suspended)
     own = next((b for b in branches if any(frame.f_code is step.site.code for frame in b)), [])
     passed = ""
     for frame in reversed([*function, *own]):

@@ -226,9 +226,9 @@ class FlowCheck:
 
     def _note_commit(self, path: Path, sent: list[FlowStep], commit: Commit) -> None:
         records = FlowRecords().extended(path.records)
-        waits = [(records.stages[one.stage].wait, one.by_event) for one in records.wakes]
+        waits = [(records.stages[wake.stage].wait, wake.by_event) for wake in records.wakes]
         has_timeout = any(wait and wait.event and not by_event for wait, by_event in waits)
-        has_refusal = any(one.code for one in path.answers.values())
+        has_refusal = any(answer.code for answer in path.answers.values())
         self._repeats.add(sent, commit.commits, is_smooth=not (has_timeout or has_refusal))
 
     def _answer(self, run: FlowRun, step: FlowStep, path: Path, choices: _Choices) -> StepAnswer:
@@ -241,7 +241,7 @@ class FlowCheck:
         codes = ["", *refusal_codes(step)]
         code = choices.choose((step.site, step.service, step.operation), codes)
         refusal = StepAnswer(step.name, b"", code, REFUSED_BY_TEST)
-        is_plain = not any(one.code for one in path.answers.values()) and not any(
+        is_plain = not any(answer.code for answer in path.answers.values()) and not any(
             isinstance(record, Woken) for record in path.records
         )
         if code:
@@ -273,7 +273,7 @@ class FlowCheck:
         """
         by_event, names = self._flow.by_event, tuple(wait.events)
         if names in self._endless:
-            received = [one.event for one in path.records if isinstance(one, Signalled)]
+            received = [record.event for record in path.records if isinstance(record, Signalled)]
             names = tuple(sorted(names, key=received.count))
         options = [(name, body) for name in names for body in bodies_of(by_event[name])]
         timeout = " or ".join(wait.events), None
@@ -316,7 +316,9 @@ def refusal_codes(step: FlowStep) -> list[str]:
     constants = code.co_consts if "code" in code.co_names else ()
     collections = (item for item in constants if isinstance(item, tuple | frozenset))
     flat = chain(constants, *collections)
-    named = sorted({one for one in flat if isinstance(one, str) and _CODE.fullmatch(one)})
+    named = sorted(
+        {constant for constant in flat if isinstance(constant, str) and _CODE.fullmatch(constant)}
+    )
     return [SIMULATED_DECLINE, *named]
 
 
@@ -333,7 +335,9 @@ def _replay(app: App, flow: Flow, path: Path, count: int) -> str:
         app.by_saga,
         limit=thread_limit(),
     )
-    following = next((one for one in path.records[count:] if isinstance(one, Staged)), None)
+    following = next(
+        (record for record in path.records[count:] if isinstance(record, Staged)), None
+    )
     try:
         move = run.start(BEGAN_MS)
         while isinstance(move, Send):
@@ -348,7 +352,7 @@ def _replay(app: App, flow: Flow, path: Path, count: int) -> str:
     if isinstance(move, Fail) and move.code in (ErrorCode.REPLAY, ErrorCode.FINGERPRINT):
         return move.message
     if isinstance(move, Send | Sleep) and move.record is not None:
-        stages = [one for one in path.records if isinstance(one, Staged)]
+        stages = [record for record in path.records if isinstance(record, Staged)]
         if _outline(move.record) in map(_outline, stages[move.record.number :][:1]):
             return ""
     elif following is None and _ending(move) == path.ending:
@@ -452,7 +456,9 @@ def _fault(last: Next, path: Path) -> str:
         return f"{last.message}; {_SAME_PROCESS}"
     if advice := await_advice(last.message):
         return last.message + advice
-    if "FlowError" not in last.message and any(isinstance(one, Signalled) for one in path.records):
+    if "FlowError" not in last.message and any(
+        isinstance(record, Signalled) for record in path.records
+    ):
         return (
             f"{last.message}\n  If no real event looks like those below, add sample bodies to its "
             f"model: {HOW_TO_GIVE_EXAMPLES}"
@@ -462,7 +468,8 @@ def _fault(last: Next, path: Path) -> str:
 
 def _never_awaited(warned: Sequence[warnings.WarningMessage]) -> str:
     """Report the app's unawaited coroutines, which Python can detect but `Tx` cannot."""
-    for one in warned:
-        if str(one.message).endswith("was never awaited"):
-            return f"{one.message} ({one.filename}, line {one.lineno}): write await before the call"
+    for warning in warned:
+        if str(warning.message).endswith("was never awaited"):
+            where = f"{warning.filename}, line {warning.lineno}"
+            return f"{warning.message} ({where}): write await before the call"
     return ""

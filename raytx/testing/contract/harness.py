@@ -204,7 +204,7 @@ class ContractHarness:
     def lock_rows(self, number: int) -> dict[str, LockRow]:
         """Return the lock rows of a transaction, by step."""
         rows = self._participant.lock_rows()
-        return {one.row.step: one for one in rows if one.row.transaction == transaction_id(number)}
+        return {row.row.step: row for row in rows if row.row.transaction == transaction_id(number)}
 
     def send_all(self, messages: Sequence[StepMessage]) -> list[Reply]:
         """Send several messages as one batch, and return all replies."""

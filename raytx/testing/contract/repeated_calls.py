@@ -23,7 +23,9 @@ class RepeatedCalls:
     def add(self, steps: Sequence[FlowStep], commits: Collection[str], *, is_smooth: bool) -> None:
         """Note a path. It is smooth if no step has failed and no wait has timed out."""
         calls = [
-            (one.name, (one.site, one.service, one.operation)) for one in steps if not one.locking
+            (step.name, (step.site, step.service, step.operation))
+            for step in steps
+            if not step.locking
         ]
         asked = Counter(place for _, place in calls)
         for place, count in Counter(place for name, place in calls if name in commits).items():

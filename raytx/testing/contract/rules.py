@@ -150,7 +150,7 @@ def takes_snapshots(service: Participant) -> bool:
     """Return whether a snapshot can read the service."""
     operations = cast("BoundService", service).bound.values()
     has_sql = service.raytx_kind.uses_sql
-    return not has_sql and not any(one.calls_outside for one in operations)
+    return not has_sql and not any(operation.calls_outside for operation in operations)
 
 
 def commutes(
@@ -165,7 +165,9 @@ def commutes(
     ends = [(COMMIT, _A, sample), (COMMIT if other.prepares else PERFORM, _B, other)]
     first, second = harness.fork(), harness.fork()
     for fork, order in ((first, ends), (second, ends[::-1])):
-        votes = [fork.send(PREPARE, number, one) for _, number, one in ends if one.prepares]
+        votes = [
+            fork.send(PREPARE, number, sample) for _, number, sample in ends if sample.prepares
+        ]
         if any(vote.status is not Status.YES for vote in votes):
             return
         for end in order:
@@ -436,7 +438,7 @@ def run_random_case(harness: ContractHarness, conflicting: ConflictingRequests, 
         _send_batch(fork, plans, batch)
         if rng.random() < RESTART_SHARE:
             fork.reopen()
-    _send_batch(fork, plans, [last for one in every if (last := one.last())])
+    _send_batch(fork, plans, [last for plan in every if (last := plan.last())])
     ran = [(call.part, number_of(call.transaction)) for call in fork.calls]
     _check_repeats(fork, harness, ran, plans)
     _check_rollbacks(harness, ran, plans)
@@ -533,7 +535,9 @@ class ConflictingRequests:
         """Return request pairs for each pair of preparing operations, preferring conflicts."""
         operations = sorted({sample.operation for sample in self._samples if sample.prepares})
         return [
-            pair for one, other in product(operations, repeat=2) for pair in self._pairs(one, other)
+            pair
+            for first, other in product(operations, repeat=2)
+            for pair in self._pairs(first, other)
         ]
 
     def commit_pairs(self) -> list[tuple[Sample, Sample]]:
@@ -541,8 +545,8 @@ class ConflictingRequests:
         operations = sorted({(sample.operation, sample.prepares) for sample in self._samples})
         return [
             pair
-            for (one, prepares), (other, _) in product(operations, repeat=2)
-            for pair in (self._pairs(one, other) if prepares else ())
+            for (first, prepares), (other, _) in product(operations, repeat=2)
+            for pair in (self._pairs(first, other) if prepares else ())
         ]
 
     def drawn(self, rng: random.Random, count: int) -> list[Sample]:

@@ -310,9 +310,9 @@ class Device:
     def _kill(self, chosen: Callable[[str], bool], *, other_process: bool) -> None:
         self._last_killed = chosen
         # Close files first, so that a connection cannot write anything when it closes.
-        for one in sorted(self.resources, key=lambda one: not isinstance(one, FileHandle)):
-            if chosen(one.path) and other_process >= one.other_process:
-                self.close(one)
+        for resource in sorted(self.resources, key=lambda one: not isinstance(one, FileHandle)):
+            if chosen(resource.path) and other_process >= resource.other_process:
+                self.close(resource)
 
 
 @dataclass(slots=True)

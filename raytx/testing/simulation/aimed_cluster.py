@@ -200,7 +200,9 @@ class AimedCluster(SimulatedCluster):
         """Harm the event's process, another one, or both, and possibly interfere as well."""
         rng, choice = self.rng, f"strike {event}"
         others = [
-            one for one in self.roles.values() if one is not process and one.role in self._busy
+            other
+            for other in self.roles.values()
+            if other is not process and other.role in self._busy
         ]
         other = rng.pick(choice, others) if others else None
         blows = (
@@ -218,7 +220,7 @@ class AimedCluster(SimulatedCluster):
         ]
         if not faults or not rng.between(choice, 0, 2):
             planned: list[Callable[[], None]] = [
-                partial(self._set_off, one) for one in self._pending
+                partial(self._set_off, strike) for strike in self._pending
             ]
             faults.append(rng.pick(choice, [*self.interferences, *planned]))
         self.note("strike", f"at {event}")
@@ -241,7 +243,7 @@ class AimedCluster(SimulatedCluster):
     def _isolate(self, process: SimulatedProcess) -> None:
         """Lose the messages to or from a process for a while."""
         is_deaf, role = self.rng.between("deaf", 0, 1), process.role
-        cuts = {(one, role) if is_deaf else (role, one) for one in self.roles}
+        cuts = {(peer, role) if is_deaf else (role, peer) for peer in self.roles}
         self.note("cut", f"everything {'to' if is_deaf else 'from'} {role}")
         self.cuts |= cuts
         self.after(self._length_ms("cut"), None, partial(self.cuts.difference_update, cuts))

@@ -74,9 +74,9 @@ class SimulatedClient(SimulatedProcess):
     async def call(self, role: str, method: str, payload: Any) -> bytes:
         if method != "exchange":
             return await super().call(role, method, payload)
-        self._unanswered.update(one.number for one in REQUESTS.decode(payload).submits)
+        self._unanswered.update(submit.number for submit in REQUESTS.decode(payload).submits)
         answer = await super().call(role, method, payload)
-        self._unanswered.subtract(one.number for one in OUTCOMES.decode(answer).outcomes)
+        self._unanswered.subtract(outcome.number for outcome in OUTCOMES.decode(answer).outcomes)
         return answer
 
     def follow(self) -> None:
@@ -173,7 +173,7 @@ class SimulatedClient(SimulatedProcess):
 
     async def _snapshot(self, queries: Sequence[SnapshotQuery]) -> None:
         cluster, began = self.cluster, len(self.cluster.trace)
-        asked = {f"{number}: {one.service}": one for number, one in enumerate(queries)}
+        asked = {f"{number}: {query.service}": query for number, query in enumerate(queries)}
         try:
             found = await self.connection.snapshot(asked, SNAPSHOT_TIMEOUT_S)
         except IndefiniteError as error:
@@ -185,8 +185,8 @@ class SimulatedClient(SimulatedProcess):
             # A query may raise because its arguments are generated. Any other error is a bug in the
             # snapshot.
             if not any(
-                f"query_{one.name}: " in error.message and one.request != NO_ARGUMENTS
-                for one in queries
+                f"query_{query.name}: " in error.message and query.request != NO_ARGUMENTS
+                for query in queries
             ):
                 cluster.violation(Guarantee.NO_BUG, f"a snapshot fails: {error}")
             return

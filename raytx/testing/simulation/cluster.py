@@ -104,7 +104,9 @@ class SimulatedCluster(Network):
         """Return the errors from the app's code, and those of parked steps and flows."""
         log = self.served_log()
         held = log.held().values() if log else ()
-        parked = [describe_error(one) for stored in held for one in stored.parked if one.code]
+        parked = [
+            describe_error(parked) for stored in held for parked in stored.parked if parked.code
+        ]
         shard = self.roles.get("shard-0")
         ticks = shard.schedule_errors() if isinstance(shard, SimulatedShard) else []
         return list(dict.fromkeys([*self.mistakes, *parked, *ticks]))

@@ -296,7 +296,7 @@ class _Follower:
         self.reached: list[Reached] = []
         self.milestones = 0
         self._cluster, self._flow, self._trial = cluster, workload.saga, trial
-        self._deliveries = {one.wait: one for one in trial.case.deliveries}
+        self._deliveries = {arrival.wait: arrival for arrival in trial.case.deliveries}
         self._transaction = ""
         self._waits = 0
         self._late: Signal | None = None
@@ -310,9 +310,9 @@ class _Follower:
             return
         self._reach_locking(decided.flow.locking)
         # This includes the transactions that the flow has started.
-        for one in self._cluster.decisions.values():
-            if one.code == ErrorCode.FLOW_FAILED:
-                self._cluster.violation(Guarantee.NO_BUG, one.message)
+        for decision in self._cluster.decisions.values():
+            if decision.code == ErrorCode.FLOW_FAILED:
+                self._cluster.violation(Guarantee.NO_BUG, decision.message)
 
     def _reach_locking(self, steps: Iterable[LoggedStep]) -> None:
         own = (step for step in steps if step.operation not in BUILT_IN)
@@ -342,7 +342,7 @@ class _Follower:
     def _staged(self, stage: Staged) -> None:
         cluster, wait = self._cluster, stage.wait
         at = len(cluster.points), cluster.messages
-        self._reach_locking(one.step for one in (stage.part.steps if stage.part else ()))
+        self._reach_locking(answered.step for answered in (stage.part.steps if stage.part else ()))
         self.reached += [Reached(s.name, s.service, s.operation, *at) for s in stage.steps]
         for step in stage.steps:
             if step.name == self._trial.case.cancelled:
@@ -423,19 +423,19 @@ def sweep(
     find = _flow_sweeps if isinstance(workload.saga, Flow) else _saga_sweeps
     sweeps = list(find(workload, books, services))
     # Try the fault-free runs first, because a bug that needs no fault is the easiest to understand.
-    if not all(_count(report, "undisturbed", one.base) for one in sweeps):
+    if not all(_count(report, "undisturbed", swept.base) for swept in sweeps):
         return report
     if pairs_max is not None and isinstance(workload.saga, Flow):
         pairs_max = pairs_max * len(report.outcomes) // len(sweeps)
-    for number, one in enumerate(sweeps, 1):
+    for number, sweep in enumerate(sweeps, 1):
         for kind, trials in (
-            ("crashes at stages and wakes", one.restarts()),
-            ("single crashes", one.singles()),
-            ("messages", one.messages()),
-            ("pairs of crashes", one.pairs(pairs_max)),
+            ("crashes at stages and wakes", sweep.restarts()),
+            ("single crashes", sweep.singles()),
+            ("messages", sweep.messages()),
+            ("pairs of crashes", sweep.pairs(pairs_max)),
         ):
             for trial in trials:
-                if not _count(report, kind, one.run(trial)):
+                if not _count(report, kind, sweep.run(trial)):
                     return report
                 progress(sum(report.trials.values()), number, len(sweeps))
     return report
@@ -525,9 +525,13 @@ def _other_orders(
     flow: Flow, case: Case, waits: Sequence[Reached]
 ) -> Iterator[tuple[Case, Reached | None]]:
     """Yield the cases in which another event ends a `tx.receive` after the last varied wait."""
-    if any(one.timing != ON_TIME for one in case.deliveries) or case.refused or case.cancelled:
+    if (
+        any(arrival.timing != ON_TIME for arrival in case.deliveries)
+        or case.refused
+        or case.cancelled
+    ):
         return
-    varied = max((one.wait for one in case.deliveries), default=-1)
+    varied = max((arrival.wait for arrival in case.deliveries), default=-1)
     receives = [(number, at) for number, at in enumerate(waits) if at.any_of]
     for number, at in receives[:ORDERED_WAITS_MAX] if not case.rival else ():
         for event in at.any_of[1:] if number > varied else ():

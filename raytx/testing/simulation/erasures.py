@@ -33,7 +33,7 @@ class Erasures:
 
     def asked(self, call: Hashable, locks: LockTable, transactions: Iterable[str]) -> bool:
         """Note that a service is asked to erase transactions; return whether it has their votes."""
-        votes = [one for txn in transactions for one in locks.rows_of(txn).values()]
+        votes = [lock for txn in transactions for lock in locks.rows_of(txn).values()]
         return bool(self._votes.setdefault(call, votes))
 
     def remains_in_memory(self, call: Hashable, locks: LockTable) -> Iterator[str]:
@@ -46,9 +46,12 @@ class Erasures:
         self, records: Iterable[StoredRecord], readers: Mapping[str, LedgerReader]
     ) -> Iterator[str]:
         """Yield the content that has outlasted its erasure."""
-        for one in records:
-            if one.record.transaction in self.promised and erased(one.record) != one.record:
-                yield f"the log has {one.record} after its erasure"
+        for stored in records:
+            if (
+                stored.record.transaction in self.promised
+                and erased(stored.record) != stored.record
+            ):
+                yield f"the log has {stored.record} after its erasure"
         for name, reader in readers.items():
             for row in (row for txn in sorted(self.promised) for row in reader.rows(txn)):
                 if any(part not in (None, ERASED_TEXT) for part in (row.request, row.result)):

@@ -213,7 +213,7 @@ def forks_of(variation: str) -> list[tuple[int, int]]:
 
 def with_fork(variation: str, at_ms: int, salt: int) -> str:
     """Return a variation that equals the given one up to a time, and forks there."""
-    forks = [*(one for one in forks_of(variation) if one[0] < at_ms), (at_ms, salt)]
+    forks = [*(fork for fork in forks_of(variation) if fork[0] < at_ms), (at_ms, salt)]
     return ",".join(f"{ms}:{number}" for ms, number in forks)
 
 

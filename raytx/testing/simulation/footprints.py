@@ -30,10 +30,10 @@ class Footprint:
     is_strict: bool = False
 
     def taken(self, key: str) -> int:
-        return sum(amount for (_, one), amount in self.takes.items() if one == key)
+        return sum(amount for (_, quantity), amount in self.takes.items() if quantity == key)
 
     def added(self, key: str) -> int:
-        return sum(amount for (_, one), amount in self.adds.items() if one == key)
+        return sum(amount for (_, quantity), amount in self.adds.items() if quantity == key)
 
     def excludes(self, other: Footprint) -> bool:
         """Whether an exclusive lock of this transaction conflicts with the other's locks."""

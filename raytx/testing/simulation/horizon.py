@@ -49,20 +49,22 @@ class Horizon:
     def end_at(self, app: App, end_ms: int) -> None:
         """Follow all series and schedules up to a time."""
         self.end_ms = end_ms
-        self.schedules = [_ending(one, end_ms) for one in app.schedules]
+        self.schedules = [_ending(schedule, end_ms) for schedule in app.schedules]
 
     def include_ticks(self, app: App, wall_ms: int) -> None:
         """Run the first few ticks of each schedule."""
-        for one in app.schedules:
-            last_ms = max(islice(one.ticks_after(wall_ms), TICKS_MAX), default=0)
-            self.schedules.append(_ending(one, last_ms + 1))
+        for schedule in app.schedules:
+            last_ms = max(islice(schedule.ticks_after(wall_ms), TICKS_MAX), default=0)
+            self.schedules.append(_ending(schedule, last_ms + 1))
 
     def deployed(self, app: App) -> App:
         """Return the app with the schedules that the simulation runs."""
         if not app.schedules:
             return app
-        names = {one.name for one in app.schedules}
-        return replace(app, schedules=[one for one in self.schedules if one.name in names])
+        names = {schedule.name for schedule in app.schedules}
+        return replace(
+            app, schedules=[schedule for schedule in self.schedules if schedule.name in names]
+        )
 
     def limited(self, parent: Begun, command: Command) -> Command:
         """Postpone a start for ever if its transaction would exceed the depth."""
@@ -85,9 +87,9 @@ class Horizon:
         through = {state.name: state.through_ms for state in schedule_states(log)}
         return [
             tick_ms
-            for one in self.schedules
-            if one.name in through
-            for tick_ms in islice(one.ticks_after(through[one.name]), 1)
+            for schedule in self.schedules
+            if schedule.name in through
+            for tick_ms in islice(schedule.ticks_after(through[schedule.name]), 1)
         ]
 
 
@@ -97,5 +99,5 @@ def schedule_states(log: LogContents) -> Sequence[ScheduleState]:
 
 
 def _ending(schedule: Schedule, end_ms: int) -> Schedule:
-    arguments = {one.name: getattr(schedule, one.name) for one in fields(Schedule)}
+    arguments = {field.name: getattr(schedule, field.name) for field in fields(Schedule)}
     return _EndingSchedule(**arguments, end_ms=end_ms)

@@ -131,8 +131,8 @@ def _atomicity(
             yield Guarantee.LIVE, f"{txn} is {stored.state.name} at rest"
     for txn, unknown in rows.items():
         yield from (
-            (Guarantee.NO_ORPHAN, one.text)
-            for one in judge_unknown(txn, unknown, purged=txn < oldest)
+            (Guarantee.NO_ORPHAN, violation.text)
+            for violation in judge_unknown(txn, unknown, purged=txn < oldest)
         )
 
 
@@ -146,10 +146,13 @@ def _judge(
         rows,
         earlier=lambda: stored.state,
         purged=purged,
-        resolved={one.step for one in stored.resolved},
+        resolved={resolution.step for resolution in stored.resolved},
         execution=stored.decided.execution if stored.decided else 0,
     )
-    yield from ((Guarantee.ATOMIC, f"{one.transaction}: {one.text}") for one in verdict.violations)
+    yield from (
+        (Guarantee.ATOMIC, f"{violation.transaction}: {violation.text}")
+        for violation in verdict.violations
+    )
 
 
 def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -> Iterator[Finding]:
@@ -174,12 +177,15 @@ def _purged(cluster: SimulatedCluster, log: LogContents, histories: Histories) -
 def _unwritten_rollbacks(stored: StoredTransaction) -> dict[tuple[str, str], Found]:
     """An inquiry can roll back an expired sleeper's hold, for which a service writes no rows."""
     parts = stored.flow.parts if stored.flow and stored.state is TransactionState.ABORTED else ()
-    txn, held = stored.begun.transaction, (one.step for part in parts for one in part.steps)
+    txn, held = (
+        stored.begun.transaction,
+        (answered.step for part in parts for answered in part.steps),
+    )
     return {
-        (one.service, one.name): Found(
-            one.service, StepState(txn, one.name, one.operation, "ROLLED_BACK")
+        (step.service, step.name): Found(
+            step.service, StepState(txn, step.name, step.operation, "ROLLED_BACK")
         )
-        for one in held
+        for step in held
     }
 
 
@@ -210,7 +216,7 @@ def _isolation_and_waits(
 
 
 def _starts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
-    records = [one.record for one in cluster.stores.whole_log()]
+    records = [stored.record for stored in cluster.stores.whole_log()]
     yield from broken_history(cluster.ended | log.transactions, oldest_id(log.watermark_ms))
     yield from repeated_effects(records)
     # A release that lacks a schedule makes the log forget that schedule's ticks.
@@ -262,7 +268,7 @@ def _definite_errors(cluster: SimulatedCluster, log: LogContents) -> Iterator[Fi
     )
     for key, times in rejected.items():
         stored = log.by_key(key)
-        submits = sum(one.key == key for one in cluster.submits) + copies[key]
+        submits = sum(submit.key == key for submit in cluster.submits) + copies[key]
         if times == submits and stored and stored.state is TransactionState.COMMITTED:
             yield (
                 Guarantee.KEPT,
@@ -310,19 +316,19 @@ def _results(
         if answer.outcome.value != entry.decided.flow.value:
             yield Guarantee.KEPT, f"{answer.key} got a different value than its flow returned"
         staged = (step for stage in entry.flow.stages for step in stage.steps)
-        held = (one.step for part in entry.flow.parts for one in part.steps)
+        held = (answered.step for part in entry.flow.parts for answered in part.steps)
         last = (step for step in entry.decided.flow.locking if step.operation not in BUILT_IN)
         steps = [
-            one for one in chain(staged, held, last) if one.name in (entry.decided.commits or ())
+            step for step in chain(staged, held, last) if step.name in (entry.decided.commits or ())
         ]
-        logged = {one.step: one.result for one in entry.decided.flow.answers}
-        for name in (one.name for one in steps if one.service in cluster.databases):
+        logged = {answer.step: answer.result for answer in entry.decided.flow.answers}
+        for name in (step.name for step in steps if step.service in cluster.databases):
             if results.get(plain_name(name)) != decode_plain(logged[name]):
                 yield (
                     Guarantee.KEPT,
                     f"{answer.key} got another result of {name!r} than the log has",
                 )
-    for step in (one for one in steps if one.service not in cluster.databases):
+    for step in (step for step in steps if step.service not in cluster.databases):
         name = plain_name(step.name)
         if name not in results and (entry.begun.transaction, step.name) in cluster.parked:
             # A caller does not wait for a parked step.

@@ -56,11 +56,11 @@ def differences_from_serial_run(
 ) -> Iterator[str]:
     """Replay the whole log, and compare the result with the serializable services' `states`."""
     rows_of = partial(_rows_of, world, readers)
-    snapshots = [one.taken for one in world.snapshots]
+    snapshots = [snapshot.taken for snapshot in world.snapshots]
     replays = [
         replay_serially(world.app, lambda: records, rows_of, states=states, snapshots=snapshots)
     ]
-    commuting = {one.name for one in world.app.services if is_commuting(one)}
+    commuting = {service.name for service in world.app.services if is_commuting(service)}
     if commuting and snapshots:
         services = {*commuting, *states}
         replays.append(
@@ -74,9 +74,9 @@ def differences_from_serial_run(
             )
         )
     for replay in replays:
-        for one in replay.differences:
-            cause = _LIKELY_CAUSE if one.kind in ("result", "refusal", "state") else ""
-            yield f"{one.kind} of {one.about}: {one.text}{cause}"
+        for difference in replay.differences:
+            cause = _LIKELY_CAUSE if difference.kind in ("result", "refusal", "state") else ""
+            yield f"{difference.kind} of {difference.about}: {difference.text}{cause}"
     for (txn, execution, service), due in replays[0].holds.items():
         if (held := world.seen_holds.get((txn, execution, service), due)) != due:
             yield f"{txn} holds {held} at {service}, but a serial run gives {due}"
@@ -90,10 +90,14 @@ def differences_of_export(world: World, stores: Stores, taken: TakenExport) -> I
     values change when they are converted to JSON is left out.
     """
     app, as_json = taken.app, JsonValues(reveal_secrets=True).of
-    records = [one for one in stores.whole_log() if one.sequence <= taken.position]
-    services = {one.name for one in app.services if one.raytx_kind.locks or is_commuting(one)}
+    records = [stored for stored in stores.whole_log() if stored.sequence <= taken.position]
+    services = {
+        service.name
+        for service in app.services
+        if service.raytx_kind.locks or is_commuting(service)
+    }
     final = {name: stores.read_state(name) for name in taken.states if name in services}
-    states = {name: taken.states[name] for name, one in final.items() if as_json(one) == one}
+    states = {name: taken.states[name] for name, state in final.items() if as_json(state) == state}
     with ExitStack() as stack:
         readers = {
             name: stack.enter_context(closing(stores.read_service(name))) for name in app.by_service
@@ -102,13 +106,14 @@ def differences_of_export(world: World, stores: Stores, taken: TakenExport) -> I
             app,
             lambda: records,
             partial(_rows_of, world, readers),
-            states={name: one for name, one in states.items() if name in app.serializable},
+            states={name: state for name, state in states.items() if name in app.serializable},
             snapshots=[TakenSnapshot(taken.position, list(_answers(app, states)))],
             services=services,
             refusing=(),
         )
-    for one in replay.differences:
-        yield f"the export at position {taken.position} is wrong about {one.about}: {one.text}"
+    for difference in replay.differences:
+        what = f"{difference.about}: {difference.text}"
+        yield f"the export at position {taken.position} is wrong about {what}"
 
 
 def _answers(app: App, states: States) -> Iterator[QueryAnswer]:
@@ -138,36 +143,41 @@ def anomalies(
 ) -> Iterator[str]:
     """Check the transactions of the list-append workload, if the app includes that workload."""
     names = {saga.name for saga in world.app.sagas if issubclass(saga.input, Operations)}
-    begun = [one.record for one in records if isinstance(one.record, Begun)]
-    committed = {txn for txn, one in world.decisions.items() if one.decision is Decision.COMMIT}
-    commits = [one for one in begun if one.transaction in committed]
+    begun = [stored.record for stored in records if isinstance(stored.record, Begun)]
+    committed = {
+        txn for txn, decided in world.decisions.items() if decided.decision is Decision.COMMIT
+    }
+    commits = [record for record in begun if record.transaction in committed]
     # The check needs unique values, so skip it if an input has committed twice. That can happen
     # under two keys, or after a key has expired.
-    if not names or len({one.input for one in commits}) < len(commits):
+    if not names or len({begun.input for begun in commits}) < len(commits):
         return
     by_input: dict[bytes, list[Submit]] = {}
     for submit in world.submits:
         if submit.saga in names:
             by_input.setdefault(submit.input, []).append(submit)
     # After a purge, a late or repeated submit begins another transaction with the same key.
-    uses = Counter(one.key for one in begun)
-    purged = {one.input for one in commits if one.transaction not in kept or uses[one.key] > 1}
+    uses = Counter(record.key for record in begun)
+    purged = {
+        begun.input for begun in commits if begun.transaction not in kept or uses[begun.key] > 1
+    }
     history = [
         _observed(world, submits, number, is_purged=data in purged)
         for number, (data, submits) in enumerate(by_input.items())
     ]
-    keys = {operation.key for one in history for operation in one.operations}
+    keys = {operation.key for observed in history for operation in observed.operations}
 
     def reads(lists: Sequence[Mapping[str, Any]]) -> list[Read]:
         return [
-            Read(key, next((one[key] for one in lists if key in one), [])) for key in sorted(keys)
+            Read(key, next((state[key] for state in lists if key in state), []))
+            for key in sorted(keys)
         ]
 
     for number, (began, ended, taken) in enumerate(world.snapshots):
         lists = [
-            one.answer["lists"]
-            for one in taken.answers
-            if one.service in list_append.SIDES and not one.request
+            answer.answer["lists"]
+            for answer in taken.answers
+            if answer.service in list_append.SIDES and not answer.request
         ]
         if len(lists) == len(list_append.SIDES):
             history.append(Observed(f"snapshot {number}", reads(lists), True, began, ended))
@@ -184,15 +194,15 @@ def _observed(world: World, submits: Sequence[Submit], number: int, *, is_purged
     """
     first = submits[0]
     name, data = f"{first.key} (input {number})", decode_plain(first.input)
-    answers = [one for one in world.answers if one.input == first.input]
+    answers = [answer for answer in world.answers if answer.input == first.input]
     committed = next(
-        (one for one in answers if one.outcome.status is OutcomeStatus.COMMITTED), None
+        (answer for answer in answers if answer.outcome.status is OutcomeStatus.COMMITTED), None
     )
     if committed is None:
         operations = list_append.operations_of(data, {})
         has_aborted = len(answers) == len(submits) and not is_purged
         return Observed(name, operations, False if has_aborted else None, first.began)
-    results = {one.step: decode_plain(one.result) for one in committed.outcome.results}
+    results = {result.step: decode_plain(result.result) for result in committed.outcome.results}
     lists = {step: result for step, result in results.items() if "lists" in result}
     return Observed(
         name, list_append.operations_of(data, lists), True, first.began, committed.ended

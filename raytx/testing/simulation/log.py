@@ -115,7 +115,9 @@ class SimulatedLog(SimulatedProcess, LogProcess):
     def dying(self, when: str) -> None:
         cluster = self.cluster
         appending = self.serving and any(
-            call.method == "append" for one in cluster.processes.values() for call in one.calls
+            call.method == "append"
+            for process in cluster.processes.values()
+            for call in process.calls
         )
         cluster.coverage.log_dying(cluster.stores.log_journal, when, appending=appending)
 
@@ -149,19 +151,21 @@ class SimulatedLog(SimulatedProcess, LogProcess):
                     observe(answered)
                 if self.cluster.calm is not None:
                     held = [
-                        one for one, got in answered if got.status is AppendStatus.BETWEEN_WAITS
+                        record
+                        for record, got in answered
+                        if got.status is AppendStatus.BETWEEN_WAITS
                     ]
                     self.cluster.calm.unanswered([*held, *records[len(answered) :]])
                     self.cluster.calm.not_begun(
-                        one.transaction
-                        for one, got in answered
-                        if isinstance(one, Begun) and got.status is not AppendStatus.STORED
+                        record.transaction
+                        for record, got in answered
+                        if isinstance(record, Begun) and got.status is not AppendStatus.STORED
                     )
         return "answer"
 
     def _check_fence(self, call: SimulatedCall, reply: AppendReply) -> None:
         is_sealed = call.caller.run in self.sealed_runs
-        if is_sealed and any(one.status is AppendStatus.STORED for one in reply.results):
+        if is_sealed and any(result.status is AppendStatus.STORED for result in reply.results):
             text = f"the log accepts a record of {call.caller} after a reload's last check"
             self.cluster.violation(Guarantee.FENCED, text)
         for superseded, result in zip(self._superseded[call], reply.results, strict=False):

@@ -65,13 +65,13 @@ def _decoded(name: str, body: bytes) -> Any:
 def _kinds(name: str, body: bytes) -> list[str]:
     content = _decoded(name, body)
     kinds = dict.fromkeys(_kinds_in(content))
-    return [*kinds] or [f"{name} with {one}" for one in work_in(content)] or [name]
+    return [*kinds] or [f"{name} with {work}" for work in work_in(content)] or [name]
 
 
 def work_in(content: object) -> list[str]:
     """Name the fields of a message that list transactions, votes or the like, and are not empty."""
     fields = msgspec.structs.asdict(content) if isinstance(content, Wire) else {}
-    lists = ((name, one) for name, one in fields.items() if one and isinstance(one, list))
+    lists = ((name, value) for name, value in fields.items() if value and isinstance(value, list))
     return [name for name, items in lists if isinstance(items[0], Wire)]
 
 
@@ -79,9 +79,9 @@ def _kinds_in(content: object) -> Iterator[str]:
     if isinstance(content, CommandBatch):
         yield from map(_kind_of_command, content.commands)
     elif isinstance(content, ReplyBatch):
-        yield from (f"{one.status.name} to {one.kind.name}" for one in content.replies)
+        yield from (f"{reply.status.name} to {reply.kind.name}" for reply in content.replies)
     elif isinstance(content, AppendRequest):
-        for record in (one.record for one in content.records):
+        for record in (record.record for record in content.records):
             name = type(record).__name__
             yield f"{name} {record.decision.name}" if isinstance(record, Decided) else name
 

@@ -181,25 +181,38 @@ class WaitCheck:
             txn: one for txn in self._running if key in (one := self._footprints[txn]).quantities
         }
         own = users.pop(waiter)
-        if value is None or (own.added(key) and any(key in one.refusals for one in users.values())):
+        if value is None or (
+            own.added(key) and any(key in footprint.refusals for footprint in users.values())
+        ):
             return None
         overdue = [
-            one
-            for txn, one in users.items()
+            footprint
+            for txn, footprint in users.items()
             if self._running[txn].has_waited and self._running[txn].may_be_overdue
         ]
         high = value - sum(held.values()) + held.get(waiter, 0)
-        high += sum(one.added(key) for one in users.values())
+        high += sum(footprint.added(key) for footprint in users.values())
         high += sum(held.get(txn, 0) for txn in users if self._running[txn].has_undone)
         needs = [amount + floor for name, amount, floor in own.asks if name == key]
         if not own.added(key) and min(needs, default=high) > high:
-            return None if any(one.added(key) for one in overdue) else NeedlessWait.CANNOT_FIT
+            return (
+                None
+                if any(footprint.added(key) for footprint in overdue)
+                else NeedlessWait.CANNOT_FIT
+            )
         # Another waiter has reserved nothing yet.
-        takers = {txn: one for txn, one in users.items() if txn not in self._waiting} | {
-            waiter: own
-        }
-        low = value - sum({**held, **{txn: one.taken(key) for txn, one in takers.items()}}.values())
-        floors = (floor for one in takers.values() for name, _, floor in one.asks if name == key)
+        takers = {
+            txn: footprint for txn, footprint in users.items() if txn not in self._waiting
+        } | {waiter: own}
+        low = value - sum(
+            {**held, **{txn: footprint.taken(key) for txn, footprint in takers.items()}}.values()
+        )
+        floors = (
+            floor
+            for footprint in takers.values()
+            for name, _, floor in footprint.asks
+            if name == key
+        )
         return NeedlessWait.FITS if not overdue and low >= max(floors, default=-inf) else None
 
 

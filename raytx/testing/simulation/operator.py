@@ -91,9 +91,9 @@ class SimulatedOperator:
             return
         kind = cluster.rng.pick("kind of act", _ACTIONS)
         stored = [
-            one
-            for one in log.transactions.values()
-            if (one.begun.saga, one.begun.version) in cluster.sagas
+            stored
+            for stored in log.transactions.values()
+            if (stored.begun.saga, stored.begun.version) in cluster.sagas
         ]
         if not stored:
             return

@@ -101,10 +101,13 @@ class Probes:
             yield from self._redo(receiver, answer)
         elif isinstance(answer, TakeReply):
             yield Situation.TAKE_IN_PARTS, answer.has_more
-            yield Situation.FLOW_RECOVERED, any(one.flow and one.flow.wakes for one in answer.open)
+            yield (
+                Situation.FLOW_RECOVERED,
+                any(stored.flow and stored.flow.wakes for stored in answer.open),
+            )
         elif isinstance(answer, Position):
             yield Situation.SNAPSHOT_IN_COMMIT, receiver.role == "client" and answer.committing
-            entries = (_entry(receiver, one.transaction) for one in answer.committing)
+            entries = (_entry(receiver, commit.transaction) for commit in answer.committing)
             yield Situation.REDO_STORED, not receiver.serving and any(entries)
 
     def _command(
@@ -139,8 +142,10 @@ class Probes:
         is_strict = entry.caution is Caution.STRICT
         yield Situation.STRICT_DOUBTED, is_strict and reply.status is Status.DOUBTED
         if reply.lock:
-            others = (_entry(one, reply.transaction) for one in self._cluster.roles.values())
-            is_void = any(one and one is not entry and one.voided_rows for one in others)
+            others = (
+                _entry(process, reply.transaction) for process in self._cluster.roles.values()
+            )
+            is_void = any(other and other is not entry and other.voided_rows for other in others)
             yield Situation.VOTES_VOID, entry.voided_rows
             yield Situation.STRICT_WAITS, is_strict
             yield Situation.WAITS_TWICE, is_void
@@ -164,8 +169,8 @@ class Probes:
             txn = rows[0].row.transaction
             is_lost = not any(self._cluster.stores.history_of(service.role, txn))
             yield Situation.REDO_LOST if is_lost else Situation.REDO_APPLIED, True
-            yield Situation.REDO_HOLD, is_lost and any(one.earlier for one in rows)
-            yield Situation.REDO_QUANTITY, is_lost and any(one.deltas for one in rows)
+            yield Situation.REDO_HOLD, is_lost and any(lock.earlier for lock in rows)
+            yield Situation.REDO_QUANTITY, is_lost and any(lock.deltas for lock in rows)
             yield Situation.REDO_OLD, began_ms_of(txn) < self._watermark_ms
             yield Situation.REDO_OUTDATED, redo.watermark_ms < self._watermark_ms
 

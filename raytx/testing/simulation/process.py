@@ -423,10 +423,10 @@ class Network(World):
         wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
         # Only a journal still has the rows that were purged.
         if self.stores.log_journal is not None:
-            steps = decided.commits or [one.partition("@")[0] for one in decided.outline.split()]
+            steps = decided.commits or [step.partition("@")[0] for step in decided.outline.split()]
             # SQL steps have no ledger. Their acknowledgements are checked when they are sent.
             locking = decided.flow.locking if decided.flow else ()
-            states |= {one.name: "COMMITTED" for one in locking if one.service in self.databases}
+            states |= {step.name: "COMMITTED" for step in locking if step.service in self.databases}
             wrong |= {
                 step: states.get(step, "") for step in steps if states.get(step) != "COMMITTED"
             }
@@ -451,11 +451,13 @@ class Network(World):
     def has_excused_refusal(self) -> bool:
         """Whether services have refused to serve, but only as zombies or over a migration."""
         refused = [
-            one for one in self._all_processes if getattr(one.actor, "_state", "") == "refused"
+            process
+            for process in self._all_processes
+            if getattr(process.actor, "_state", "") == "refused"
         ]
         return bool(refused) and all(
-            one.is_superseded or "migrat" in one.actor._detail  # noqa: SLF001
-            for one in refused
+            process.is_superseded or "migrat" in process.actor._detail  # noqa: SLF001
+            for process in refused
         )
 
     def is_zombie(self, name: str) -> bool:

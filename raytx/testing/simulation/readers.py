@@ -37,7 +37,7 @@ def plan_readers(cluster: SimulatedCluster) -> None:
     follower = Follower(cluster, exporter)
 
     def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
-        if cluster.faulty and any(isinstance(one, Decided) for one, _ in records):
+        if cluster.faulty and any(isinstance(record, Decided) for record, _ in records):
             if options.feed_reads and rng.hits("feed read at decision", 0.5):
                 cluster.after(rng.pick("read after", _READ_AFTER_MS), None, follower.read_some)
             if len(exporter.taken) < options.exports and rng.hits("export at decision", 0.5):
@@ -69,7 +69,7 @@ class Exporter:
                 if error.code == ErrorCode.CONFIG and "migration" in error.message:
                     return
                 raise
-            states = {name: _load(target / one.file) for name, one in made.services.items()}
+            states = {name: _load(target / service.file) for name, service in made.services.items()}
         cluster.note("export", f"at position {made.position}")
         if cluster.applied.keys() - cluster.ended.keys():
             cluster.reach(Situation.EXPORT_IN_COMMIT)
@@ -163,24 +163,30 @@ class Follower:
         position = _sequence(self._feed.position)
         if position <= self._durable or _sequence(surviving) < self._durable:
             self._wrong(f"has lost record {min(position, self._durable)}, although it was durable")
-        self._seen = [one for one in self._seen if _sequence(one.position) <= _sequence(surviving)]
+        self._seen = [
+            change for change in self._seen if _sequence(change.position) <= _sequence(surviving)
+        ]
         self._open(surviving)
 
     def _check_up_to(self, end: int) -> None:
-        changes = [one for one in self._seen if _sequence(one.position) <= end]
-        seen = [(_sequence(one.position), one.transaction) for one in changes]
-        due = [one for one in self._commits() if self._start < one[0] <= end]
+        changes = [change for change in self._seen if _sequence(change.position) <= end]
+        seen = [(_sequence(change.position), change.transaction) for change in changes]
+        due = [commit for commit in self._commits() if self._start < commit[0] <= end]
         if seen != due:
             missing, extra = sorted({*due} - {*seen}), sorted({*seen} - {*due})
             self._wrong(f"has left out the commits {missing}, and invented {extra}")
-        self._check_contents({one.transaction: one for one in changes if not one.erased})
+        self._check_contents(
+            {change.transaction: change for change in changes if not change.erased}
+        )
 
     def _check_contents(self, changes: Mapping[str, Change]) -> None:
         """Compare the changes with what was submitted, and with the callers' outcomes."""
-        for one in (stored.record for stored in self._cluster.stores.whole_log()):
-            if isinstance(one, Begun) and (change := changes.get(one.transaction)):
+        for record in (stored.record for stored in self._cluster.stores.whole_log()):
+            if isinstance(record, Begun) and (change := changes.get(record.transaction)):
                 shown = change.saga, change.key, change.input
-                self._compare(change, shown, (one.saga, one.key, decode_for_caller(one.input)))
+                self._compare(
+                    change, shown, (record.saga, record.key, decode_for_caller(record.input))
+                )
         for outcome in (answer.outcome for answer in self._cluster.answers):
             change = changes.get(outcome.transaction)
             if change is None or outcome.transaction in self._cluster.erasures.rows:
@@ -198,9 +204,9 @@ class Follower:
             self._wrong(f"shows {shown!r} for {change.transaction}, instead of {due!r}")
 
     def _commits(self) -> Iterator[tuple[int, str]]:
-        for one in self._cluster.stores.whole_log():
-            if isinstance(one.record, Decided) and one.record.decision is Decision.COMMIT:
-                yield one.sequence, one.record.transaction
+        for stored in self._cluster.stores.whole_log():
+            if isinstance(stored.record, Decided) and stored.record.decision is Decision.COMMIT:
+                yield stored.sequence, stored.record.transaction
 
     def _wrong(self, text: str) -> NoReturn:
         self._cluster.violation(Guarantee.KEPT, f"the change feed {text}")

@@ -300,8 +300,8 @@ class Scenario:
         cluster.on_milestone.append(partial(_at_milestone, cluster, unsent))
         try:
             cluster.boot()
-            for one in self.submissions:
-                _submit(cluster, one)
+            for submission in self.submissions:
+                _submit(cluster, submission)
             cluster.finish()
         except ViolationError as error:
             cluster.stop()
@@ -336,8 +336,8 @@ class Scenario:
 
     def _saga_of(self, key: str, event: str) -> Saga:
         """Return the saga that was submitted with a key, or else a flow that has the event."""
-        names = {one.key: one.saga for one in reversed(self.submissions)}
-        flows = [one for one in flows_of(self.app) if event in one.by_event]
+        names = {submission.key: submission.saga for submission in reversed(self.submissions)}
+        flows = [flow for flow in flows_of(self.app) if event in flow.by_event]
         if key not in names and flows:
             return self.app.saga(flows[0].name)
         _check("key", key, tuple(reversed(names)))
@@ -353,20 +353,24 @@ class Ended:
     def __init__(self, cluster: ScriptedCluster, scenario: Scenario) -> None:
         cluster.stop()
         self._cluster, self._scenario = cluster, scenario
-        self._outcomes = {one.key: one.outcome for one in cluster.answers if not one.cancel}
+        self._outcomes = {
+            answer.key: answer.outcome for answer in cluster.answers if not answer.cancel
+        }
         # After a long run, the log has purged the earlier transactions.
         self._stored = cluster.ended | cluster.stores.read_log().transactions
-        keys = {one.key for one in scenario.submissions}
+        keys = {submission.key for submission in scenario.submissions}
         own = [
-            one
-            for _, one in sorted(self._stored.items())
-            if one.begun.origin or one.begun.key in keys
+            stored
+            for _, stored in sorted(self._stored.items())
+            if stored.begun.origin or stored.begun.key in keys
         ]
         for stored in own:
             if stored.begun.transaction not in cluster.initial.decisions:
                 self._outcomes.setdefault(stored.begun.key, _outcome_of(stored))
         self._started = [
-            one.begun.key for one in own if one.begun.origin and one.begun.key in self._outcomes
+            stored.begun.key
+            for stored in own
+            if stored.begun.origin and stored.begun.key in self._outcomes
         ]
 
     def __repr__(self) -> str:
@@ -459,7 +463,9 @@ class Ended:
         return self._outcomes[key]
 
     def _first_key(self) -> str:
-        return next(chain((one.key for one in self._scenario.submissions), self._started), "")
+        return next(
+            chain((submission.key for submission in self._scenario.submissions), self._started), ""
+        )
 
 
 def given(app: App, *, shards: int = 1, now: datetime | None = None) -> Scenario:
@@ -501,11 +507,11 @@ def _at_milestone(
     cluster: ScriptedCluster, unsent: list[SentEvent], key: str, record: Milestone
 ) -> None:
     wait = record.wait if isinstance(record, Staged) else None
-    for one in [one for one in unsent if one.key == key]:
-        if one.early or (wait and one.ends(wait)):
-            unsent.remove(one)
-            signal = Signal(record.transaction, one.event, one.item, one.body)
-            cluster.send_event(signal, one.after_ms)
+    for event in [sent for sent in unsent if sent.key == key]:
+        if event.early or (wait and event.ends(wait)):
+            unsent.remove(event)
+            signal = Signal(record.transaction, event.event, event.item, event.body)
+            cluster.send_event(signal, event.after_ms)
     if not isinstance(record, Begun):
         when = AT_A_STAGE if isinstance(record, Staged) else AT_A_WAKE
         for crash in cluster.due(Crash, lambda one: one.when == when):

@@ -132,7 +132,7 @@ def run_schedule(
     run = Run(
         rng.seed,
         options,
-        [one for one in rng.fired if one[0] != _TRANSACTION],
+        [draw for draw in rng.fired if draw[0] != _TRANSACTION],
         statuses.count(OutcomeStatus.COMMITTED),
         statuses.count(OutcomeStatus.ABORTED),
         bool(cluster.worked),
@@ -140,7 +140,7 @@ def run_schedule(
         violation,
         cluster.coverage.marks,
         lead_up,
-        [one for one in rng.fired if one[0] == _TRANSACTION],
+        [draw for draw in rng.fired if draw[0] == _TRANSACTION],
         cluster.submits,
         cluster.reached,
         cluster.moments,
@@ -175,7 +175,9 @@ def _run_phases(cluster: AimedCluster, workload: Workload) -> None:
     # Every variation would repeat the calm phase of its seed, with the same transactions.
     if cluster.options.calm and not cluster.options.variation:
         _run_calm_phase(cluster, workload)
-    aborts = (f"{txn}: {one.code}: {one.message}" for txn, one in cluster.decisions.items())
+    aborts = (
+        f"{txn}: {decided.code}: {decided.message}" for txn, decided in cluster.decisions.items()
+    )
     for text in workload.wrong_errors(chain(cluster.mistakes, aborts)):
         cluster.violation(Guarantee.SERIALIZABLE, text)
     backup.restore(partial(_run_restored, workload))
@@ -271,7 +273,7 @@ def at_rest(cluster: SimulatedCluster) -> bool:
 
 def wakes_ms(cluster: SimulatedCluster) -> list[int]:
     """Return when each open transaction and each schedule is due; 0 for one that is awake."""
-    due = [(one.flow.wake_ms or 0) if one.flow else 0 for one in _held(cluster)]
+    due = [(stored.flow.wake_ms or 0) if stored.flow else 0 for stored in _held(cluster)]
     return due + cluster.horizon.next_ticks_ms(_log(cluster))
 
 
@@ -283,18 +285,27 @@ def _attend_parked(cluster: SimulatedCluster) -> None:
     """
     log = cluster.served_log() if flows_of(cluster.app) else None
     for txn, stored in log.held().items() if log and cluster.client else ():
-        for one in stored.parked:
-            if one.service == OWN_SERVICE and one.code in cluster.refusals_to_resolve:
-                cluster.resolved_sends[txn, one.step] = one.code
-                act = cluster.client.act, ActKind.RESOLVE, txn, one.step, "simulator", one.code
+        for parked in stored.parked:
+            if parked.service == OWN_SERVICE and parked.code in cluster.refusals_to_resolve:
+                cluster.resolved_sends[txn, parked.step] = parked.code
+                act = (
+                    cluster.client.act,
+                    ActKind.RESOLVE,
+                    txn,
+                    parked.step,
+                    "simulator",
+                    parked.code,
+                )
                 cluster.run_as(cluster.client, *act)
-            elif one.code == ErrorCode.FINGERPRINT and not (one.step or stored.begun.is_flow):
-                act = cluster.client.act, ActKind.CANCEL, txn, "", "simulator", one.code
+            elif parked.code == ErrorCode.FINGERPRINT and not (parked.step or stored.begun.is_flow):
+                act = cluster.client.act, ActKind.CANCEL, txn, "", "simulator", parked.code
                 cluster.run_as(cluster.client, *act)
 
 
 def _held(cluster: SimulatedCluster) -> list[StoredTransaction]:
-    return [one for one in _log(cluster).held().values() if not cluster.horizon.is_beyond(one)]
+    return [
+        stored for stored in _log(cluster).held().values() if not cluster.horizon.is_beyond(stored)
+    ]
 
 
 def _log(cluster: SimulatedCluster) -> LogContents:
@@ -309,11 +320,11 @@ def _locks(cluster: SimulatedCluster) -> list[tuple[str, str, str]]:
     found = []
     for name in sorted(cluster.app.serializable):
         with closing(cluster.stores.read_service(name)) as reader:
-            found += [(name, one.row.transaction, one.row.step) for one in reader.locks()]
+            found += [(name, lock.row.transaction, lock.row.step) for lock in reader.locks()]
         if isinstance(service := cluster.roles.get(name), SimulatedService) and service.serving:
             found += [(name, *key) for key in service.carried_steps()]
     for name, server in cluster.databases.items():
-        found += [(name, "in its database", str(one)) for one in server.leftovers()]
+        found += [(name, "in its database", str(leftover)) for leftover in server.leftovers()]
     return found
 
 
@@ -326,7 +337,7 @@ def _only_sleepers(cluster: SimulatedCluster) -> bool:
 
 def _check_asleep(cluster: SimulatedCluster) -> None:
     """Check that sleeping flows use no memory and have no reason to wake before their timeouts."""
-    shards = [one for one in cluster.roles.values() if isinstance(one, SimulatedShard)]
+    shards = [process for process in cluster.roles.values() if isinstance(process, SimulatedShard)]
     in_memory = {txn.id for shard in shards for txn in shard.open}
     for stored in _held(cluster):
         txn, flow = stored.begun.transaction, stored.flow
@@ -351,7 +362,9 @@ def _skip(cluster: SimulatedCluster) -> None:
 def _let_clock_catch_up(cluster: SimulatedCluster) -> None:
     """Skip the time by which a clock that was set back has prolonged the deferrals."""
     held, asleep = _held(cluster), _log(cluster).sleepers
-    if any(one.deferral for one in held) and all(one.begun.transaction in asleep for one in held):
+    if any(stored.deferral for stored in held) and all(
+        stored.begun.transaction in asleep for stored in held
+    ):
         cluster.skip_to(cluster.wall_ms + cluster.set_back_ms)
         cluster.set_back_ms = 0
 
@@ -360,7 +373,9 @@ def _unfinished(cluster: SimulatedCluster) -> str:
     log = cluster.served_log()
     if log is None:
         return "the log is not serving"
-    held = [f"{txn} {[one.step for one in entry.parked]}" for txn, entry in log.held().items()]
+    held = [
+        f"{txn} {[parked.step for parked in entry.parked]}" for txn, entry in log.held().items()
+    ]
     waiting = bool(cluster.client and cluster.client.waiting)
     return f"open: {held}; locks: {_locks(cluster)}; callers waiting: {waiting}"
 
@@ -369,7 +384,7 @@ def _run_calm_phase(cluster: SimulatedCluster, workload: Workload) -> None:
     """Run more transactions on the recovered cluster, and count their messages."""
     options = cluster.options
     policies = [
-        one for step in workload.saga.steps for one in (step.prepare_retry, step.finish_retry)
+        policy for step in workload.saga.steps for policy in (step.prepare_retry, step.finish_retry)
     ]
     if any(policy.attempt_timeout_ms <= SILENCE_MS_MAX for policy in policies):
         return
@@ -457,7 +472,7 @@ def _plan_bystanders(cluster: SimulatedCluster, workload: Workload) -> None:
 
 
 def _snapshot(cluster: SimulatedCluster, workload: Workload) -> None:
-    inputs = [one.input for one in cluster.submits[-RECENT_MAX:]]
+    inputs = [submit.input for submit in cluster.submits[-RECENT_MAX:]]
     inputs = inputs or [workload.payload(cluster.options.first_example)]
     recent = [*islice(reversed(cluster.requests), RECENT_MAX), *inputs]
     if queries := snapshot_queries(cluster.app, recent):

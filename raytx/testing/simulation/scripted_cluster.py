@@ -110,7 +110,7 @@ class ScriptedCluster(SimulatedCluster):
     def finish(self) -> None:
         """Run until everything has ended, including late messages, and check every guarantee."""
         settle(self)
-        if any(isinstance(one, MessageFault) and one.fault == "late" for one in self.pending):
+        if any(isinstance(fault, MessageFault) and fault.fault == "late" for fault in self.pending):
             self.run_until(self.now_ms + LATE_MS)
             settle(self)
 
@@ -139,8 +139,8 @@ class ScriptedCluster(SimulatedCluster):
 
     def has_requests_under_way(self) -> bool:
         log = self.served_log()
-        keys = {one.begun.key for one in log.held().values()} if log else set()
-        return bool(self.client.waiting > sum(one.key in keys for one in self.submits))
+        keys = {stored.begun.key for stored in log.held().values()} if log else set()
+        return bool(self.client.waiting > sum(submit.key in keys for submit in self.submits))
 
     def kill(self, role: str, *, power: bool) -> None:
         """Crash a role, or the whole deployment, as soon as the current event has finished."""

@@ -173,8 +173,8 @@ class Search:
         draw = self._random
         best = {event: min(kept, key=self._price) for event, kept in self._examples.items()}
         prices = (
-            self._effort[event] * self._price(one) * (1 if event in _NAMED else 2)
-            for event, one in best.items()
+            self._effort[event] * self._price(example) * (1 if event in _NAMED else 2)
+            for event, example in best.items()
         )
         (event,) = draw.choices(list(best), [1 / (price * price) for price in prices])
         _, case, moments = best[event]
@@ -281,7 +281,7 @@ def by_count(
     """Give each search turns for a number of schedules, unless too many of them fail."""
     for start in range(0, schedules, batch):
         count = min(batch, schedules - start)
-        yield from ((one, count) for one in searches if one.failures < failures_max)
+        yield from ((search, count) for search in searches if search.failures < failures_max)
 
 
 def by_time(
@@ -291,5 +291,5 @@ def by_time(
     until_s = time.monotonic() + minutes * 60
     while searches and time.monotonic() < until_s:
         yield min(searches, key=lambda one: (one.explored.cpu_s, one.started)), batch
-        searches = [one for one in searches if one.failures < failures_max]
-    yield from ((one, batch) for one in searches if not one.started)
+        searches = [search for search in searches if search.failures < failures_max]
+    yield from ((search, batch) for search in searches if not search.started)

@@ -182,7 +182,9 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
 
     def _check_addressee(self, inquiries: bytes) -> list[int]:
         """Check that inquiries do not rely on a doubtful owner, and return their partitions."""
-        partitions = sorted({partition_of(one.transaction) for one in INQUIRIES.decode(inquiries)})
+        partitions = sorted(
+            {partition_of(inquiry.transaction) for inquiry in INQUIRIES.decode(inquiries)}
+        )
         for partition in filter(self._blind_inquiries.__contains__, partitions):
             self._blind_inquiries[partition] += 1
             # One inquiry may have been addressed before the failure.
@@ -215,7 +217,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         """Return the transaction and step of each lock row that exists only in memory."""
         locks = self.actor._runner.locks  # noqa: SLF001
         entries = locks.entries.items() if locks else ()
-        return [(txn, step) for txn, one in entries if one.is_carried for step in one.rows]
+        return [(txn, step) for txn, entry in entries if entry.is_carried for step in entry.rows]
 
     def _check_redone(self) -> None:
         """Check that queries will see every commit that a predecessor has reported as applied."""
@@ -246,7 +248,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         own, told = store.retention, self.cluster.retentions.items()
         possible = [own, *(own.joined(ms, exempt) for ms, exempt in told if ms > own.watermark_ms)]
         for txn in log.votes:
-            may_expire = any(one.has_expired(txn) for one in possible)
+            may_expire = any(retention.has_expired(txn) for retention in possible)
             # The log's process may be outdated, so ask its store too.
             if may_expire and store.tables.ledger_rows([txn]) and self._may_redo(txn):
                 text = f"may purge the rows of {txn}, whose commit the log still lists for a redo"
@@ -257,8 +259,8 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         rows = [log.votes[transaction]] if transaction in log.votes else []
         votes = read_votes(rows, self.actor._store.tables.damaged)  # noqa: SLF001
         states = self.cluster.stores.history_of(self.role, transaction)
-        is_applied = any(one.state == "COMMITTED" for one in states)
-        return is_applied and any(one.rows_at(self.role) for one in votes)
+        is_applied = any(state.state == "COMMITTED" for state in states)
+        return is_applied and any(vote.rows_at(self.role) for vote in votes)
 
     def _has_row(self, transaction: str, step: str) -> bool:
         """Whether a step has a ledger row, or may have had one that was purged."""
@@ -300,11 +302,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             return
         # A service must keep asking while the rollback of an abandoned hold fails.
         releasing = {
-            one.transaction
-            for one in inquiries
-            if not one.execution and _is_abandoned(log.transactions.get(one.transaction), one.step)
+            inquiry.transaction
+            for inquiry in inquiries
+            if not inquiry.execution
+            and _is_abandoned(log.transactions.get(inquiry.transaction), inquiry.step)
         }
-        for inquiry in (one for one in inquiries if one.transaction not in releasing):
+        for inquiry in (inquiry for inquiry in inquiries if inquiry.transaction not in releasing):
             if not self._shard_is_informed(inquiry.transaction):
                 continue
             stored = log.transactions.get(inquiry.transaction)
@@ -322,7 +325,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             return False
         unlogged = cast(SimulatedShard, self.cluster.roles[role]).unlogged
         return not any(
-            isinstance(one, Staged) and one.transaction == transaction for one in unlogged
+            isinstance(record, Staged) and record.transaction == transaction for record in unlogged
         )
 
     def _check_decided(self, command: Command) -> None:
@@ -381,12 +384,12 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             if command.kind is Kind.ROLLBACK:
                 # An entry that has only refusals is rolled back.
                 here = (
-                    (one for one in decided.flow.locking if one.service == self.role)
+                    (step for step in decided.flow.locking if step.service == self.role)
                     if decided.flow
                     else ()
                 )
                 is_due = commits and (
-                    decided.commits is None or any(one.name in decided.commits for one in here)
+                    decided.commits is None or any(step.name in decided.commits for step in here)
                 )
         else:
             is_due = commits and (decided.commits is None or command.step in decided.commits)

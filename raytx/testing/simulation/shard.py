@@ -114,14 +114,14 @@ class SimulatedShard(SimulatedProcess):
             self.appending = []
         elif method == "take":
             self._overdue = {
-                one.begun.transaction
-                for one in _TAKEN.decode(answer).open
-                if one.decided is None
-                and one.begun.deadline_ms <= self.wall_ms()
-                and one.begun.origin is None
+                stored.begun.transaction
+                for stored in _TAKEN.decode(answer).open
+                if stored.decided is None
+                and stored.begun.deadline_ms <= self.wall_ms()
+                and stored.begun.origin is None
                 # An operator's retry after a restore renews the deadline.
-                and not (one.predates_loss or one.retried_after_loss)
-                and not (one.woken_ms or (one.flow and one.flow.wakes))
+                and not (stored.predates_loss or stored.retried_after_loss)
+                and not (stored.woken_ms or (stored.flow and stored.flow.wakes))
             }
         return answer
 
@@ -131,7 +131,9 @@ class SimulatedShard(SimulatedProcess):
     def schedule_errors(self) -> list[str]:
         reports = (scheduler.report() for scheduler in self.actor._schedulers)
         return [
-            "{code}: schedule {name}: {message}".format(**one) for one in reports if one["code"]
+            "{code}: schedule {name}: {message}".format(**report)
+            for report in reports
+            if report["code"]
         ]
 
     def dying(self, _when: str) -> None:
@@ -182,10 +184,18 @@ class SimulatedShard(SimulatedProcess):
 
     def _send_own(self, send: Callable[[Iterable[Command]], None], own: Iterable[Command]) -> None:
         held, limited = self.core._open.by_id, self.cluster.horizon.limited
-        send([limited(held[one.transaction].begun, one) for one in own if one.transaction in held])
+        send(
+            [
+                limited(held[command.transaction].begun, command)
+                for command in own
+                if command.transaction in held
+            ]
+        )
 
     def _receive_own(self, receive: Callable[[list[Reply]], None], replies: list[Reply]) -> None:
-        if self.cluster.calm is not None and any(one.status is not Status.ACK for one in replies):
+        if self.cluster.calm is not None and any(
+            reply.status is not Status.ACK for reply in replies
+        ):
             self.cluster.calm.disturbed = True
         receive(replies)
 

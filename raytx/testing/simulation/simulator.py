@@ -117,7 +117,7 @@ def kind_of_violation(run: Run, names: Container[str]) -> tuple[str, ...]:
     assert run.violation is not None
     guarantee, text = run.violation
     words = re.findall(r"[\w-]+", _DETAILS.sub("", text.partition("\n")[0]))
-    return guarantee, *[one for one in words if one not in names][:_WORDS_COMPARED]
+    return guarantee, *[word for word in words if word not in names][:_WORDS_COMPARED]
 
 
 def _without_transactions(run: Run) -> _Candidates:
@@ -131,7 +131,9 @@ def _without_faults(run: Run) -> _Candidates:
 def _with_defaults(run: Run) -> _Candidates:
     """Reset each option, because slow messages and failing handlers are not listed as faults."""
     simpler = (replace(run.options, **{name: value}) for name, value in asdict(Options()).items())
-    return [(one, [*run.fired, *run.transactions]) for one in simpler if one != run.options]
+    return [
+        (options, [*run.fired, *run.transactions]) for options in simpler if options != run.options
+    ]
 
 
 def _parts_left_out(draws: Sequence[Draw]) -> Iterator[list[Draw]]:

@@ -130,7 +130,9 @@ class Reached:
         return {name: self.under_faults[name] / count for name, count in sorted(self.work.items())}
 
     def __str__(self) -> str:
-        lines = [f"{self.situations[one] or 'NEVER':>8}  {one}" for one in Situation]
+        lines = [
+            f"{self.situations[situation] or 'NEVER':>8}  {situation}" for situation in Situation
+        ]
         lines += [
             f"{share:.0%} of {self.work[name]:,} {name} happened while faults were active"
             for name, share in self.shares().items()

@@ -28,8 +28,8 @@ class Speculation:
         for command in commands:
             txn = transactions.get(command.transaction) if command.kind is Kind.PREPARE else None
             if txn and txn.execution and txn.execution.number == command.execution:
-                voted = (one for one in txn.execution.sent if one.has_voted)
-                tickets = {one.step.service: one.vote.ticket for one in voted}
+                voted = (progress for progress in txn.execution.sent if progress.has_voted)
+                tickets = {progress.step.service: progress.vote.ticket for progress in voted}
                 self._built_on.setdefault((txn.id, command.execution, command.step), tickets)
 
     def note_entries(self, service: str, entries: Iterable[Entry]) -> None:
@@ -43,4 +43,8 @@ class Speculation:
             return set()
         execution = command.transaction, command.execution
         tickets = self._built_on.get((*execution, command.step), {})
-        return {one for one in tickets if self._latest.get((*execution, one), 0) > tickets[one]}
+        return {
+            ticket
+            for ticket in tickets
+            if self._latest.get((*execution, ticket), 0) > tickets[ticket]
+        }

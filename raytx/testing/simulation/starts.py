@@ -51,10 +51,10 @@ def repeated_effects(records: Sequence[Record]) -> Iterator[str]:
 
 def missing_ticks(schedule: Schedule, records: Sequence[Record]) -> Iterator[str]:
     """Find the ticks after the first started one that have no transaction with their key."""
-    begun = [one for one in records if isinstance(one, Begun)]
-    keys = {one.key for one in begun}
-    origins = [one.origin for one in begun if isinstance(one.origin, Tick)]
-    started = [one.at_ms for one in origins if one.schedule == schedule.name]
+    begun = [record for record in records if isinstance(record, Begun)]
+    keys = {record.key for record in begun}
+    origins = [record.origin for record in begun if isinstance(record.origin, Tick)]
+    started = [tick.at_ms for tick in origins if tick.schedule == schedule.name]
     if schedule.missed == "all" and started:
         for tick_ms in schedule.ticks_after(started[0]):
             if schedule.key_of(tick_ms) not in keys:

@@ -111,7 +111,7 @@ class StepChecks:
         """Start from the recovered votes and holds, after a restart or a failed batch."""
         runner, self._locks = self._runner, self._runner.locks
         votes = runner.still_open(runner.open_keys(ALL_ROWS)).values() if self._locks else ()
-        voted = {one.transaction: one.execution for one in votes}
+        voted = {inquiry.transaction: inquiry.execution for inquiry in votes}
         holders = self._locks.holds.executions if self._locks else ()
         self._waits = WaitCheck(self._footprints, voted, holders)
 
@@ -119,13 +119,15 @@ class StepChecks:
         """Record the holds for the serial replay, which computes them independently."""
         holds, service = locks.holds, self._service
         for txn in holds.executions.keys() & (work.command.transaction for work in works):
-            amounts = {one.key: one.amount for one in holds.listed("") if one.transaction == txn}
+            amounts = {
+                hold.key: hold.amount for hold in holds.listed("") if hold.transaction == txn
+            }
             self._world.seen_holds[txn, holds.executions[txn], service] = amounts
 
     def _check_waits(self, locks: LockTable, batch: ServiceBatch) -> None:
-        for one in self._runner._outcomes:  # noqa: SLF001 - the replies of this batch
-            if one.reply is not None:
-                self._waits.replied(one.work, one.reply)
+        for outcome in self._runner._outcomes:  # noqa: SLF001 - the replies of this batch
+            if outcome.reply is not None:
+                self._waits.replied(outcome.work, outcome.reply)
         for txn, why in self._waits.needless(batch.state.value, locks.holds.changers):
             self._report(Guarantee.EFFICIENT, f"lets {txn} wait, although {why}")
         for entry in locks.waiters.values():

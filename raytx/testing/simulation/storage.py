@@ -217,7 +217,10 @@ class JournalStores(Stores):
     def read_records(self) -> list[StoredRecord]:
         turns = [turn.changes for turn in self.journals["log"].entries if turn.changes is not None]
         decoded = ((row[0], decode_record(bytes(row[2]))) for turn in turns for row in turn.records)
-        return [StoredRecord(sequence, one.at_ms, one.record) for sequence, one in decoded]
+        return [
+            StoredRecord(sequence, envelope.at_ms, envelope.record)
+            for sequence, envelope in decoded
+        ]
 
     def read_sql(self, name: str) -> StoreSnapshot:
         if name not in self._sql:
@@ -289,7 +292,9 @@ class SqlStores(Stores):
 
     def log_wrote(self, last_record: int) -> None:
         if last_record != self.last_durable:
-            self._written = [one for one in self.whole_log() if one.sequence <= last_record]
+            self._written = [
+                stored for stored in self.whole_log() if stored.sequence <= last_record
+            ]
         super().log_wrote(last_record)
 
     def whole_log(self) -> list[StoredRecord]:
@@ -304,9 +309,9 @@ class SqlStores(Stores):
         with closing(self._read("log")) as sql:
             contents.meta.update(sql.meta)
             stored = load_stored(sql, [txn for (txn,) in sql.rows("SELECT txn FROM transactions")])
-        for one in sorted(stored, key=lambda one: one.begun.transaction):
-            contents.transactions[one.begun.transaction] = one
-            contents.keys[digest_of_key(one.begun.key)] = one.begun.transaction
+        for other in sorted(stored, key=lambda one: one.begun.transaction):
+            contents.transactions[other.begun.transaction] = other
+            contents.keys[digest_of_key(other.begun.key)] = other.begun.transaction
         return contents
 
     def log_lookups(self, owner: LogTables | None) -> LogLookups:  # noqa: ARG002

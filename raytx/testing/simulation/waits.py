@@ -202,13 +202,13 @@ class _Waits:
     def _take(self, taken: Iterable[tuple[str, str]]) -> str:
         """Check that the flow takes each event once, and the events of one name in order."""
         for name in taken:
-            if name != next((one for one in self._untaken if one[0] == name[0]), None):
+            if name != next((event for event in self._untaken if event[0] == name[0]), None):
                 return f"took {name} twice, or before an older event"
             del self._untaken[name]
         return ""
 
     def _received(self, wait: FlowWait, record: Woken) -> str:
-        oldest = next((one for one in self._untaken if one[0] in wait.any_of), None)
+        oldest = next((event for event in self._untaken if event[0] in wait.any_of), None)
         is_in_time = oldest is not None and self._untaken[oldest] <= wait.until_ms
         if record.by_event != is_in_time:
             return f"was woken {'by' if record.by_event else 'without'} an event; next is {oldest}"

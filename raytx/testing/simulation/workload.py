@@ -123,7 +123,7 @@ class Workload:
         """
         if not mix or rng.between("mix", 0, 99) >= mix * 100:
             return self.saga
-        others = [one for one in newest(self.app.sagas).values() if one.example is not None]
+        others = [saga for saga in newest(self.app.sagas).values() if saga.example is not None]
         return rng.pick("saga", others)
 
     def migrated(self, migrations: int) -> App:  # noqa: ARG002 - for subclasses
@@ -149,7 +149,9 @@ def with_few_attempts(app: App, attempts_max: int) -> App:
 
     if not attempts_max:
         return app
-    sagas = [replace(saga, steps=[limited(saga, one) for one in saga.steps]) for saga in app.sagas]
+    sagas = [
+        replace(saga, steps=[limited(saga, step) for step in saga.steps]) for saga in app.sagas
+    ]
     return replace(app, sagas=sagas)
 
 
@@ -163,8 +165,8 @@ def released(app: App, mistake: str) -> App:
     if not mistake:
         return app
     flows = [replace(flow, run=changed) for flow in flows_of(app) if mistake == "changed"]
-    sagas = [*flows, *(one for one in app.sagas if not isinstance(one, Flow))]
-    schedules = [one for one in app.schedules if one.saga_name in newest(sagas)]
+    sagas = [*flows, *(saga for saga in app.sagas if not isinstance(saga, Flow))]
+    schedules = [schedule for schedule in app.schedules if schedule.saga_name in newest(sagas)]
     return replace(app, sagas=sagas, schedules=schedules)
 
 
@@ -207,7 +209,10 @@ def sample_bodies(event: Event[Any]) -> list[bytes]:
     """Return up to two encoded bodies, from the model's `examples` or generated from its types."""
     schema = event.body_model.model_json_schema()
     # If the whole body is optional, None must not be the only sample.
-    present = next((one for one in schema.get("anyOf", ()) if one != {"type": "null"}), schema)
+    present = next(
+        (alternative for alternative in schema.get("anyOf", ()) if alternative != {"type": "null"}),
+        schema,
+    )
     samples = schema.get("examples") or [
         _made_up(present, schema, first=True),
         _made_up(schema, schema, first=False),
@@ -229,7 +234,7 @@ def _made_up(schema: dict[str, Any], root: dict[str, Any], first: bool) -> Any: 
         nullable = {"type": "null"} in choices
         return None if nullable else _made_up(choices[0], root, first)
     if "prefixItems" in schema:
-        return [_made_up(one, root, first) for one in schema["prefixItems"]]
+        return [_made_up(item, root, first) for item in schema["prefixItems"]]
     if schema.get("type") == "object":
         fields = schema.get("properties", {})
         return {name: _made_up(fields[name], root, first) for name in schema.get("required", ())}

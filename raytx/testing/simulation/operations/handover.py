@@ -35,7 +35,7 @@ def refusals(cluster: SimulatedCluster) -> dict[str, str]:
     actors = {
         name: cluster.roles[name].actor for name in cluster.app.by_service if name in cluster.roles
     }
-    return {name: one._detail for name, one in actors.items() if one._state == "refused"}
+    return {name: actor._detail for name, actor in actors.items() if actor._state == "refused"}
 
 
 def kill_other_runs(cluster: SimulatedCluster) -> None:
@@ -95,8 +95,12 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         self._supervisor.ask(self._shards_of(self._new_run), SHARD_S_MAX, "freeze", payload)
 
     def _shards_of(self, run: str) -> list[SimulatedProcess]:
-        alive = (one for one in self._cluster.processes.values() if not one.is_superseded)
-        return [one for one in alive if one.run == run and one.role.startswith("shard-")]
+        alive = (
+            process for process in self._cluster.processes.values() if not process.is_superseded
+        )
+        return [
+            process for process in alive if process.run == run and process.role.startswith("shard-")
+        ]
 
     def _try_freeze_log(self, lease_ms: int, timeout_s: float) -> bytes | None:
         if (log := self._cluster.log) is None:
@@ -151,7 +155,9 @@ class SimulatedHandover(Handover[SimulatedCheck]):
             if supervisor.monotonic_s() > until_s:
                 cluster.violation(Guarantee.LIVE, f"{waiting} do not serve after a reload")
             waiting = [role for role in waiting if not cluster.is_serving(role)]
-            polled([one if one in cluster.shard_roles else service_actor(one) for one in waiting])
+            polled(
+                [role if role in cluster.shard_roles else service_actor(role) for role in waiting]
+            )
 
     def _kill_other_runs(self) -> None:
         self._supervisor.check_alive()
@@ -182,11 +188,11 @@ class SimulatedHandover(Handover[SimulatedCheck]):
         self._supervisor.sleep(POLL_S)
         # The new shards may have used a zombie that has taken the store from the current log.
         is_used = cluster.is_serving("log") and cluster.log.owns_store
-        for one in self._current(["log"] * is_used + cluster.shard_roles):
-            gate = one.actor._appends if one.role == "log" else one.actor._submits._gate
+        for process in self._current(["log"] * is_used + cluster.shard_roles):
+            gate = process.actor._appends if process.role == "log" else process.actor._submits._gate
             # A process that was stopped gets its calls late, and in any order.
-            if gate.is_closed and not one.frozen and not one.continued_ms:
-                cluster.violation(Guarantee.EFFICIENT, f"{one} holds requests after a handover")
+            if gate.is_closed and not process.frozen and not process.continued_ms:
+                cluster.violation(Guarantee.EFFICIENT, f"{process} holds requests after a handover")
 
 
 def follow(cluster: SimulatedCluster) -> None:
@@ -200,5 +206,5 @@ def _is_broken_by(defect: str, stored: StoredTransaction) -> bool:
         return True
     # The first stage of a delayed flow is its delay, for which the function has not run.
     has_run = len(stored.flow.stages) > (stored.begun.start_ms > 0)
-    is_broken = any(one.code == ErrorCode.REPLAY for one in stored.parked)
+    is_broken = any(parked.code == ErrorCode.REPLAY for parked in stored.parked)
     return has_run and stored.decided is None and not is_broken

@@ -46,7 +46,9 @@ class Payments:
         self._keys.clear()
         self.served_before = list(self._served.values())
         self._voided_before = set(self._voided)
-        self._old_keys_ms = {one.call.request_key: one.wall_ms for one in reversed(before_restore)}
+        self._old_keys_ms = {
+            request.call.request_key: request.wall_ms for request in reversed(before_restore)
+        }
 
     def served_steps(self, key_prefix: str) -> list[str]:
         calls = (request.call for request in self._served.values())

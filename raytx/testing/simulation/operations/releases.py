@@ -44,7 +44,9 @@ def with_flaw(first: App, later: App, flawed_service: str = "", flaw: str = "") 
         known, listed = len(migrations_of(first, service.name)), migrations_of(later, service.name)
         own = flaw if service.name == flawed_service else ""
         changed: Any = copy(service)
-        changed.state_migrations = listed[:known] + [_edited(one, own) for one in listed[known:]]
+        changed.state_migrations = listed[:known] + [
+            _edited(migration, own) for migration in listed[known:]
+        ]
         services.append(changed)
     return replace(later, services=services)
 

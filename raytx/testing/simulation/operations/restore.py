@@ -82,7 +82,7 @@ class BackupAndRestore:
         moment = lost.rng.pick("last vote", backup.moments)
         count = moment.requests if lost.databases else lost.rng.pick("disaster", (early, count))
         requests = self._requests[:count]
-        disaster_ms = max([moment.wall_ms, *(one.wall_ms for one in requests)])
+        disaster_ms = max([moment.wall_ms, *(request.wall_ms for request in requests)])
         with self._restored(backup, disaster_ms + lost.options.restore_after_ms) as cluster:
             cluster.note(
                 "restore", f"of a backup that is {cluster.wall_ms - backup.wall_ms} ms old"
@@ -205,8 +205,8 @@ class _Reconciler:
         cluster = self._cluster
         with open_log(SimulatedPlace(cluster.stores)) as log:
             pauses = log.pauses().paused
-        for one in pauses if cluster.client else ():
-            act = Act("", ActKind.RESUME, WHO, WHY, cluster.wall_ms, "", one.saga, one.service)
+        for pause in pauses if cluster.client else ():
+            act = Act("", ActKind.RESUME, WHO, WHY, cluster.wall_ms, "", pause.saga, pause.service)
             cluster.run_as(cluster.client, cluster.client.pause, act)
         if pauses:
             cluster.after(LOOK_EVERY_MS, None, self._end_pauses)
@@ -256,7 +256,7 @@ class _Reconciler:
         for shard in map(cluster.roles.get, cluster.shard_roles):
             if not isinstance(shard, SimulatedShard) or not shard.serving or shard.unlogged:
                 return False
-        parked = (step for one in log.held().values() for step in one.parked)
+        parked = (step for stored in log.held().values() for step in stored.parked)
         return self._checks_sleepers or any(step.code == ErrorCode.FAILOVER for step in parked)
 
     def _served_steps(self, work: DoubtfulWork) -> list[str]:
@@ -302,15 +302,15 @@ class _Reconciler:
 def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
     """Send each flow the events that it got in the lost run, as the manual asks of an operator."""
     events: dict[str, list[Signalled]] = {}
-    for one in lost.stores.whole_log():
-        if isinstance(event := one.record, Signalled) and event.origin is None:
+    for entry in lost.stores.whole_log():
+        if isinstance(event := entry.record, Signalled) and event.origin is None:
             events.setdefault(lineage_of(lost, event.transaction), []).append(event)
 
     delay_ms = cluster.rng.pick("resent after", (0, 1_500))
 
     def resend(txn: str) -> None:
-        for one in events.pop(lineage_of(cluster, txn), ()):
-            signal = Signal(txn, one.event, one.item, one.body)
+        for event in events.pop(lineage_of(cluster, txn), ()):
+            signal = Signal(txn, event.event, event.item, event.body)
             cluster.plan(delay_ms, partial(cluster.send_event, signal))
 
     def stored(records: Iterable[tuple[Record, AppendResult]]) -> None:
