@@ -95,8 +95,8 @@ _REJECTED = OutcomeStatus.REJECTED
 # For this long after a crash, the shard stores Begun before it runs a transaction's code. If that
 # code crashes the shard again, the next shard finds the record and can quarantine the transaction.
 BEGUN_FIRST_MS = 60_000
-# Without a failover, an idle shard loses its partitions only to a predecessor that was slow to
-# start. That is rare, but nobody else would finish the transactions that the predecessor leaves.
+# How often an idle shard on SQLite checks that it still owns its partitions. An earlier process of
+# the shard may start late, take them and exit, and only this shard can finish what it leaves open.
 CONFIRM_LOCAL_EVERY_S = 60.0
 _REPLIES = msgspec.msgpack.Decoder(ReplyBatch)
 # Bound to globals for speed, because they are compared with every command.

@@ -212,8 +212,8 @@ class TransactionLog(Actor):
     async def freeze(self, lease_ms: int) -> bytes:
         """Hold appends back for a reload, and return the last record's number; 0 ends the hold."""
         writer = await self._serving()
-        # No shard may have reported the previous reload yet. Its held appends must be refused, and
-        # a late report must not end this hold.
+        # Finish the previous reload first, in case no shard has reported it yet. That refuses the
+        # appends that it delayed, and keeps a late report of it from ending this pause.
         await self.follow_reload()
         self._hold(lease_ms)
         # A group runs its jobs before its appends, so only a second job follows every append.

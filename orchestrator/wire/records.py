@@ -156,8 +156,8 @@ class Part(Wire, frozen=True):
     steps: list[AnsweredStep]
     # The steps, also of earlier parts, whose changes this part has discarded.
     undone: list[str] = []  # noqa: RUF012
-    # Each service's first step that an attempt or a gather may still undo. The steps before it are
-    # *settled*. None, before data format 16, means that no step is.
+    # For each service, the first step that an open `tx.attempt` or `tx.gather` may still undo.
+    # Earlier steps are *settled*. Before data format 16 this is None, and any step may be undone.
     unsettled: tuple[str, ...] | None = None
 
     @property

@@ -241,7 +241,8 @@ class ServiceBench:
                 inf, used.run, operation, command, request, None
             )
         except (Exception, TookTooLongError):
-            # A handler may fail on another transaction's pending writes, and then waits.
+            # The failure may be due to another transaction's uncommitted writes. In that case, the
+            # step waits for that transaction and runs again.
             if not used.is_speculative:
                 raise
             result, encoded = None, None

@@ -102,8 +102,8 @@ class Results:
     contracts: list[ContractReport] = field(default_factory=list)
     sweeps: dict[str, SweepReport] = field(default_factory=dict)
     explored: dict[str, Explored] = field(default_factory=dict)
-    # The saga and the schedule of each distinct violation, reduced to few faults. The
-    # case repeats the original schedule.
+    # For each distinct violation: the saga's name, the run with the fewest faults that still shows
+    # the violation, and the `Case` that reproduces the original run.
     shrunk: list[tuple[str, Run, Case]] = field(default_factory=list)
     # The violations that did not recur in a second run, and were therefore not reduced.
     unrepeatable: set[tuple[str, Case]] = field(default_factory=set)

@@ -12,6 +12,7 @@ import psutil
 import pytest
 
 from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
+from raytx.doctor.cluster import _ray_settings
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
 
@@ -101,3 +102,8 @@ def test_a_plain_ray_program_reaches_the_head_at_its_address(record):
         check=False,
     )
     assert done.stdout.split() == ["127.0.0.1"], done.stderr
+
+
+@pytest.mark.slow
+def test_the_doctor_can_read_the_settings_of_a_real_cluster(head) -> None:
+    assert int(_ray_settings()["health_check_period_ms"]) > 0

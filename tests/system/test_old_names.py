@@ -87,7 +87,7 @@ print([import_module(old) is import_module(now) is sys.modules[old] for old, now
 
 def test_a_moved_module_can_be_imported_from_its_old_package(tmp_path: Path) -> None:
     codes = [
-        f"from {package or 'raytx'} import {last} as module; print(module.__name__)"
+        f"from {package} import {last} as module; print(module.__name__)"
         for package, _, last in (old.rpartition(".") for old in MOVED)
     ]
     found = run("\n".join(codes), tmp_path).splitlines()

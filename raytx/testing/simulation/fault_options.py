@@ -329,7 +329,7 @@ def with_aim(options: Options, rng: SeededRandom) -> Options:
         strikes=rng.pick("strikes", (0.04, 0.1, 0.2)),
         delays=rng.pick("delays", (0.0, 0.2, 0.5, 0.7)),
         retention_ms=rng.pick("short retention", (options.retention_ms, 1_000)),
-        # Later transactions bring the services a watermark that has passed the earlier ones.
+        # A long spread lets the first transactions expire while later ones are still running.
         spread_ms=rng.pick("long spread", (options.spread_ms, options.spread_ms, 4_000)),
         snapshots=min(options.snapshots, 2),
         # The calm phase expects the timing of the usual periods.

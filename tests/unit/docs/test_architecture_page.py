@@ -24,3 +24,11 @@ def test_the_layout_lists_exactly_the_existing_packages() -> None:
         for package in (ROOT / top).glob("*/__init__.py")
         if not package.parent.is_symlink()
     }
+
+
+def test_the_table_of_private_apis_names_existing_files() -> None:
+    tops = ("actors", "orchestrator", "loadgen", "raytx", "tests")
+    files = [path.as_posix() for top in tops for path in (ROOT / top).rglob("*.py")]
+    named = re.findall(r"`([\w/]+\.py)`", PAGE.partition("private APIs")[2])
+    assert named
+    assert [name for name in named if not any(file.endswith(f"/{name}") for file in files)] == []

@@ -158,7 +158,7 @@ OWNERS = [
     ),
     (
         rf"\b(?!self|txn|execution|fault)\w+\.({STEP_FIELDS})\b(, [\w.]+)* [-+|&]?= ",
-        ("step_progress.py", "flows/run.py"),
+        ("step_progress.py", "flows/run.py", "flows/replay.py"),
         "progress.due_ms, txn.x = 0, 1",
     ),
     (
