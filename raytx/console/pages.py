@@ -14,7 +14,12 @@ from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
 from raytx.console.charts import picture, plots
-from raytx.console.connection import ConnectionState, ConnectionStatus, ConsoleConnection
+from raytx.console.connection import (
+    SAMPLE_AGE_MS_MAX,
+    ConnectionState,
+    ConnectionStatus,
+    ConsoleConnection,
+)
 from raytx.console.failures import fresh_bugs, raised_in
 from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
 from raytx.console.security import NAME_DEFAULT, Access
@@ -403,6 +408,11 @@ class FirstSeen:
 
 def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> Iterator[Alert]:
     yield from _connection_alerts(connection, data)
+    if connection.state is ConnectionState.ATTACHED and not observed.actors:
+        is_new = observed.now_ms - connection.since_ms < SAMPLE_AGE_MS_MAX
+        problem = "Waiting for the actors to report their state"
+        remedy = f"if this persists, check them with `raytx status --data {data}`"
+        yield Alert("no statuses", "info" if is_new else "warn", problem, remedy)
     for rule in health.RULES:
         name = rule.__name__
         if observed.actors or name in _RULES_WHILE_DOWN:

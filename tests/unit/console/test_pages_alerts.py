@@ -107,3 +107,9 @@ def test_the_worst_breaker_state_among_the_shards_is_shown():
     ]
     assert breakers_of(shards)["payment"]["since_ms"] == 10
     assert breakers_of([status_of("log")]) == {}
+
+
+@pytest.mark.parametrize(("attached_ms", "severity"), [(500, "info"), (60_000, "warn")])
+def test_missing_statuses_do_not_pass_for_health(attached_ms, severity):
+    observed = Observed(actors=[], now_ms=ATTACHED.since_ms + attached_ms)
+    assert [alert.severity for alert in alerts_of(ATTACHED, observed, "d")] == [severity]
