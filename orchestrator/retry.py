@@ -23,7 +23,7 @@ CALL_MS_MAX = 60_000
 # The longest retry delay that a `NotYet` may request.
 RETRY_AFTER_MS_MAX = 3_600_000
 # Why a step waits while a rate limit holds back its call. The log stores this text as the reason
-# for the wait, and recovery recognises it, so it must not change.
+# for the wait, and the health check recognises it, so it must not change.
 AWAITS_TURN = "waiting for its turn under the provider's rate limit"
 
 
