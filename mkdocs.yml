@@ -61,6 +61,7 @@ nav:
           - how-to/migrate-state.md
           - how-to/find-and-erase.md
           - how-to/back-up.md
+          - how-to/recover.md
           - how-to/monitor.md
           - how-to/tracing.md
           - how-to/troubleshoot.md

@@ -420,7 +420,7 @@ def _notes_on_losses(view: Timeline, losses: Iterable[Loss]) -> list[str]:
     advice = "" if view.ended_ms else "; run `raytx reconcile` before you retry or cancel it"
     return [
         f"a failover or restore at {iso(loss.at_ms)} may have lost what this transaction did after "
-        f"{iso(loss.kept_ms)}, such as an event or a decision (docs/how-to/failover.md){advice}"
+        f"{iso(loss.kept_ms)}, such as an event or a decision (docs/how-to/recover.md){advice}"
         for loss in losses
         if view.began_ms <= loss.kept_ms and not 0 < view.ended_ms <= loss.kept_ms
     ]

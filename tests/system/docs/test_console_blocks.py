@@ -68,6 +68,9 @@ def test_an_operator_runs_repairs_deploys_and_restores(shell, tmp_path):
     shell.run("raytx down --data orders")
     shell.stop_later("orders-restored")
     shell.follow("cp -a", {"/backups/": "", "/srv/shop/": ""})
+    shell.run("raytx up")
+    assert "lost window" in shell.follow("raytx reconcile\n")
+    assert "is closed" in shell.follow("reconcile --close")
     assert "4711" in shell.run("raytx acts --json --data orders-restored")
 
 

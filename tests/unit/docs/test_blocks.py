@@ -19,6 +19,8 @@ RUN_BY = {
         "raytx unpin",
         "raytx backup",
         "cp -a",
+        "raytx reconcile\n",
+        "reconcile --close",
         "$ curl",
         "raytx console",
         "--report report.html",
