@@ -2,11 +2,14 @@
 
 import sys
 from runpy import run_path
-from types import ModuleType
+from types import ModuleType, SimpleNamespace
+
+import pytest
 
 from databases.banks import new_database, sql
 from integration.user_programs import run
 from manual import ROOT, blocks, write_examples
+from polling import until
 
 PAGE = (ROOT / "docs/how-to/own-databases.md").read_text()
 
@@ -37,18 +40,36 @@ def test_django_staff_with_the_site_settings(server, tmp_path, monkeypatch):
     assert run(tmp_path, "-c", PROMOTE_TWICE) == ["1", "ALREADY_STAFF"]
 
 
-def test_members_service_with_the_engine_of_members(rig, tmp_path, monkeypatch):
-    async def join(tx, pays):
-        await tx.step("members.sign_up", "ann")
-        await tx.step("cards.charge", "visa" if pays else "bad")
-
+@pytest.fixture
+def with_members(rig, tmp_path, monkeypatch):
+    """Return a function that runs an example which imports the guide's `members` module."""
     write_examples(tmp_path)
     sql(rig.urls[0], "CREATE TABLE members (name text PRIMARY KEY)")
     monkeypatch.setenv("DATABASE_URL", rig.urls[0])
     monkeypatch.setitem(sys.modules, "members", module := ModuleType("members"))
     vars(module).update(run_path(str(tmp_path / "members.py")))
-    rig.east = run_path(str(tmp_path / "members_service.py"))["Members"]()
+    return lambda name: run_path(str(tmp_path / name))
+
+
+def test_members_service_with_the_engine_of_members(rig, with_members):
+    async def join(tx, pays):
+        await tx.step("members.sign_up", "ann")
+        await tx.step("cards.charge", "visa" if pays else "bad")
+
+    rig.east = with_members("members_service.py")["Members"]()
     assert [rig.run(join, pays).code for pays in (0, 1, 1)] == ["DECLINED", "", "NAME_TAKEN"]
+
+
+def test_the_readmes_flow_keeps_only_the_member_who_pays(rig, with_members):
+    example = with_members("joining.py")
+    forms = [SimpleNamespace(name="ann", card="bad"), SimpleNamespace(name="bob", card="visa")]
+
+    async def join(tx, number):
+        await example["join"](tx, forms[number])
+
+    rig.east = example["Members"]()
+    assert [rig.run(join, number).code for number in (0, 1)] == ["DECLINED", ""]
+    assert until(lambda: sql(rig.urls[0], "SELECT name FROM members")) == [("bob",)]
 
 
 def test_the_example(server, tmp_path, monkeypatch):

@@ -61,6 +61,7 @@ RUN_ELSEWHERE = {
         "two_databases",
         "members",
         "members_service",
+        "joining",
         "django_staff",
         "site_settings",
     },
