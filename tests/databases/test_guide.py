@@ -69,7 +69,7 @@ def test_the_readmes_flow_keeps_only_the_member_who_pays(rig, with_members):
 
     rig.east = example["Members"]()
     assert [rig.run(join, number).code for number in (0, 1)] == ["DECLINED", ""]
-    assert until(lambda: sql(rig.urls[0], "SELECT name FROM members")) == [("bob",)]
+    assert until(lambda: sql(rig.urls[0], "SELECT array_agg(name) FROM members")) == ["bob"]
 
 
 def test_the_example(server, tmp_path, monkeypatch):
