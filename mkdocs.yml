@@ -40,6 +40,7 @@ nav:
           - how-to/write-a-service.md
           - how-to/write-a-flow.md
           - how-to/submit.md
+          - how-to/use-with-ray.md
           - how-to/call-a-provider.md
           - how-to/retry-and-poll.md
           - how-to/wait-for-approval.md
