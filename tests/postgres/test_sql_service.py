@@ -30,7 +30,7 @@ from postgres.scripted_sql_service import (
     work,
 )
 from raytx import DefiniteError, FaultSettings, NotYet, Refused, ServiceAudit
-from raytx.actors.runtime.batches import batch
+from raytx.actors.runtime.handlers import invocation
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
@@ -63,7 +63,7 @@ def owner(database):
 @pytest.fixture(autouse=True)
 def events(monkeypatch):
     found = []
-    monkeypatch.setattr(batch, "log_event", lambda _name, **fields: found.append(fields))
+    monkeypatch.setattr(invocation, "log_event", lambda _name, **fields: found.append(fields))
     return found
 
 

@@ -8,9 +8,9 @@ from itertools import count, cycle, islice
 import pytest
 from msgspec.structs import replace
 
-from raytx.actors.runtime.batches import batch
 from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.handlers import invocation
 from raytx.actors.runtime.locking.changes import decided_writes
 from raytx.actors.runtime.locking.locks import CHAIN_MAX
 from raytx.actors.runtime.locking.runner import SLICE_MS
@@ -163,7 +163,7 @@ def test_the_ledger_keeps_no_result_that_rested_on_an_undecided_transaction() ->
 @pytest.mark.usefixtures("prompt_interruptions")
 def test_a_handler_that_fails_or_loops_on_pending_writes_is_doubted(line, monkeypatch) -> None:
     rig, events = rig_with("put a 0"), []
-    monkeypatch.setattr(batch, "log_event", lambda name, **_: events.append(name))
+    monkeypatch.setattr(invocation, "log_event", lambda name, **_: events.append(name))
     assert rig.send(chained(1, "del a"), chained(2, line)) == [(2, "doubted"), (1, "yes")]
     assert events == []
     assert rig.send(prepare(2, line, execution=2, caution=Caution.STRICT)) == [(2, "waits", "a", 1)]

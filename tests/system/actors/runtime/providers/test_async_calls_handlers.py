@@ -17,10 +17,10 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import HttpService
-from raytx.actors.runtime.batches import batch
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.ledger import RowState
 from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.handlers import invocation
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop, CallThread
 from raytx.actors.runtime.providers.provider import Provider, is_unreachable
@@ -413,7 +413,7 @@ async def test_an_unreadable_request_does_not_count_as_an_answer_from_the_provid
         raise RefusedRequest("E_INVALID_INPUT", "the model has changed")
 
     with monkeypatch.context() as patch:
-        patch.setattr(batch, "read_request", refuse)
+        patch.setattr(invocation, "read_request", refuse)
         for number in range(1, 4):
             assert (await office.ask(Kind.COMMIT, number=number)).message == "the model has changed"
     assert (await office.ask(Kind.PREPARE, number=9)).status is Status.NOT_YET
