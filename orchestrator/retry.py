@@ -25,6 +25,8 @@ RETRY_AFTER_MS_MAX = 3_600_000
 # Why a step waits while a rate limit holds back its call. The log stores this text as the reason
 # for the wait, and the health check recognises it, so it must not change.
 AWAITS_TURN = "waiting for its turn under the provider's rate limit"
+# Ends the message of a call that failed through no fault of the app. The log stores this text too.
+PROVIDER_IS_DOWN = "; the provider is unavailable"
 
 
 @dataclass(frozen=True, slots=True)

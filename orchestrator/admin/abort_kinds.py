@@ -5,6 +5,7 @@ from enum import StrEnum
 from typing import Final
 
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import PROVIDER_IS_DOWN
 from raytx.orchestrator.transaction_log.undone_work import is_failure
 
 # raytx reports these outcomes, but correct code meets them in the ordinary course of business.
@@ -40,6 +41,8 @@ def abort_kind(code: str, message: str = "") -> AbortKind:
     """Classify an abort. Without its message, a handler's exception counts as an outage."""
     if not is_failure(code) or code in _EXPECTED:
         return AbortKind.BUSINESS
+    if PROVIDER_IS_DOWN in message:
+        return AbortKind.OUTAGE
     raised = _RAISED.search(message)
     is_bug = code in _BUGS or (raised is not None and not _NO_ANSWER.search(raised[1]))
     return AbortKind.BUG if is_bug else AbortKind.OUTAGE

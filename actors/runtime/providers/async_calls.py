@@ -24,7 +24,7 @@ from raytx.actors.runtime.batches.work import UNASKED, Handled, Work
 from raytx.actors.runtime.handlers.invocation import RefusedRequest, call_outside
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.handlers.quarantine import CALLING
-from raytx.actors.runtime.providers.provider import Provider, requested_delay
+from raytx.actors.runtime.providers.provider import Provider, is_unreachable, requested_delay
 from raytx.actors.runtime.providers.rate_limits import RateLimit, Turns
 from raytx.actors.runtime.stored_state.cache import LruCache
 from raytx.orchestrator.app_code.threads import stack_of
@@ -36,7 +36,7 @@ from raytx.orchestrator.app_code.user_code import (
 )
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.retry import AWAITS_TURN
+from raytx.orchestrator.retry import AWAITS_TURN, PROVIDER_IS_DOWN
 from raytx.orchestrator.runtime.app_loop import take_app_loop
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
@@ -318,6 +318,9 @@ class AsyncCalls:
             self._cancel(key)
             # During a pause, the retry waits here like any other call, so its shard knows why.
             wait_ms = 0 if delay.pauses else delay.ms
+            # A call may also exceed its time because the app blocks the event loop.
+            if is_unreachable(error) and not isinstance(error, _TooLongError):
+                message = clipped(message + PROVIDER_IS_DOWN)
             self._reply(
                 [Handled(w, call_failed(w.command, code, message, wait_ms)) for w in waiting]
             )
