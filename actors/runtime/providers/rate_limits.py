@@ -56,6 +56,8 @@ class RateLimited(Exception):  # noqa: N818 - reads as the provider's answer, li
         ValueError: the delay is not a number of at least 0.
     """
 
+    retry_after_ms: int = PAUSE_MS_DEFAULT
+
     def __init__(self, retry_after_ms: float = PAUSE_MS_DEFAULT) -> None:
         delay: object = retry_after_ms
         if not (isinstance(delay, int | float) and delay >= 0):

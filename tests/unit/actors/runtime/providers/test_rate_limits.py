@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections import Counter
 from collections.abc import Callable
 from email.message import Message
 from types import SimpleNamespace
 
+import httpx2
 import pytest
 from pydantic import BaseModel
 
-from raytx import Call, DefiniteError, RateLimit, RateLimited, Service
+from raytx import Call, DefiniteError, HttpService, RateLimit, RateLimited, Service
 from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
-from raytx.actors.runtime.providers.provider import Delay, Provider, requested_delay
+from raytx.actors.runtime.providers.provider import Delay, Provider, rate_limit_of, requested_delay
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
@@ -53,7 +55,7 @@ class Metered(Service):
         await self.prepare_pay(call, request)
 
 
-def serve(service: Metered, kinds: list[Kind], limit: RateLimit | None, for_s: int = 100) -> dict:
+def serve(service: Service, kinds: list[Kind], limit: RateLimit | None, for_s: int = 100) -> dict:
     """Send one message of each kind, retry failures at once, and return the final report."""
 
     async def run() -> dict:
@@ -109,6 +111,30 @@ def test_status_names_the_limit_and_the_waiting_calls() -> None:
     actor = {"name": "service-cards", "role": "cards", "state": "serving", "restarts": 0}
     (advice,) = advise(Observed(actors=[actor | {"rate_limit": report}]))
     assert advice.what == "cards has 20 calls waiting for a rate limit of 1 per second"
+
+
+def test_an_http_service_keeps_to_its_limit_and_to_a_pause() -> None:
+    def answer(request: httpx2.Request) -> httpx2.Response:
+        times_s.append(asyncio.get_running_loop().time())
+        if len(times_s) == 2:
+            return httpx2.Response(429, headers={"Retry-After": "7"})
+        return httpx2.Response(200, json={"key": json.loads(request.content)["key"]})
+
+    times_s = []
+    options = {"operations": ["pay"], "transport": httpx2.MockTransport(answer)}
+    service = HttpService("cards", "http://127.0.0.1", **options, rate_limit=RateLimit(1))
+    serve(service, [Kind.PREPARE] * 3, rate_limit_of(service))
+    assert times_s == pytest.approx([0, 1.05, 8.05, 9.1], abs=0.02)
+    with pytest.raises(DefiniteError, match="rate_limit"):
+        HttpService("cards", "http://127.0.0.1", **options, rate_limit=1)
+
+
+def test_a_subclass_with_its_own_constructor_gets_the_default_pause() -> None:
+    class Throttled(RateLimited):
+        def __init__(self, account: str) -> None:
+            self.account = account
+
+    assert requested_delay(Throttled("ann")) == Delay(1_000, pauses=True, is_rate_limit=True)
 
 
 def error_with(**attributes: object) -> Exception:
