@@ -2,6 +2,7 @@
 
 # ruff: noqa: SLF001 - the outbox keeps its notes on the handles
 
+import logging
 import threading
 import time
 from collections import deque
@@ -14,6 +15,7 @@ from raytx.orchestrator.client.handle import Handle, Pending
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, RaytxError, unreachable_error
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.batching import BATCH_MAX
+from raytx.orchestrator.telemetry.event_log import tell_program
 from raytx.orchestrator.wire.messages import SubmitRequest
 
 # A closing client gives up when the deployment has confirmed nothing for this long.
@@ -26,6 +28,8 @@ NAMES_SHOWN: Final = 5
 # Callbacks may submit more during the hand-over, but must not prolong it for ever.
 ROUNDS_MAX: Final = 8
 _LOOK_S: Final = 0.1
+# An event can lose a race against a timeout or another event. Sending it again would not help.
+_LOST_RACES: Final = (ErrorCode.TOO_LATE, ErrorCode.EVENT_CONFLICT)
 
 PendingT = TypeVar("PendingT", bound=Pending[Any])
 
@@ -36,6 +40,7 @@ class Outbox:
     def __init__(self) -> None:
         # Errors are kept as text, because a traceback would keep the client alive.
         self._failures: dict[str, str] = {}
+        self._late: dict[str, str] = {}
 
     def add(self, handle: PendingT, name: str) -> PendingT:
         """Follow a request. It takes the place of an earlier request with the same name."""
@@ -45,11 +50,13 @@ class Outbox:
         return handle
 
     def failed(self, name: str, error: RaytxError) -> None:
-        if len(self._failures) < FAILURES_MAX:
-            self._failures[name] = str(error)
+        notes = self._late if error.code in _LOST_RACES else self._failures
+        if len(notes) < FAILURES_MAX:
+            notes[name] = str(error)
 
     def forget(self, name: str) -> None:
         self._failures.pop(name, None)
+        self._late.pop(name, None)
 
     def hand_over(self, connection: Connection, timeout_s: float | None) -> None:
         """Wait until every request is stored or refused, and note the others as failures."""
@@ -64,7 +71,11 @@ class Outbox:
                     self.failed(name, error)
 
     def take_error(self) -> IndefiniteError | None:
-        """Describe the failures since the last call."""
+        """Describe the failures since the last call, and log the events that came too late."""
+        late, self._late = self._late.copy(), {}
+        if late:
+            text = "%d of this client's events came too late. The first was %s: %s"
+            tell_program(logging.WARNING, text, len(late), *next(iter(late.items())))
         failures, self._failures = self._failures.copy(), {}
         if not failures:
             return None

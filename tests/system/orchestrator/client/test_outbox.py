@@ -62,6 +62,16 @@ def test_only_a_refusal_that_the_program_has_missed_is_raised(host, tmp_path):
         client.submit("join", {})
 
 
+def test_an_event_that_has_lost_a_race_is_logged_but_not_raised(host, tmp_path, caplog):
+    assert host.submit("join", {}, key="decided").outcome(60).committed
+    host.submit("pay", {}, key="open").waiting().answer(60)
+    host.signal("paid", {"number": 1}, key="open", item="deposit").answer(60)
+    with connect(tmp_path) as client:
+        client.signal("paid", {}, key="decided")
+        client.signal("paid", {"number": 2}, key="open", item="deposit")
+    assert "2 of this client's events came too late" in caplog.text
+
+
 def test_a_silent_deployment_is_given_up(unanswered, monkeypatch):
     monkeypatch.setattr(outbox, "HAND_OVER_S", 0.01)
     with pytest.raises(IndefiniteError, match=r"\(wait\).*did not confirm"), unanswered:
