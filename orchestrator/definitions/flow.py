@@ -11,6 +11,7 @@ from pydantic import BaseModel, PydanticUserError, ValidationError
 from typing_extensions import TypeVar
 
 from raytx.orchestrator.definitions.asked import Target
+from raytx.orchestrator.definitions.copying import Copyable
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.definitions.service_kind import ServiceKind
@@ -37,7 +38,7 @@ class FlowService(Protocol):
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
-class Flow(Saga, Generic[InputT, ValueT]):
+class Flow(Saga, Copyable, Generic[InputT, ValueT]):
     """A saga written as a deterministic `async def` function, which can loop, branch and wait.
 
     If the function returns, its successful steps commit. If the function raises `Abort`, the steps

@@ -27,6 +27,7 @@ from raytx.orchestrator.app_code.user_code import (
 )
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.executions import lock_plan
+from raytx.orchestrator.definitions.copying import Copyable
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.definitions.service_kind import ServiceKind
@@ -41,7 +42,7 @@ from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, note_app_m
 
 
 @dataclass(frozen=True, slots=True, eq=False)
-class App:
+class App(Copyable):
     """Services and sagas that are deployed together.
 
     Args:

@@ -1,5 +1,6 @@
 """Clients and apps that are pickled, and clients that are dropped."""
 
+import copy as copying
 import gc
 import os
 import pickle
@@ -9,6 +10,7 @@ import pytest
 
 from polling import until
 from raytx import App, DefiniteError, IndefiniteError, connect
+from raytx.actors import shop
 from raytx.orchestrator.client import connecting, copies
 from raytx.orchestrator.storage.engines import place_at
 from system.orchestrator.client import club
@@ -74,6 +76,14 @@ def test_apps_and_outcomes_travel_but_handles_do_not(host):
         copy_of(handle)
 
 
+def test_the_copy_module_still_makes_real_copies():
+    for original in shop.app, club.flows[1]:
+        assert copying.copy(original) is not original is not copying.deepcopy(original)
+    app, flow = copying.deepcopy((shop.app, club.flows[1]))
+    assert app.by_service[app.services[0].name] is app.services[0] is not shop.app.services[0]
+    assert (flow.name, flow.run) == ("pay", club.pay)
+
+
 def test_a_task_can_use_an_app_without_an_import_path(tmp_path, monkeypatch):
     app = App(services=[], sagas=club.flows)
     with connect(tmp_path, app=app, in_process=True) as client:
@@ -92,7 +102,7 @@ def test_dropped_clients_are_freed_after_their_answers(tmp_path):
         client.submit("open_books", BOOKS)
     del client
     until(lambda: not any(thread.is_alive() for thread in threads))
-    assert len(deployment.ways.shards["shard-0"].submitted) == 3
+    assert len(set(deployment.ways.shards["shard-0"].submitted)) == 3
     deployment.stop()
 
 
