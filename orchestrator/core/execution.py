@@ -74,7 +74,7 @@ class Execution(msgspec.Struct, eq=False):
     expires_ms: int = NEVER_MS
     # A (step, key) pair that this execution has locked, if an inquiry has reported one.
     locked: tuple[str, str] | None = None
-    # Follows `state`. Every vote reads it, so it is no property.
+    # Whether `state` is FROZEN. Every vote reads this, and a property would be slower.
     is_frozen: bool = False
 
     def freeze(self) -> None:

@@ -65,7 +65,7 @@ class Finishing:
         self._service_limits = delivery.service_limits
         self.counts = Counts()
         self._parking, self._trials = parking, trials
-        # The services take turns, because an order would be slow if it met all repeats at once.
+        # Stagger the services' syncs, because one burst of repeated commits would delay orders.
         self._sync_phases_ms = {
             service: SYNC_EVERY_MS // BUCKET_MS * number // len(serializable) * BUCKET_MS
             for number, service in enumerate(sorted(serializable))

@@ -69,7 +69,7 @@ class StepProgress(msgspec.Struct, eq=False):
     answered_attempt: int = 0
     # The attempts that do not count towards `attempts_max`, such as those answered with `NotYet`.
     polls: int = 0
-    # The attempt that is among the `polls` only for as long as its external call has not failed.
+    # An attempt that waits for an external call. It is counted in `polls` unless that call fails.
     excused_attempt: int = 0
     first_sent_ms: int = 0
     # When to retry the current attempt.

@@ -172,7 +172,7 @@ class Purge(NamedTuple):
 
 
 class CallBack(NamedTuple):
-    """Run the `on_commit` callbacks of those of these votes that another process has committed.
+    """Run the `on_commit` callbacks of each vote that another process has committed.
 
     The result is a list of the votes that are still prepared.
     """

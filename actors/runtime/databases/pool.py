@@ -78,7 +78,7 @@ class _Placed:
 
 
 class WorkerPool:
-    """`local` has the lanes of this process, which run transactions while no worker can."""
+    """Spreads transactions over the workers. While none is usable, they run in `local`."""
 
     def __init__(
         self,
@@ -149,7 +149,7 @@ class WorkerPool:
             self._settle(placed, lost(f"{placed.link.name} does not answer"))
 
     async def _assign(self, placed: _Placed, number: int, job: jobs.TransactionJob) -> None:
-        """Send a job once. If it takes long, only the question about its result is repeated."""
+        """Send a job once, and poll the worker until it has the result."""
         link = placed.link
         assignment = partial(Assignment, link.generation, placed.lane, placed.ticket, number)
         answer = await self._call(link, assignment(job, self._local.deferrables))
@@ -158,7 +158,7 @@ class WorkerPool:
         if answer != REFUSED:
             self._settle(placed, result := decode_result(job, answer))
             if problem := why_unreachable(result):
-                # A worker that fails at once has the fewest transactions, and would attract all.
+                # A worker that fails at once looks idle, so it would get every new transaction.
                 link.problem, self._shortages = problem, self._shortages + 1
 
     def _settle(self, placed: _Placed, result: object) -> None:
@@ -212,7 +212,7 @@ class WorkerPool:
     async def _ping(self, link: _Link) -> None:
         shortages = self._shortages + self._local.shortages
         ping = Ping(link.generation, self._owner.store, self._share(link), shortages, link.restarts)
-        # The call itself goes on, because only its own timeout makes the transport reconnect.
+        # Do not cancel a slow ping, because the transport reconnects only when a call times out.
         silence = self._loop.call_later(self._stretched(SILENT_S), self._lose_if_up, link)
         try:
             answer = await self._call(link, ping)
@@ -226,11 +226,11 @@ class WorkerPool:
         if usable := self._usable():
             self._local.spare(0)
         if len(usable) > len(before):
-            # The shares have changed.
+            # Tell each worker its new share of the connections.
             self._ping_all()
 
     def _lose_if_up(self, link: _Link) -> None:
-        """A worker that is still importing the app may take its time."""
+        """Give up on a silent worker, unless it may still be importing the app."""
         if link.is_up:
             self._lose(link)
 

@@ -33,7 +33,7 @@ _ROLLBACK: Final = jobs.Finish("")
 
 @dataclass(slots=True)
 class _Transaction:
-    """`slot` is its lane in this process. `number` and `result` belong to its latest job."""
+    """A transaction on the local lane `slot`. `number` and `result` belong to its latest job."""
 
     ticket: int
     slot: int

@@ -15,7 +15,7 @@ from raytx.orchestrator.retry import RETRY_AFTER_MS_MAX
 PAUSE_MS_DEFAULT: Final = 1_000
 # Calls stay this far below the limit, because the network brings some of them closer together.
 HEADROOM: Final = 1.05
-# A late timer may be made up for by this much. Otherwise, a high limit could not be reached.
+# After a late timer, calls may catch up by this much. Otherwise, a high rate could not be reached.
 CATCH_UP_S: Final = 0.01
 # After a pause, the rate starts low and grows by a factor each second. If all waiting calls began
 # at once, the provider would reject most of them again.
@@ -99,7 +99,7 @@ class Turns:
         except asyncio.CancelledError:
             if turn is next(iter(self._others), None):
                 # The oldest call's transaction has given up, so those behind it are about to do
-                # the same. A turn would be wasted on them, and their rollbacks would need two more.
+                # the same. Serve the newest calls first for a while, as they can still succeed.
                 self._overloaded_until_s = loop.time() + (loop.time() - since_s)
             queue.pop(turn, None)
             raise

@@ -163,7 +163,7 @@ class ReplayCursor:
         )
 
     def _diverged(self, found: str, number: int | None = None) -> Fail:
-        """Explain why the function has left the log at a stage, by default the next one."""
+        """Explain why the function differs from the log at a stage, by default the next one."""
         if not (steps := self._parts.own_steps):
             return Fail(ErrorCode.REPLAY, clipped(f"on replay, {found}"), is_fault=True)
         message = clipped(f"after its locking steps ran again, {found}")
