@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from databases.banks import PATIENCE_S, sql, transfer
+from databases.banks import sql, transfer
 from databases.stacks import Plain
 from integration.user_programs import run
 from polling import until
@@ -15,7 +15,6 @@ from raytx import DefiniteError
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.attributes import workers_of
 from raytx.actors.runtime.databases.loan import LOAN
-from raytx.orchestrator.deploy.attachment import attach
 
 SOURCE = Path(__file__).with_name("workers_app.py").read_text()
 
@@ -56,14 +55,13 @@ def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch
         return run(code, "-m", "raytx.cli.main", *words, "--data", str(tmp_path / "data"))
 
     def has_callbacks():
-        return deployment.ask([("service-site", "has_callbacks", b"")], PATIENCE_S) == [b"1"]
+        return run(code, "-c", HAS_CALLBACKS) == ["True"]
 
     def post_runs_in_workers():
         posts.append(f"news {len(posts)}")
-        refusal, pids = run(code, "-c", POST, posts[-1])
+        refusal, pids, workers = run(code, "-c", POST, posts[-1])
         assert refusal == "UNWANTED"
-        workers = {status["pid"] for status in deployment.statuses() if "worker" in status["name"]}
-        return workers.issuperset(json.loads(pids))
+        return set(json.loads(workers)).issuperset(json.loads(pids))
 
     monkeypatch.setenv("RAYTX_SITE_URL", url)
     monkeypatch.setenv("CALLBACKS", str(tmp_path))
@@ -75,7 +73,6 @@ def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch
         raytx("up", "--app", "posts:app", "--no-dashboard")
         (code / "posts.py").write_text(SOURCE.replace("ENGINE_WORKERS = 1", "ENGINE_WORKERS = 2"))
         raytx("reload")
-        stack.callback((deployment := attach(tmp_path / "data")).stop)
         # A service runs the handlers itself until it has reached a worker.
         until(post_runs_in_workers)
         until(has_callbacks)
@@ -84,6 +81,7 @@ def test_a_reload_adds_workers_that_run_existing_code(url, tmp_path, monkeypatch
     assert sql(url, "SELECT array_agg(name ORDER BY name) FROM notes") == sorted(posts)
 
 
+# The app configures Django, so only other processes may import it.
 POST = """
 import sys
 from posts import flow
@@ -93,4 +91,11 @@ with connect("../data") as client:
     for name in ("spam", sys.argv[1]):
         outcome = client.submit(flow, flow.input(name), deadline_ms=120_000).outcome()
         print(outcome.code or outcome.value)
+    print([status["pid"] for status in client.deployment.statuses() if "worker" in status["name"]])
+"""
+HAS_CALLBACKS = """
+from raytx import connect
+
+with connect("../data") as client:
+    print(client.deployment.ask([("service-site", "has_callbacks", b"")], 120) == [b"1"])
 """
