@@ -40,7 +40,7 @@ class DatabaseService(Service):
     `query_x(db, request)` and `audit` get a read-only transaction.
 
     Args:
-        url: overrides the attribute.
+        url: if given, replaces the class attribute `url`.
 
     Attributes:
         url: the database's URL, or a function that returns it. A function is called for each new
@@ -49,7 +49,7 @@ class DatabaseService(Service):
         engine: the app's SQLAlchemy `Engine` or `AsyncEngine`, or a function that returns it.
             During a step, all sessions and connections of this engine join the step. No URL is
             needed then.
-        refusals: the code of the refusal for each class of exception that is an answer.
+        refusals: maps exception classes to refusal codes. Raising one refuses the step.
         transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". The default is
             the level of the engine, of Django's settings or of the database.
         connections_max: how many flows may use the database at once. The service opens two more
@@ -97,7 +97,7 @@ class DatabaseService(Service):
         *,
         purged: bool = False,  # noqa: ARG002 - for subclasses
     ) -> ServiceAudit:
-        """See `Service.audit`. There is no ledger, so `rows` is empty and `purged` is true."""
+        """Check the tables, as in `Service.audit`. `rows` is always empty, and `purged` is true."""
         return ServiceAudit({}, [])
 
     def connection_options(self) -> Mapping[str, Any]:

@@ -65,9 +65,9 @@ class Service:
     These handlers are deterministic functions of the state and the request. Requests and results
     may have any type that pydantic validates.
 
-    Reading a key from the state returns a copy, so assign to the key to change
-    its value. A handler's writes are discarded if it raises or refuses. Do not modify the request,
-    because commit and rollback may receive the same object.
+    Reading a key from the state returns a copy, so assign to the key to change its value. A
+    handler's writes are discarded if it raises or refuses. Do not modify the request, because
+    commit and rollback may receive the same object.
 
     To call an external provider, make all handlers of the operation `async def`. Such handlers
     receive a `Call` instead of the state. If the prepare's effect is unknown, `rollback_x` gets
@@ -75,12 +75,11 @@ class Service:
     return `Refused`, which parks the step for an operator.
 
     To combine an external call with the state, add `async def ask_x`, which runs before the prepare
-    or perform. If `ask_x` raises an exception, its effect is unknown. raytx then retries `ask_x`,
-    even after an abort, until it returns or the step is parked. So if the call has definitely
-    failed, return a value that says so instead of raising, and let `prepare_x` turn that value into
-    `Refused`.
+    or perform. If `ask_x` raises, its effect is unknown, so raytx retries it, even after an abort,
+    until it returns or the step is parked. If the call has definitely failed, do not raise: return
+    a value that `prepare_x` turns into `Refused`.
 
-    `query_x(state, request)` reads committed and held state without a transaction.
+    `query_x(state, request)` reads the state, including the changes of undecided prepares.
 
     To stay within a provider's limit, set `rate_limit = RateLimit(calls_per_s=20)`. It applies to
     the `async def` methods only.
@@ -89,8 +88,7 @@ class Service:
     the entries that replace the given one, and runs once for every entry at the next deploy.
 
     Every actor imports the app, so the class must be importable. A subclass that defines `__init__`
-    must call `super().__init__()`. `__init__` may create asyncio clients, which bind to the event
-    loop of the `async def` methods.
+    must call `super().__init__()`. It may create asyncio clients there for its async handlers.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION if a method or annotation is wrong. The message names

@@ -279,7 +279,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "log, deploy a fix, then run `raytx retry ID`",
     ),
     ErrorCode.SUSPECT: CatalogueEntry(
-        "the transaction may be crashing its shard, and is being tried alone",
+        "the transaction may be crashing its shard, so raytx runs it apart from other suspects",
         "wait until it continues or is quarantined",
         parked_remedy="its shard died while running it, so it is now retried in isolation: wait",
         definite=False,
@@ -304,7 +304,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "the shard is still recovering, or does not own this partition", "ask again", definite=False
     ),
     ErrorCode.FENCED: CatalogueEntry(
-        "another process has taken over from the sender", "no action is needed", definite=False
+        "a message came from a raytx process that was replaced",
+        "no action is needed",
+        definite=False,
     ),
     ErrorCode.LATE_PREPARE: CatalogueEntry(
         "a step reached its service after its own rollback, so it was not run",
@@ -384,7 +386,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy="free some space; the step is retried automatically",
     ),
     ErrorCode.TRACE_ROW: CatalogueEntry(
-        "a row of the trace cannot be parsed", "correct the row, or pass `--skip-bad`"
+        "`raytx load` cannot parse a row of its file", "correct the row, or pass `--skip-bad`"
     ),
     ErrorCode.PAUSED: CatalogueEntry(
         "an operator has paused the saga or one of its services, so this submit started nothing",
@@ -393,12 +395,13 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy="run `raytx resume`; the step is retried automatically",
     ),
     ErrorCode.POSITION_EXPIRED: CatalogueEntry(
-        "commits after this position of the change feed are older than the retention period",
+        "the consumer of the change feed is too far behind: commits that it has not read are older "
+        "than the retention period",
         "rebuild the consumer's data from `raytx export`, and continue at the export's position",
         field="after",
     ),
     ErrorCode.POSITION_LOST: CatalogueEntry(
-        "a failover, restore or power cut has lost this position of the change feed",
+        "a failover, restore or power cut has lost commits that the change feed had delivered",
         "undo the changes after the position that the message names and continue there, or "
         "rebuild the consumer's data from `raytx export`",
         field="after",
@@ -414,8 +417,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy=_REFUSED_SEND,
     ),
     ErrorCode.STILL_OPEN: CatalogueEntry(
-        "a transaction cannot be erased, because its services still need its content; or a loss "
-        "cannot be closed, because work is still in doubt",
+        "`raytx forget` found an unfinished transaction, or `raytx reconcile --close` found "
+        "work that you have not checked since the restore or failover",
         "let that work end or cancel it, and run the command again",
     ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(
@@ -444,8 +447,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         aborted_remedy="submit with a new key, if the work should still happen",
     ),
     ErrorCode.SCHEDULE_HELD: CatalogueEntry(
-        "a schedule starts no ticks until an operator acts, because the clock may be wrong: it has "
-        "missed more than 1,000 ticks, is over 27 days late, or has got ahead of the clock",
+        "a schedule has stopped because the clock may be wrong. The schedule has missed more than "
+        "1,000 ticks, is over 27 days late, or is ahead of the clock",
         "check the machine's clock, then run `raytx catch-up NAME`, or add `--skip` to drop the "
         "missed ticks",
     ),

@@ -138,8 +138,9 @@ class Operator:
     ) -> list[ActionResult]:
         """Retry the waiting and parked steps of the selected transactions now.
 
-        A query without a state selects open transactions. An empty filter, such as `key=""`, is an
-        error. After a restore or failover, retrying a sleeper confirms that it was not served.
+        A query without a `state` selects open transactions. An empty filter, such as `key=""`, is
+        an error. After a restore or failover, retrying a sleeping flow tells raytx that no provider
+        charged or delivered anything for that flow in the period that was lost.
 
         Args:
             selection: a list of ids, or a query. No more transactions are selected than the query's
@@ -147,9 +148,9 @@ class Operator:
             who: the operator's name, stored with the action.
             reason: stored with the action.
             dry_run: return the selected transactions without changing them.
-            served: after a restore or failover, all steps that providers have served. The
-                transaction then commits together with these steps, or is parked again. An empty
-                list confirms that nothing was served, so the transaction may also abort.
+            served: after a restore or failover, the names of all steps for which a provider has
+                captured or delivered something. The transaction then commits with these steps, or
+                is parked again. An empty list means none, so the transaction may also abort.
 
         Returns:
             One result per transaction, with `transaction`, `saga`, `state` (before the action),
@@ -181,12 +182,10 @@ class Operator:
     ) -> list[ActionResult]:
         """Abort transactions that are not decided yet.
 
-        A query without a state selects undecided transactions. A query selects sleeping flows only
-        if it has `sleeping=True` or a key, so that a search for old transactions does not cancel
-        sleeping flows by accident. The arguments, results and errors are the same as for `retry`.
+        A query without a `state` selects undecided transactions, but spares sleeping flows unless
+        it has `sleeping=True` or a key. See `retry` for the arguments, results and errors.
 
-        With `series`, a transaction that has committed is replaced by its successor, as in
-        `Client.cancel`.
+        With `series`, cancel a committed transaction's successor instead; see `Client.cancel`.
         """
         cancel = partial(self._act, ActKind.CANCEL, who=who, reason=reason, dry_run=dry_run)
         results = cancel(with_defaults(selection, "preparing"))
@@ -197,12 +196,12 @@ class Operator:
     ) -> ActionResult:
         """Mark a parked step as done, after it was committed or rolled back by hand.
 
-        Without a step, abort a transaction that is parked with E_FAILOVER, and send no rollback to
-        the providers that have served it. If the database of a `DatabaseService` has committed
-        the transaction, it ends as committed instead, without results.
+        Omit `step` to abort a whole transaction that is parked with E_FAILOVER. Providers then get
+        no rollback, so a payment stands. If the transaction has already committed in the database
+        of a `DatabaseService`, it ends as committed instead, without results.
 
-        A resolved step counts as committed or rolled back, according to the decision. See
-        `retry` for the result.
+        A resolved step counts as committed if its transaction committed, and otherwise as rolled
+        back. See `retry` for the result.
 
         Args:
             transaction: an id, an id prefix or a key.
@@ -223,18 +222,19 @@ class Operator:
         return self._act(ActKind.RESOLVE, [transaction], who, reason, step=name)[0]
 
     def close_loss(self, *, who: str, reason: str = "", force: bool = False) -> bool:
-        """End the doubt after a restore or failover, once all lost work is accounted for.
+        """Declare that you have dealt with all the work that a restore or failover has lost.
 
-        No further work is parked, and the receipts of the lost period expire like any others.
+        raytx then stops parking transactions that might repeat the lost work. Each
+        `DatabaseService` also lets its records of that work (its receipts) expire as usual.
 
         Args:
             who: the operator's name, stored with the action.
             reason: stored with the action.
-            force: close the loss although work is still in doubt. Parked work stays parked, but
-                unchecked sleepers and all future children count as not served.
+            force: proceed although `raytx reconcile` still lists work. Parked work stays parked,
+                but unchecked sleeping flows and newly started transactions run as usual.
 
         Returns:
-            False if no loss was open.
+            False if no restore or failover was waiting for this confirmation.
 
         Raises:
             DefiniteError: E_STILL_OPEN if work is still in doubt, or E_INVALID_INPUT.
@@ -308,10 +308,8 @@ class Operator:
     ) -> bool:
         """Reject new transactions until `resume`, either for one saga or for one service.
 
-        Pausing a service rejects the new transactions that need the service.
-
-        Open transactions continue. A paused service receives commits and rollbacks, but no
-        new prepares or performs.
+        Pausing a service rejects the new transactions that need it. Open transactions can still
+        commit or roll back their steps at that service, but their new steps there wait.
 
         Args:
             saga: the saga to pause; give either this or `service`.
@@ -391,7 +389,7 @@ class Operator:
         who: str,
         reason: str = "",
     ) -> None:
-        """Let a schedule continue that is held or stuck, confirming that the clock is right.
+        """Resume a schedule that raytx has stopped. Check first that the clock is right.
 
         Args:
             schedule: the schedule's name.

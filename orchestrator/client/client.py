@@ -124,9 +124,9 @@ class _Used(NamedTuple):
 class Client:
     """A connection to one deployment.
 
-    A client is thread-safe, and can be passed to Ray tasks and actors. When used as a context
-    manager, it is closed on exit. A block that ends normally raises E_UNREACHABLE if a request may
-    not have been accepted and the program has not asked its handle for the result.
+    A client is thread-safe, and can be passed to Ray tasks and actors. Leaving its `with` block
+    calls `close`. If the block ends normally but a request may have been lost, it raises
+    E_UNREACHABLE.
     """
 
     # False for raytx's own commands, which have their own time limits and reports.
@@ -216,18 +216,18 @@ class Client:
             key: the idempotency key, 1 to 256 bytes. During the retention period, the same key and
                 input identify the same transaction. By default a new key is generated. To retry the
                 submit, read that key from `handle.key`.
-            deadline_ms: the time allowed until the decision, 1 ms to 24 h, as milliseconds or a
+            deadline_ms: the time allowed to reach an outcome, 1 ms to 24 h, as milliseconds or a
                 `timedelta`. The default is the saga's deadline. For a flow, the deadline applies
                 only until the first wait.
             traceparent: the W3C Trace Context of the transaction's parent span. If tracing is on,
                 the default is OpenTelemetry's current span.
             wait_ms: how long the request may wait in this process while the deployment is
-                overloaded, up to 24 h. When this time is over, the handle fails with E_OVERLOADED.
-                With 0, it waits only for its turn in a burst of submits. There is no limit on the
-                number of waiting requests that are held in memory.
+                overloaded, up to 24 h. After that, the handle fails with E_OVERLOADED. Even with 0,
+                a request can queue behind a burst of other submits. Waiting requests stay in
+                memory, and their number is not limited.
             at: when to run the first step, with a time zone and at most 400 days from now. The
-                transaction is stored at once, which `handle.accepted()` reports. Until then it
-                sleeps, and can be cancelled. A later submit of the key does not change the time.
+                transaction is stored at once, and sleeps until that time unless you cancel it.
+                Submitting the key again does not change the time.
 
         Returns:
             A handle. Call `handle.outcome()`, or `await handle`. The handle fails at once with
@@ -275,7 +275,7 @@ class Client:
                 the next renewal, cancel that one instead, and so on. The key must then be known.
 
         Returns:
-            A handle, whose outcome is the decision; for a series, that of its last transaction.
+            A handle for the transaction's outcome, or with `series`, for the last transaction's.
 
         Raises:
             DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle raises E_UNKNOWN for an
@@ -307,9 +307,8 @@ class Client:
 
         The event may be sent before the flow waits for it.
 
-        The first event with a given name and item wins. Sending the same body again succeeds, so a
-        retry is safe. The flow may still abort or skip the wait. Read the flow's outcome to find
-        out what happened.
+        A flow accepts one event for each name and item, but resending the same body is safe. The
+        flow may abort or never read the event, so check its outcome to learn what happened.
 
         Args:
             event: the `Event`, or its name.
@@ -324,12 +323,12 @@ class Client:
                 it gets an answer.
 
         Returns:
-            A handle for the transaction's id, which is settled once the event is durable. Await the
-            handle, or call its `answer()`. The handle may raise DefiniteError with E_UNKNOWN (no
-            such transaction yet), E_UNKNOWN_EVENT, E_INVALID_INPUT (naming the field),
-            E_EVENT_CONFLICT (another body came first), E_TOO_LATE (the wait has timed out, or the
-            transaction is decided), E_TOO_LARGE or E_DISK_FULL. It may also raise IndefiniteError
-            with E_UNREACHABLE.
+            A handle that returns the transaction's id once the event is stored. Await the handle,
+            or call its `answer()`. The handle may raise DefiniteError with E_UNKNOWN (no such
+            transaction yet), E_UNKNOWN_EVENT, E_INVALID_INPUT (naming the field), E_EVENT_CONFLICT
+            (another body came first), E_TOO_LATE (the wait has timed out, or the transaction is
+            decided), E_TOO_LARGE or E_DISK_FULL. It may also raise IndefiniteError with
+            E_UNREACHABLE.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_EVENT, E_TOO_LARGE; nothing was
@@ -439,20 +438,20 @@ class Client:
         *,
         timeout_s: float = QUERY_S_DEFAULT,
     ) -> QueryHandle:
-        """Read a service's committed state and holds, without a transaction.
+        """Call a service's `query_` handler to read its state, without a transaction.
 
         The call returns at once; concurrent queries are sent in batches. While the service
         restarts, the query is retried.
 
-        `query(orders.query_mine, request)` takes the handler of a service instance, and answers
-        with the handler's model. `query("orders", "mine", request)` answers with plain data.
+        If you pass the handler, as in `query(orders.query_mine, request)`, the answer has its
+        return type. With names, as in `query("orders", "mine", request)`, it is plain data.
 
         Args:
             service: the handler, or the name of the service.
-            name: the name of the query, without `query_`. Omit it after a handler.
+            name: the name of the query, without `query_`. Omit it if `service` is a handler.
             request: a model or plain data that fits the query's request model. By default the
                 request is empty.
-            timeout_s: how long to try, up to 24 h. The default also waits out a state migration.
+            timeout_s: how long to try, up to 24 h. By default, 30 s plus any state migration.
 
         Returns:
             A handle. Call `handle.answer()`, or `await handle`. The handle may raise DefiniteError
@@ -481,7 +480,7 @@ class Client:
         Args:
             queries: maps labels of your choice to `(handler, request)` or `(service, query,
                 request)`, as in `query`. The request may be left out.
-            timeout_s: how long to try, up to 24 h. The default also waits out a state migration.
+            timeout_s: how long to try, up to 24 h. By default, 30 s plus any state migration.
 
         Returns:
             A handle for the answers by label. Await the handle, or call its `answer()`. If a query
@@ -681,11 +680,12 @@ class Client:
     def close(self, timeout_s: float | None = None) -> None:
         """Wait until all submits, cancels and events are stored, and close the connection.
 
-        Requests that may not have been accepted are logged as an error, unless the program has
-        asked their handles for the result. Handles that are still pending raise E_UNREACHABLE.
+        If a request was refused or is still unconfirmed, `close` logs that, so that the request is
+        not lost unnoticed. It skips requests whose result you have already asked for, as with
+        `handle.outcome()`. After the close, pending handles raise E_UNREACHABLE.
 
-        If this is the last client of an embedded deployment, wait until the services have applied
-        the decisions and the deployment has stopped.
+        Closing the last client of an embedded deployment also waits until the services have applied
+        all commits and rollbacks, and the deployment has stopped.
 
         Args:
             timeout_s: how long to wait for the requests to be stored. By default, the client gives

@@ -52,8 +52,8 @@ def connect(
     share the deployment, which stops when the last program closes its client. The caller does not
     need a Ray connection, but may have one of its own.
 
-    If this program has started the deployment, and has since edited and reloaded the app's module,
-    the call deploys the new code. Otherwise it warns if the deployment runs older code.
+    To deploy an edit, reload the app's module with `importlib.reload`, and connect again from the
+    program that started the deployment. In other cases, `connect` only warns about outdated code.
 
     Args:
         data: the data directory, or a PostgreSQL URL.
@@ -63,8 +63,8 @@ def connect(
         address: the Ray cluster on which to start the deployment; by default, a private local
             cluster.
         in_process: run the deployment in this process, without Ray, until this process closes its
-            last client. The default is false, unless `RAYTX_IN_PROCESS` is 1, no `address` is given
-            and no deployment is running.
+            last client. `RAYTX_IN_PROCESS=1` makes this the default, provided that no `address` is
+            given and no deployment is running.
         start: whether to start the deployment if none is running. With False, the call only joins
             a deployment, and `settings`, `address` and `in_process` must be omitted.
 

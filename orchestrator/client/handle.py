@@ -51,7 +51,7 @@ _SHOWN_OF_ABORT = ("code", "message", "service", "step", "attempts")
 class OutcomeKind(StrEnum):
     """How a transaction ended.
 
-    Only operator actions return OPEN, which means that the transaction continues.
+    OPEN means that the transaction has not ended. It appears only in replies to operator actions.
     """
 
     COMMITTED = "COMMITTED"
@@ -76,9 +76,8 @@ class Outcome(Generic[ValueT]):
             parked, its service was removed, the retention period is over, or `raytx forget` has
             erased the result.
         applied: whether every service has applied the decision, so that later queries, transactions
-            and SQL statements see its effects. The value is false if applying the decision took
-            longer than the setting `apply_wait_ms`, but the decision is still final.
-            `Handle.applied` waits until the decision is applied.
+            and SQL statements see its effects. If that takes longer than the setting
+            `apply_wait_ms`, this is false, but the outcome is still final. See `Handle.applied`.
         forgotten: whether `raytx forget` has erased the results and the value of a commit.
     """
 
@@ -201,8 +200,8 @@ class Waiting:
 class Snapshot(dict[str, Any]):
     """The answers of `Client.snapshot` by label.
 
-    Each answer is a `Refused`, or else a model if the query was given as a handler, or else plain
-    data.
+    An answer is a model if you passed the query's handler, and plain data if you passed its name.
+    If the query refused, its answer is the `Refused`.
 
     Attributes:
         position: the sequence number in the transaction log at which the answers were read.
@@ -509,7 +508,7 @@ class Handle(Pending[Outcome[ValueT]]):
         return self._then(check)
 
     def cancel(self) -> Handle[ValueT]:
-        """Ask to abort the transaction; the returned handle reports whichever decision won."""
+        """Ask to abort the transaction; the returned handle says if it aborted or committed."""
         return self._cancel(self)
 
     def _is_stored(self) -> bool:

@@ -101,8 +101,8 @@ class Settings(_Strict):
         ge=0,
         le=600_000,
         description=(
-            "how long an outcome waits until the services have applied it; 0 reports it as soon "
-            "as it is decided"
+            "how long raytx waits for the services to apply an outcome before it tells the caller; "
+            "0 does not wait"
         ),
     )
     retention_ms: int = Field(
@@ -113,7 +113,7 @@ class Settings(_Strict):
     quarantine_after: int = Field(
         default=5,
         ge=1,
-        description="a transaction is tried alone after this many shard crashes without progress",
+        description="shard crashes after which a stalled transaction is suspected of causing them",
     )
     repeats_per_s: int = Field(
         default=100,
@@ -181,12 +181,12 @@ class Settings(_Strict):
     store_resource: str | None = Field(
         default=None,
         description=(
-            "with `--address`, the Ray resource that places the log and services; if the "
-            "directory is on a network file system, only one machine may have it"
+            "with `--address`, the Ray resource of the nodes for the log and services; if the "
+            "directory is on a network file system, give only one node this resource"
         ),
     )
     shard_resource: str | None = Field(
-        default=None, description="with `--address`, the Ray resource that places the shards"
+        default=None, description="with `--address`, the Ray resource of the shards' nodes"
     )
     tracing: str | None = Field(
         default=None,

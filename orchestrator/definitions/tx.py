@@ -84,8 +84,8 @@ class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action t
 class StepError(BaseException):
     """A step was refused or timed out. If uncaught, this error aborts the flow with its code.
 
-    Catch it by name: like `asyncio.CancelledError`, it is not an `Exception`. Flows must not
-    catch `BaseException`, so a failed `transact_` step inside a bare `except:` aborts the flow.
+    Catch it with `except StepError`, because it does not derive from `Exception`. If you catch a
+    failed `transact_` step with a bare `except:` or as `BaseException`, the flow still aborts.
 
     Attributes:
         code: the code of the service's refusal, or an `ErrorCode`.
@@ -101,7 +101,7 @@ class StepError(BaseException):
 
 
 class StepFailed(StepError, Abort):  # noqa: N818 - a released name
-    """The `StepError` of a `prepare_` step, which `except Exception` catches too."""
+    """The `StepError` that a failed `prepare_` step raises. It also derives from `Exception`."""
 
 
 class WaitTimeout(Abort):
@@ -194,7 +194,7 @@ class Tx:
         prepare_retry: RetryPolicy = PREPARE_RETRY,
         finish_retry: RetryPolicy = FINISH_RETRY,
     ) -> Pending[Any]:
-        """Run a step, which commits if the function returns and rolls back if it aborts.
+        """Run a step, which commits if the flow returns and rolls back if the flow aborts.
 
         Args:
             handler: a service's `prepare_x` or `transact_x` method, or "service.operation".
@@ -275,11 +275,11 @@ class Tx:
     def attempt(self) -> AbstractAsyncContextManager[None, None]:
         """Return an `async with` block whose steps are undone if it raises.
 
-        The exception propagates, and the flow can catch it and continue. The block's provider calls
-        are rolled back, what it held becomes free, and its starts, signals and after-commit steps
-        are dropped. Events that it has received stay received. Attempts may wait and nest.
-        In a `gather`, an attempt covers only its own branch. Do not `yield` inside an attempt,
-        except in a context manager.
+        The exception propagates, and the flow can catch it and continue. raytx rolls back the
+        block's provider calls, frees its reservations, and drops its `start`, `signal` and
+        `after_commit` calls. An event that the block has received cannot be received again. Blocks
+        can be nested and can contain waits. In a `gather`, a block covers only its own branch. Do
+        not `yield` inside the block, except in a context manager.
         """
         return Attempt(self._asked.checked(), caller_site())
 
@@ -430,7 +430,7 @@ class Tx:
     def receive(
         self, *events: Event[Any], timeout: timedelta | None = None
     ) -> Pending[ReceivedEvent[Any]]:
-        """Take the oldest of these events that the flow has not taken yet, whatever its item.
+        """Return the oldest unread event of any of the given kinds, whatever its `item`.
 
         The flow sleeps if there is no such event. An event that arrives after the timeout is kept
         for the next call.

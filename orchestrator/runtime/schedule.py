@@ -25,7 +25,7 @@ _OVERLAPS = ("allow", "skip", "queue")
 class Schedule:
     """Starts one transaction at each tick of a cron expression, with the key `NAME/UTC-TIME`.
 
-    Each tick at a fixed time of day runs once on the days when clocks change.
+    A tick for a fixed time of day runs exactly once, even when daylight saving begins or ends.
 
     Args:
         name: lower-case letters, digits and _.

@@ -136,10 +136,10 @@ class TransactionQuery(msgspec.Struct, frozen=True):
 class TransactionSummary(msgspec.Struct, frozen=True):
     """One transaction as lists show it; times are in Unix ms, and 0 means not yet.
 
-    `state` is one of the states of `TransactionQuery`, and a sleeping flow is "preparing". `code`,
-    `message`, `service`, `step` and `attempts` describe an abort. For a flow that has slept,
-    `deadline_ms` is the end of its wait, or the deadline of its last wake. A "committing"
-    transaction is `sleeping` while its after-commit steps wait on disk.
+    `TransactionQuery` lists the values of `state`; a sleeping flow is "preparing". `code`,
+    `message`, `service`, `step` and `attempts` describe an abort. While a flow sleeps,
+    `deadline_ms` is when its wait ends; once it wakes, it gets a new deadline. `sleeping` is also
+    true for a "committing" transaction whose after-commit steps are queued on disk.
     """
 
     transaction: str

@@ -277,7 +277,7 @@ def catch_up(
     acting: Acting,
     as_json: Json = False,
 ) -> None:
-    """Confirm the clock for a schedule that is held, or drop its ticks.
+    """Resume a schedule that raytx has stopped, or drop its missed ticks.
 
     Example: raytx catch-up payouts --skip
     """

@@ -52,15 +52,13 @@ class ServiceBench:
     `ask_x` or `async def` handler runs to completion on the event loop to which the service's
     asyncio clients are bound, so do not call the bench from a running event loop.
 
-    Each operation of a transaction is prepared or performed once, because the bench has none of the
-    ledger's rules for retried and late messages. The bench raises `KeyError` if a test prepares an
-    operation twice, or commits or rolls back an operation that is not prepared.
+    Unlike a deployment, the bench does not handle retried or late messages. It raises `KeyError` if
+    a transaction prepares an operation twice, or commits or rolls back one that is not prepared.
 
     For a `SerializableService`, `prepare` runs `transact_x`, takes the handler's locks and buffers
     its writes. If another transaction holds one of the locks, `prepare` returns a `NotYet` that
     names the key and the holder, and you may prepare the operation again later. `commit` and
-    `rollback` end all operations of the transaction, as in a deployment. A refusal leaves no row.
-    `hold` lets a transaction wait, as a flow does.
+    `rollback` end all operations of the transaction, as in a deployment. A refusal adds no row.
 
     Args:
         service: the service to test.

@@ -85,13 +85,13 @@ class Call:
     """The identifiers that an `async def` handler receives instead of the state.
 
     Attributes:
-        key: identifies the step, as `TRANSACTION-STEP`. The key is the same in all of the step's
-            calls. In a tick or a started transaction, the first part is not the id but a value that
-            stays the same if a restore or failover makes the transaction begin again.
+        key: identifies the step, as `TRANSACTION-STEP`. It is the same in all of the step's calls.
+            If a schedule or `tx.start` began the transaction, the first part is a stable value
+            instead of the id, so that the key survives a restore or failover.
         request_key: the idempotency key to send to the provider. Prepare, commit, rollback and
-            perform each have their own key, which stays the same across retries. The exception is a
-            rollback that receives None as the result. Such a rollback gets a new key each time,
-            because the provider must execute it again.
+            perform each have their own key, which stays the same across retries. Only a rollback
+            whose `result` is None gets a new key each time, because the provider must execute it
+            again.
         attempt: the attempt number, from 1. Counting starts again when a shard restarts, so attempt
             1 may not be the first call.
         transaction: the transaction's id.

@@ -53,7 +53,7 @@ _DUPLICATE: Final = (
 def backward_compatible(migration: MigrationT) -> MigrationT:
     """Declare that the code from before a state migration can use the migrated state.
 
-    A rollback to that code is then accepted. The migration is not undone, and never runs again, so
+    You can then deploy that older code again. The migration is not undone, and never runs again, so
     the newer code must also accept entries that the older code writes after a rollback.
 
     Args:

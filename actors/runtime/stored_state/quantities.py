@@ -20,7 +20,7 @@ class Hold:
 
     Attributes:
         key: the key in the service's state.
-        amount: the most that the flow may remove from the quantity, or 1 if it has written the key.
+        amount: how much of the quantity is reserved, or 1 if the flow has assigned to the key.
         transaction: the flow's transaction id.
     """
 

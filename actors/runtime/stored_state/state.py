@@ -103,15 +103,15 @@ class State(MutableMapping[str, Any]):
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         """Subtract from a quantity, which is an `int` under an ordinary key.
 
-        In a `SerializableService`, a take does not read its key. It waits for other takes and adds
-        only if they can change its answer, or it can change theirs. A flow that waits holds only
-        the amount that it may remove. An absent key counts as 0.
+        In a `SerializableService`, many transactions can take from and add to one key at once.
+        These calls wait for each other only if one could change whether a take succeeds. A flow
+        that sleeps reserves only its amount, not the whole key. An absent key counts as 0.
 
         Args:
             key: the key of the quantity.
             amount: how much to subtract. Taking 0 always succeeds.
-            floor: the least that must remain, such as -500 for a credit limit. With None, there is
-                never too little.
+            floor: the least that must remain, such as -500 for a credit limit. None means no lower
+                limit.
 
         Raises:
             TooLittle: the quantity, without the amounts that other flows hold, would fall below
@@ -137,9 +137,9 @@ class State(MutableMapping[str, Any]):
         self[key] = checked_quantity("add", key, self.get(key, 0)) + amount
 
     def held(self, key: str) -> int:
-        """Return how much of a quantity waiting flows may remove, or 1 if one has written the key.
+        """Return the amount that waiting flows have reserved, or 1 if one has assigned to the key.
 
-        The key's value still includes that amount, and the running flow's own hold does not count.
+        `state[key]` still includes that amount. The calling flow's own reservation is not counted.
         This call takes no lock. It returns 0 in a snapshot, and outside a `SerializableService`.
         """
         checked_key(key)
@@ -148,11 +148,11 @@ class State(MutableMapping[str, Any]):
     def holds(self, prefix: str = "") -> list[Hold]:
         """In a query, list the holds on the keys that start with a prefix, in key order.
 
-        A key's amounts add up to `held(key)`; holds that remove nothing are left out. This call
+        A key's amounts add up to `held(key)`. Holds with an amount of 0 are left out. This call
         takes no lock. The list is empty in a snapshot, and outside a `SerializableService`.
 
         Raises:
-            RuntimeError: the caller is a step, whose result must not depend on who is waiting.
+            RuntimeError: it was called from a step's handler instead of a query.
         """
         _checked_bound("prefix", prefix, "holds")
         return []

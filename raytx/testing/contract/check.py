@@ -82,10 +82,9 @@ def check_app(
 ) -> list[ContractReport]:
     """Check an app's flows and services, using the requests that its examples produce.
 
-    Each check begins with the state after the app's opening transactions. A flow is run several
-    times, so that the requests of its fallbacks are checked too. In these runs each step whose
-    failure the flow may see is refused in turn, and each wait gets every sample body and also
-    times out.
+    Each check begins with the state after the app's opening transactions. To reach its fallbacks, a
+    flow runs several times: with its steps refused in turn, and with each wait receiving each
+    sample event or timing out.
 
     Args:
         app: the app to check; its sagas need an `example`.

@@ -189,7 +189,7 @@ class SweepReport:
         trials: the number of runs of each kind.
         outcomes: how often callers got each outcome.
         violation: the first run that broke a guarantee, or None if all held.
-        marks: how often each row of the failure catalogue occurred.
+        marks: how often each failure scenario that raytx tracks occurred.
     """
 
     trials: dict[str, int] = field(default_factory=dict)
@@ -398,14 +398,14 @@ def sweep(
     refusing: Iterable[str] | None = None,
     progress: Callable[[int, int, int], None] = lambda _runs, _case, _cases: None,
 ) -> SweepReport:
-    """Sweep a saga or flow: all single crashes, pairs of crashes and message faults.
+    """Test a saga or flow with each possible crash, pair of crashes and message fault.
 
     The sweep runs once with every service accepting, and once with each service refusing. Locking
     steps also run concurrently with a second transaction.
 
-    A flow runs with each example that reaches a new operation or event, and with each step refused.
-    Each event is sent early, late or not at all, and with each of its sample bodies. The flow is
-    also cancelled at the end of each path, and crashed at each stage and wake.
+    For a flow, the sweep uses each example input that reaches a new operation or event, and refuses
+    each step in turn. It sends each sample event early, late or never. It also cancels the flow at
+    the end of each code path, and crashes it whenever it logs progress or wakes.
 
     Args:
         workload: the saga or flow to test.

@@ -87,13 +87,13 @@ class Options:
         ticks: whether the app's schedules run.
         migrations: how often a reload deploys a further migration, if the workload has any.
         erasures: how often an operator erases ended transactions. This needs a real database.
-        strikes: the share of the kinds of message, record and sync at which faults are aimed.
+        strikes: the fraction of event types (messages, records, syncs) that get targeted faults.
         delays: the probability that a message of a rare kind is late, by up to `late_ms`.
         overtime_ms: how long the faults go on after `phase_ms` while transactions are open.
             The probabilities of crashes, losses and late messages are lower then.
         random_limits: the probability that each of raytx's internal limits and periods is small.
-        variation: where the schedule departs from that of its seed, as "MS:SALT,MS:SALT". At each
-            of these times a fault strikes, and the salt changes all later random choices.
+        variation: extra faults to add to the seed's run, as "MS:SALT,MS:SALT". At each of these
+            times a fault strikes, and the salt changes all later random choices.
         inline: the probability that a short write runs on its actor's event loop.
         feed_reads: how often a follower reads the change feed at random times. It also reads after
             decisions.

@@ -187,7 +187,7 @@ class Scenario:
     def lasting(self, duration: timedelta) -> Scenario:
         """Run the app's schedules and all started transactions for a simulated time, then stop.
 
-        Without this call, no schedule runs, and only three generations of started transactions do.
+        Without this call, no schedule runs, and a chain of `tx.start` calls stops after three.
 
         Args:
             duration: the time from the start of the scenario. A transaction that still sleeps then
@@ -198,7 +198,7 @@ class Scenario:
     def crash(
         self, role: str, when: str, *, nth: int = 1, what: str = "", power: bool = False
     ) -> Scenario:
-        """Crash a process at its n-th crash point of a kind. The process is then restarted.
+        """Crash a process the n-th time that it reaches the point `when`, and restart it.
 
         Args:
             role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
@@ -420,7 +420,7 @@ class Ended:
     def steps(self, key: str = "") -> dict[str, str]:
         """Return the last state of every step that has had a ledger row, by step name.
 
-        A start or signal of a committed flow is "DONE", or has the code with which it was refused.
+        For a committed flow's `tx.start` or `tx.signal`, the state is "DONE" or a refusal code.
         """
         transaction, cluster = self._outcome(key).transaction, self._cluster
         # After a long wait, the ledgers may have purged the rows already.

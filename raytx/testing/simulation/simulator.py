@@ -62,7 +62,7 @@ class OpeningError(AssertionError):
 
 
 class Simulator:
-    """Runs schedules of one workload.
+    """Tests a workload in simulated runs with random faults. Each run is called a schedule.
 
     Args:
         workload: the saga under test. The app's opening transactions run once first, without
@@ -86,7 +86,7 @@ class Simulator:
         return run_schedule(self.workload, self.books, SeededRandom(seed, set(without)), options)
 
     def vary(self, seed: int, variation: str) -> Run:
-        """Run a seed's own schedule with an `Options.variation`, as `raytx test` does."""
+        """Repeat a seed's run with the extra faults in `variation`; see `Options.variation`."""
         options = self.workload.draw(SeededRandom(seed))
         return self.run(seed, replace(options, variation=variation))
 
@@ -147,7 +147,7 @@ def _parts_left_out(draws: Sequence[Draw]) -> Iterator[list[Draw]]:
 
 @dataclass(slots=True)
 class Explored:
-    """The results of a series of schedules.
+    """The results of `explore`. A schedule is one simulated run with random faults.
 
     Attributes:
         schedules: the number of schedules in which a service did work and a fault happened.
@@ -157,7 +157,7 @@ class Explored:
         faults: the number of faults that happened.
         traces: the digests of the distinct traces.
         violation: the first failing run, or None if all guarantees held.
-        marks: how often each row of the failure catalogue occurred.
+        marks: how often each failure scenario that raytx tracks occurred.
         cpu_s: the CPU time used, in seconds.
         reached: the rare situations that occurred.
     """
@@ -207,7 +207,7 @@ def explore(
     *,
     until: Callable[[Explored], bool] = lambda _: False,
 ) -> Explored:
-    """Run schedules until one fails, the seeds are used up, or `until` returns True.
+    """Run random simulations until one fails, the seeds are used up, or `until` returns True.
 
     Args:
         simulator: the simulator of the workload to test.
