@@ -151,6 +151,7 @@ def fill(data: str, keys: int) -> None:
             handle.waiting().answer(WAIT_S)
         poll(lambda: lock_rows(data), lambda count: count == OPEN, WAIT_S)
         client.deployment.stop()
+        client.close(0)
     assert lock_rows(data) == OPEN
 
 

@@ -38,7 +38,7 @@ class RetryPolicy:
         backoff_ms: the longest delay after the first transient answer; it doubles with every
             attempt.
         backoff_ms_max: the upper limit of the delay.
-        attempts_max: after this many attempts, a prepare is given up (abort), and a commit,
+        attempts_max: after this many attempts, a prepare fails, and a commit,
             rollback or perform is parked and retried every `backoff_ms_max`. 0 means no limit,
             although the deadline still limits a prepare.
 

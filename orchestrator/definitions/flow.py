@@ -42,7 +42,7 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
     """A saga written as a deterministic `async def` function, which can loop, branch and wait.
 
     If the function returns, its successful steps commit. If the function raises `Abort`, the steps
-    are rolled back. Commits and rollbacks never run the function. A flow also takes the `version`,
+    are rolled back. The function does not run again after that. A flow also takes the `version`,
     `deadline_ms`, `business_key`, `labels`, `rollback_order` and `example` arguments of a `Saga`.
     The deadline applies until the flow's first wait.
 
