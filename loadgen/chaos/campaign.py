@@ -38,6 +38,7 @@ from raytx.loadgen.workloads.workload import new_run
 from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import unreachable_error
+from raytx.orchestrator.patience import slowdown
 from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
@@ -78,6 +79,8 @@ class Fault(ABC):
         self.options, self.rounds, self.seconds = options, rounds, rounds * ROUND_S
         self.counts: Counter[str] = Counter()
         self.required = RequiredFaults(others={self.kind: rounds} if self.kind else {})
+        # Taken before the deployment starts, so that only other programs extend a time limit.
+        self.slowdown = slowdown()
         self.draw = random.Random(options.seed)
         # A run that stays below these minimum counts proves nothing.
         self.limits = Limits(commits_min=20 * rounds, aborts_min=rounds, duplicates_min=rounds)
@@ -240,7 +243,8 @@ class Campaign:
             planned=fault.rounds,
             faults=self.view.faults,
             required=fault.required,
-            terminal_s_max=terminal_s_max(self._app) + (WAIT_MS / 1_000 if load.flows else 0),
+            terminal_s_max=terminal_s_max(self._app, fault.slowdown)
+            + (WAIT_MS / 1_000 if load.flows else 0),
         )
 
     def start(self) -> None:
@@ -343,7 +347,7 @@ class Campaign:
 
     def _wait_until_unlocked(self) -> None:
         """Wait until inquiries have removed the lock rows that late prepares left behind."""
-        until_s = time.monotonic() + TERMINAL_S_MAX
+        until_s = time.monotonic() + TERMINAL_S_MAX * self._fault.slowdown
         for service in (self._app.by_service[name] for name in self._app.serializable):
             while time.monotonic() < until_s:
                 snapshot = self.deployed.place.read_service(service.name)
@@ -367,11 +371,11 @@ class Campaign:
         return took_s
 
 
-def terminal_s_max(app: App) -> float:
+def terminal_s_max(app: App, factor: float = 1.0) -> float:
     """Return how long after the last fault a transaction may still be open.
 
     When the outcome of a call to a provider is unknown, the step's rollback first waits for the
-    service's `call_ms_max`.
+    service's `call_ms_max`. `factor` says how much other programs slow the machine down.
     """
     waits_ms = [
         operation.call_ms_max
@@ -380,7 +384,7 @@ def terminal_s_max(app: App) -> float:
         for operation in service.bound.values()
         if operation.is_async and operation.prepares
     ]
-    return TERMINAL_S_MAX + max(waits_ms, default=0) / 1_000
+    return TERMINAL_S_MAX * factor + max(waits_ms, default=0) / 1_000
 
 
 def _directories(options: ChaosOptions, evidence: Evidence, stack: ExitStack) -> tuple[Path, Path]:

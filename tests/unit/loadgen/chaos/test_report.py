@@ -62,6 +62,7 @@ def test_a_good_run_is_accepted():
 
 def test_the_time_allowed_to_finish_includes_the_wait_for_an_unknown_effect():
     assert terminal_s_max(load_app("raytx.actors.shop:app")) == 10
+    assert terminal_s_max(with_providers.app, 2) == 40
     allowed_s = terminal_s_max(with_providers.app)
     assert replace(GOOD, terminal_s=30.0, terminal_s_max=allowed_s).ok
     assert not replace(GOOD, terminal_s=30.1, terminal_s_max=allowed_s).ok
