@@ -246,8 +246,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy="fix the cause that `raytx status` shows; the step is retried automatically",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
-        "a transaction's deadline or a step's timeout passed, a transaction kept its locks for "
-        "60 s, or a step of a decided transaction has waited for a day",
+        "one of these time limits was exceeded: the transaction's deadline, a step's timeout, "
+        "60 s for keeping locks, or one day for a step that answers `NotYet` after the decision",
         "find the slow step with `raytx show`",
         aborted_remedy="submit with a new key, and consider a longer `deadline_ms`",
         parked_remedy="`raytx show ID` says what the step is waiting for; it is retried "

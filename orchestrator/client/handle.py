@@ -482,8 +482,8 @@ class Handle(Pending[Outcome[ValueT]]):
         """Wait until the flow sleeps or is decided.
 
         Returns:
-            A handle for the current `Waiting`, or for None once the transaction is decided.
-            `Waiting` has the results so far, such as the address of a payment page. The handle
+            A handle. If the flow is asleep, its answer is a `Waiting` with the results so far, such
+            as a payment page's URL. If the transaction is decided, its answer is None. The handle
             raises the same errors as `outcome`.
         """
         self._mark_read()
