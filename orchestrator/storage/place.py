@@ -280,6 +280,7 @@ class Place(ABC):
         self.token_path = self.path / "ray.token"
         self.webhooks_path = self.path / WEBHOOKS
         self._record_path = self.path / "deployment.json"
+        self.is_deleted = False
 
     @abstractmethod
     def exists(self) -> bool:
@@ -490,7 +491,19 @@ class Place(ABC):
 
     def write_record(self, record: DeploymentRecord) -> None:
         """Replace `deployment.json` atomically and durably (0600)."""
-        write_durably(self._record_path, record)
+        if not self.is_deleted:
+            write_durably(self._record_path, record)
+
+    def notice_deletion(self, lock: DirectoryLock) -> bool:
+        """Return whether the data that this process has locked is gone, and not just unavailable.
+
+        From then on no record is written, because the path may hold a restored backup.
+        """
+        with contextlib.suppress(OSError, DefiniteError):
+            if not self.is_shared and lock.is_unlinked():
+                running = self.running()
+                self.is_deleted = running is None or running.owner.pid != os.getpid()
+        return self.is_deleted
 
     def _read(self, path: Path, kind: type[_T]) -> _T | None:
         try:
@@ -536,6 +549,9 @@ class DirectoryLock:
 
     def release(self) -> None:
         os.close(self._fd)
+
+    def is_unlinked(self) -> bool:
+        return os.fstat(self._fd).st_nlink == 0
 
     def pass_on(self) -> int:
         """Return a file descriptor that keeps the lock held across an exec."""

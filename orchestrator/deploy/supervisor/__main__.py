@@ -158,8 +158,10 @@ def _supervise(
         reporter.result()
         deployment.start_dashboard()
         began_s = time.monotonic()
-        if not (crash := _await_crash(deployment.record, unused)):
-            wait_until_finished(place, FINISH_S_MAX)
+        is_deleted = partial(deployment.place.notice_deletion, lock)
+        if not (crash := _await_crash(deployment.record, unused, is_deleted)):
+            if not deployment.place.is_deleted:
+                wait_until_finished(place, FINISH_S_MAX)
             return
         stack.pop_all()
         lock_fd = lock.pass_on()
@@ -241,8 +243,10 @@ def _guardian(options: argparse.Namespace) -> ProcessId | None:
     return identify(options.guardian) if options.guardian == os.getppid() else None
 
 
-def _await_crash(record: DeploymentRecord, unused: int | None) -> str:
-    """Wait until the head fails and return how, or return "" once the eventfd is written to."""
+def _await_crash(
+    record: DeploymentRecord, unused: int | None, is_deleted: Callable[[], bool] = lambda: False
+) -> str:
+    """Wait until the head fails and return how, or "" once the data is unused or deleted."""
     # Without these files, the running actors keep working, but none can be restarted.
     session = Path(record.temp_dir, "session_latest")
     needed = ("sockets/raylet", "sockets/plasma_store", "logs") if record.temp_dir else ()
@@ -252,6 +256,8 @@ def _await_crash(record: DeploymentRecord, unused: int | None) -> str:
             stack.callback(os.close, fd := open_pidfd(pid))
             events[fd] = f"{name} exited"
         while not (ready := wait_for_end(events, SOCKETS_CHECK_S)):
+            if is_deleted():
+                return ""
             if not all((session / name).exists() for name in needed):
                 return f"Ray's files in the temporary directory {record.temp_dir} were deleted"
         return events[ready[0]]
@@ -261,7 +267,8 @@ def _end(deployment: HostedDeployment) -> None:
     # A supervisor that is killed from here on is not restarted.
     with suppress(RaytxError):
         deployment.write(guardian=None)
-    finish_votes(deployment.place, deployment.record)
+    if not deployment.place.is_deleted:
+        finish_votes(deployment.place, deployment.record)
     deployment.stop()
     log_event("stopped", status="stopped")
 

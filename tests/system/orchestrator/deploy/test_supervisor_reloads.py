@@ -6,6 +6,7 @@ The processes are real; only Ray and its actors are replaced.
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -112,6 +113,39 @@ def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) 
             os.kill(first.owner.pid, signal.SIGTERM)
         until(lambda: is_alive(first.guardian), False)
         assert directory.running() is None
+
+
+def test_a_deployment_stops_once_its_directory_is_deleted(tmp_path: Path) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop.write_text(APP)
+    with supervised(shop, tmp_path / "data") as directory:
+        first = directory.running()
+        old = directory.path.rename(tmp_path / "old")
+        # This stands for a backup that is restored to the same path at once.
+        directory.path.mkdir()
+        shutil.rmtree(old)
+        try:
+            until(lambda: is_alive(first.guardian), False)
+        finally:
+            if is_alive(first.guardian):
+                os.kill(first.guardian.pid, signal.SIGTERM)
+        assert not Path(f"/proc/{first.servers['head']}").exists()
+        assert directory.record() is None
+
+
+def test_an_unavailable_directory_or_a_local_folder_does_not_count_as_deleted(
+    tmp_path: Path,
+) -> None:
+    (place := DataDirectory(tmp_path / "data")).prepare()
+    lock = place.lock()
+    away = place.path.rename(tmp_path / "away")
+    assert not place.notice_deletion(lock)
+    shutil.rmtree(away)
+    place.is_shared = True
+    assert not place.notice_deletion(lock)
+    place.is_shared = False
+    assert place.notice_deletion(lock)
+    lock.release()
 
 
 def test_a_serving_supervisor_stops_its_deployment_when_asked(tmp_path: Path) -> None:
