@@ -53,6 +53,8 @@ class Exposure(NamedTuple):
     steps: list[str] | None = None
     # Whether the lost run may have purged its receipts, so that a retry would repeat its SQL.
     may_lack_receipts: bool = False
+    # Whether it was submitted again after the loss, so that all its calls have new keys.
+    is_repeat: bool = False
 
     @property
     def is_recognised(self) -> bool:
@@ -71,13 +73,15 @@ def if_served(work: Exposure) -> AdvisedCommand:
     first = ["wait until it wakes and is parked"] if work.is_asleep else []
     if any(call.must_roll_back for call in work.open_calls):
         first.append("refund its payments, unless the provider will recognise every repeated call")
-        return _retry(work, "its remaining calls again", ", and ".join(first))
+        command = f"raytx retry {work.transaction}" + " --not-served" * work.is_repeat
+        return AdvisedCommand(command, "its remaining calls again", ", and ".join(first))
+    undo = "undo the calls that it has made since the loss, " * work.is_repeat
     return AdvisedCommand(
         f"raytx resolve {work.transaction} --reason served",
         _sent_by_abort([], work.after_abort),
         "".join(first),
-        "release its unused authorisations, enter its other effects by hand, and submit the work "
-        "that it would have started, unless that was served too",
+        f"{undo}release its unused authorisations, enter its other effects by hand, and submit the "
+        "work that it would have started, unless that was served too",
     )
 
 
@@ -109,12 +113,12 @@ def if_cancelled(work: Exposure) -> AdvisedCommand | None:
     )
 
 
-def if_committed(advice: AdvisedCommand) -> AdvisedCommand:
+def if_committed(advice: AdvisedCommand, *, has_same_keys: bool = True) -> AdvisedCommand:
     """Adapt advice to work that a service's own database has committed, and that cannot abort."""
     if advice.command.startswith("raytx resolve"):
         return replace(advice, sends="nothing, and the transaction ends as committed")
     fallback = "resolve it if it is parked again, which ends it as committed"
-    if advice.command.endswith(" --not-served"):
+    if has_same_keys and advice.command.endswith(" --not-served"):
         advice = replace(
             advice, command=advice.command.rpartition(" ")[0], sends="its remaining calls"
         )

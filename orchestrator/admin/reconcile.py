@@ -2,7 +2,7 @@
 
 from collections.abc import Container, Iterator, Mapping, Sized
 from contextlib import closing
-from functools import cached_property
+from functools import cached_property, partial
 
 import msgspec
 
@@ -16,7 +16,7 @@ from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.own_databases import ServiceDatabases
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.storage.place import Loss, Place
+from raytx.orchestrator.storage.place import Loss, Place, lost_period
 from raytx.orchestrator.storage.tables import OPEN_STATES
 from raytx.orchestrator.transaction_log.lost_work import LastLoss
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
@@ -75,7 +75,7 @@ def reconciliation(
     retention_ms = retention_ms or make_settings(**place.settings()).retention_ms
     with open_log(place) as log:
         finder = _Finder(
-            log, losses, providers, _open_calls(place, providers), now_ms, retention_ms=retention_ms
+            log, place, providers, _open_calls(place, providers), now_ms, retention_ms=retention_ms
         )
         parked, sleeping = (
             sorted(found, key=_order) for found in (finder.parked(), finder.sleeping())
@@ -107,12 +107,13 @@ def _with_receipts(work: DoubtfulWork, log: LogReader, databases: ServiceDatabas
     stored = log.stored(work.transaction) if databases.reached and not work.step else None
     if not (stored and (committed := databases.committed_in(stored.begun, log.watermark_ms))):
         return work
+    adapted = partial(loss_advice.if_committed, has_same_keys=work.provider_key is not None)
     return msgspec.structs.replace(
         work,
         committed_in=committed,
-        if_served=loss_advice.if_committed(work.if_served),
+        if_served=adapted(work.if_served),
         if_cancelled=None,
-        otherwise=loss_advice.if_committed(work.otherwise),
+        otherwise=adapted(work.otherwise),
     )
 
 
@@ -158,7 +159,7 @@ class _Finder:
     def __init__(
         self,
         log: LogReader,
-        losses: list[Loss],
+        place: Place,
         providers: _Providers,
         open_calls: Mapping[str, list[OpenCall]],
         now_ms: int,
@@ -166,6 +167,7 @@ class _Finder:
         retention_ms: int,
     ) -> None:
         self._log, self._providers, self._open_calls = log, providers, open_calls
+        losses, self._all_losses = place.open_losses(), place.losses()
         self._loss = LastLoss(at_ms=losses[-1].at_ms if losses else 0, losses=tuple(losses))
         self._now_ms = now_ms
         self._may_lack_receipts = any(loss.at_ms - loss.kept_ms > retention_ms for loss in losses)
@@ -221,10 +223,14 @@ class _Finder:
         # A flow without external steps only starts others, which are checked in their turn.
         # A service's own database recognises a repeated order by its receipt.
         is_local = saga in providers.by_saga and providers.databases.issuperset(services)
+        # An order that began after every loss is parked only because it has a lost run's receipt.
+        lost = lost_period(self._loss.losses or self._all_losses)
+        is_repeat = not (step or begun.due_ms or is_local) and begun.began_ms > lost.until_ms > 0
+        due_ms = lost.since_ms if is_repeat else due_ms
         exposure = Exposure(
             begun.transaction,
             step,
-            is_local or self._has_same_keys(stored, served_ms),
+            is_local or (not is_repeat and self._has_same_keys(stored, served_ms)),
             0 if is_local else max(self._now_ms, _timer_ms(stored)) - served_ms,
             stored.sleeper is not None,
             stored.checked_loss_ms >= self._loss.at_ms > 0,
@@ -233,6 +239,7 @@ class _Finder:
             sum(parked.code == ErrorCode.FAILOVER for parked in stored.parked),
             [] if is_local else self._steps_of(stored),
             self._may_lack_receipts and not providers.databases.isdisjoint(services),
+            is_repeat,
         )
         prefix = f"{begun.identity}-{step}-" if step else f"{begun.identity}-"
         return DoubtfulWork(

@@ -158,7 +158,9 @@ class Coordinator:
         self._capacity = Capacity(self._call, self._open, self._delivery.service_limits, open_max)
         self._choose_versions(())
         shared = self._call, self._delivery, self._open
-        self.receipts = ReceiptChecks(self._call, self._delivery, sagas, lambda: self.watermark_ms)
+        self.receipts = ReceiptChecks(
+            self._call, self._delivery, sagas, lambda: self.watermark_ms, external
+        )
         self._protocol = protocol = TwoPhaseCommit(
             *shared,
             serializable=serializable,
@@ -262,7 +264,7 @@ class Coordinator:
         else:
             identity = self._new_id(partition)
             self._cancelling[identity] = subscriber
-            if self.receipts.may_have_lost_keys:
+            if self.receipts.may_find_key(self._paused.pauses.closed_losses):
                 self.receipts.check_key(identity, key, partial(self._on_key_checked, key))
             else:
                 self._call.append(CancelledKey(identity, key, self._call.wall_ms))

@@ -50,7 +50,9 @@ class Decisions:
         elif txn.served and (missing := left_out(txn.served, decided)):
             detail = f"; the retry would have committed without the served step {missing[0]!r}"
             self._parking.park_lost_decision(txn, detail)
-        elif txn.databases and self._may_bypass_receipt(txn, decided):
+        elif txn.databases and (
+            self._may_bypass_receipt(txn, decided) or self._may_repeat_call(txn, decided)
+        ):
             self._receipts.check(txn.begun, partial(self._on_commit_checked, txn, decided))
         else:
             self._append(txn, decided)
@@ -160,14 +162,29 @@ class Decisions:
         is_needed = self._receipts.is_needed(txn.begun, is_in_doubt=txn.decision_may_be_lost)
         return is_needed and not txn.databases.issubset(commit.sealed)
 
+    def _may_repeat_call(self, txn: Transaction, commit: Decided) -> bool:
+        """Whether a provider would serve the order twice, if it has committed under another id."""
+        # Work that the log itself begins again sends the keys of its lost run.
+        if not txn.decision_may_be_lost or txn.may_call_again or txn.begun.due_ms:
+            return False
+        steps = [txn.steps[name].step for name in commit.commits or () if name in txn.steps]
+        calls = {(step.service, step.operation) for step in steps}
+        calls.update((step.service, step.operation) for step in (commit.flow or FlowEnd()).performs)
+        return not calls.isdisjoint(self._receipts.provider_calls)
+
     def _on_commit_checked(self, txn: Transaction, commit: Decided, check: ReceiptCheck) -> None:
-        """Store a commit, unless it has bypassed a database that committed the lost run."""
+        """Store a commit, unless it bypasses a database of the lost run or repeats its calls."""
         if not self._open.has(txn) or txn.deciding is not commit:
             return
         problem = check.problem
         if bypassed := set(check.committed).difference(commit.sealed):
             problem = (
                 f"it left out the database of {min(bypassed)!r}, which has committed this order"
+            )
+        elif check.lost_as and self._may_repeat_call(txn, commit):
+            problem = (
+                f"{check.proof} as transaction {check.lost_as}, and a provider could serve it "
+                "twice: resolve it if that transaction was served, or else retry with --not-served"
             )
         if problem and not (check.committed or txn.decision_may_be_lost):
             self._await_databases(txn, commit, problem)

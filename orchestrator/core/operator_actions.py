@@ -179,6 +179,8 @@ class OperatorActions:
                 why = "every database must first say whether it has committed this order, but"
                 self._call.reject(caller, ErrorCode.UNAVAILABLE, f"{why} {check.problem}")
             elif self._open.owns(begun.transaction):
+                if txn := self._open.by_id.get(begun.transaction):
+                    txn.set_may_call_again(is_allowed=request.served == ())
                 # An order with a receipt does not become ordinary work again.
                 is_overruled = check.committed and not request.served
                 proceed(replace(request, served=None) if is_overruled else request)

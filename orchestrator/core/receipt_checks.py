@@ -34,6 +34,7 @@ class ReceiptCheck:
 
     Attributes:
         committed: the services whose databases have committed the order.
+        lost_as: the id under which they did so, if it is not this transaction's.
         problem: why a database could not be asked, or "".
     """
 
@@ -44,6 +45,7 @@ class ReceiptCheck:
     began_ms: int
     is_patient: bool = False
     committed: list[str] = field(default_factory=list)
+    lost_as: str = ""
     problem: str = ""
     unanswered: int = 0
 
@@ -61,6 +63,7 @@ class ReceiptChecks:
 
     Attributes:
         asked: the check, service and command of each unanswered question, by its step name.
+        provider_calls: the external operations that no receipt keeps from running twice.
     """
 
     def __init__(
@@ -69,6 +72,7 @@ class ReceiptChecks:
         delivery: Delivery,
         sagas: Mapping[tuple[str, int], Saga],
         watermark_ms: Callable[[], int],
+        external: Collection[tuple[str, str]],
     ) -> None:
         self.lost_since_ms = self.loss_ms = self._count = self._resend_ms = 0
         self.asked: dict[str, tuple[ReceiptCheck, str, Command]] = {}
@@ -77,11 +81,17 @@ class ReceiptChecks:
             key: getattr(saga, "databases", ()) for key, saga in sagas.items()
         }
         self._all = frozenset[str]().union(*self._by_saga.values())
+        self.provider_calls = {call for call in external if call[0] not in self._all}
 
     @property
     def may_have_lost_keys(self) -> bool:
         """Whether a key that the log does not know may belong to an order that it has lost."""
         return bool(self._all) and self.loss_ms > min(self.lost_since_ms, self._watermark_ms())
+
+    def may_find_key(self, closed_losses: Collection[int]) -> bool:
+        """Like `may_have_lost_keys`, but closed losses count too, until their keys expire."""
+        is_recent = max(closed_losses, default=0) > max(self._watermark_ms(), 0)
+        return self.may_have_lost_keys or (is_recent and bool(self._all))
 
     def is_needed(self, begun: Begun, *, is_in_doubt: bool = False) -> bool:
         is_in_doubt = is_in_doubt or (begun.due_ms or begun.began_ms) <= self.loss_ms
@@ -107,6 +117,8 @@ class ReceiptChecks:
         lost = LostPeriod(self.lost_since_ms, self.loss_ms)
         if vote and lost.proves(vote[0], check.transaction, self._watermark_ms()):
             check.committed.append(service)
+            if vote[0] != check.transaction:
+                check.lost_as = vote[0]
             if not question.request:
                 self._ask_all(check, proven=reply.result)
         self._close(reply.step)

@@ -115,6 +115,8 @@ class Transaction(msgspec.Struct, eq=False):
     # logged before the current retry.
     served: tuple[str, ...] = ()
     earlier_steps: frozenset[str] = frozenset()
+    # Whether the operator's latest action said that no provider has served the order.
+    may_call_again: bool = False
     decided: Decided | None = None
     deciding: Decided | None = None
     # Whether that decision is an abort that has not been sent, because it waits for a stage.
@@ -296,6 +298,9 @@ class Transaction(msgspec.Struct, eq=False):
     def note_served(self, steps: tuple[str, ...]) -> None:
         """Take an operator's word on what providers served in the lost run."""
         self.served, self.decision_may_be_lost = steps, bool(steps)
+
+    def set_may_call_again(self, *, is_allowed: bool) -> None:
+        self.may_call_again = is_allowed
 
     def note_earlier_steps(self) -> None:
         if self.decision_may_be_lost:

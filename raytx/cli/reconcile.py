@@ -33,8 +33,9 @@ _ADVICE = """\
    If an item was served under other keys, or was served and also has a voided call, do not retry
    it. Run `raytx resolve ID --reason served`, and enter its other effects by hand.
 4. Run `raytx reconcile` again, because a retried transaction may start others that are parked.
-5. Look up the provider's other requests with `raytx list --key KEY`, and enter the missing orders
-   by hand. Submitting one again would call its providers twice, because it gets new keys.
+5. Match the provider's other requests to your callers' keys. Enter the orders that
+   `raytx list --key KEY` does not find by hand.
+   Submitting one again would call its providers twice, because it gets new keys.
 6. When every request in the providers' records is accounted for, run `raytx reconcile --close`."""
 
 

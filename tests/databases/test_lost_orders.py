@@ -18,6 +18,7 @@ from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.deploy import own_databases
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.receipt_names import OrderName
 
 
@@ -45,6 +46,48 @@ def test_a_lost_key_with_another_input_is_parked(rig, ops, cents):
         ops.operator.resolve("order", who="me", reason="served")
     assert handle.applied().answer(PATIENCE_S).committed
     assert (rig.balances(), ops.violations()) == ([90, 110], [])
+
+
+def lose_purchase(rig, ops, *, is_closed=False):
+    assert rig.client
+    ops.back_up()
+    lost = rig.submit(purchase, key="order").applied().answer(PATIENCE_S).transaction
+    ops.restore()
+    if is_closed:
+        assert ops.operator.close_loss(who="me")
+    return lost
+
+
+@pytest.mark.parametrize("is_closed", [False, True])
+def test_a_lost_order_with_a_receipt_is_not_charged_twice(rig, ops, is_closed):
+    lost = lose_purchase(rig, ops, is_closed=is_closed)
+    handle = rig.submit(purchase, key="order")
+    for served in (None, ["charge"], None):
+        until(lambda: (now := ops.stored()) and (now.decided or now.parked))
+        assert ops.stored().decided is None
+        parked = ops.await_parking()
+        assert lost in parked.message
+        (work,) = ops.command("reconcile")["parked"]
+        assert (work["provider_key"], work["if_steps_known"]) == (None, None)
+        assert work["due_ms"] <= began_ms_of(lost)
+        assert work["if_served"]["command"].startswith("raytx resolve")
+        assert ops.operator.retry(["order"], who="me", served=served)[0].done == "done"
+        until(lambda old=parked: old not in ops.stored().parked)
+    ops.await_parking()
+    until(rig.prepared, [0, 0])
+    ops.operator.resolve("order", who="me", reason="served")
+    assert handle.applied().answer(PATIENCE_S).committed
+    assert rig.cards.calls == ["prepare card", "commit card", "prepare card"]
+    assert (rig.balances(), ops.violations()) == ([90, 110], [])
+
+
+def test_a_paid_order_cannot_be_cancelled_after_its_loss_is_closed(rig, ops):
+    lose_purchase(rig, ops, is_closed=True)
+    for _ in range(2):
+        with pytest.raises(DefiniteError, match="E_TOO_LATE"):
+            rig.client.cancel(key="order").outcome(PATIENCE_S)
+        rig.stop()
+    assert rig.client.cancel(key="unused").outcome(PATIENCE_S).code == "E_CANCELLED"
 
 
 @contextmanager

@@ -91,9 +91,10 @@ def test_a_lost_key_neither_aborts_before_it_reaches_a_database_nor_commits_twic
 def test_a_lost_key_that_is_submitted_again_gets_its_first_results(rig, ops):
     assert rig.client
     ops.back_up()
-    rig.run(purchase, key="order")
+    rig.run(transfer, 10, key="order")
     ops.restore()
-    assert (outcome(rig).value, rig.balances(), ops.violations()) == ([110, 90], [90, 110], [])
+    again = rig.run(transfer, 10, key="order")
+    assert (again.value, rig.balances(), ops.violations()) == ([110, 90], [90, 110], [])
 
 
 def test_a_backup_from_before_the_services_existed_finds_their_receipts_and_votes(rig, ops):
@@ -105,6 +106,11 @@ def test_a_backup_from_before_the_services_existed_finds_their_receipts_and_vote
     assert rig.client
     assert [one["fate"] for one in ops.command("settle")["votes"]] == ["commit"]
     assert rig.run(transfer, 5, 1, key="earlier").value == [105, 95]
+    rig.submit(purchase, key="order")
+    ops.await_parking()
+    (work,) = ops.command("reconcile")["parked"]
+    assert work["otherwise"]["command"].endswith("--not-served")
+    ops.operator.retry(["order"], who="me", served=[])
     assert outcome(rig).value == [110, 90]
     assert (rig.balances(0), rig.balances(1)) == ([90, 110], [95, 105])
     assert (rig.east.calls, rig.west.calls, rig.prepared()) == (2, 2, [0, 0])

@@ -54,3 +54,15 @@ def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_fl
             if any(what == "operator" and "sleeper" in text for _, what, text in run.trace):
                 return
     pytest.fail("no such vote has blocked a flow")
+
+
+def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> None:
+    books = 2
+    options = Options(
+        transactions=2, first_example=books, spread_ms=3_000, phase_ms=500, restore_after_ms=60_000
+    )
+    with patch.object(decisions.Decisions, "_may_repeat_call", lambda *_: False):
+        runs = (simulator().run(seed, options) for seed in range(SEEDS_MAX))
+        run = next(run for run in runs if run.violation)
+    assert "is charged twice" in run.violation[1]
+    assert simulator().run(run.seed, options).violation is None

@@ -88,10 +88,9 @@ class BackupAndRestore:
                 "restore", f"of a backup that is {cluster.wall_ms - backup.wall_ms} ms old"
             )
             moment.hand_to(cluster)
-            payments = Payments(requests)
-            _Reconciler(cluster, payments)
+            _Reconciler(cluster, Payments(requests))
             _resend_events(lost, cluster)
-            _resubmit_committed(lost, cluster, payments)
+            _resubmit_committed(lost, cluster)
             _cancel_some(cluster)
             run(cluster)
 
@@ -272,6 +271,11 @@ class _Reconciler:
 
     def _advice(self, work: DoubtfulWork) -> AdvisedCommand:
         """Follow the numbered instructions of `raytx reconcile`."""
+        if not (work.step or work.provider_key) and (lost := self._cluster.repeated.get(work.key)):
+            self._retries[work.transaction] += 1
+            has_failed = self._retries[work.transaction] > RETRIES_MAX
+            is_served = self._payments.served_steps(lost)
+            return work.if_served if is_served or has_failed else work.otherwise
         steps = self._served_steps(work)
         is_voided = not work.step and self._payments.has_voided(work.provider_key or "?")
         if steps or self._is_in_tables(work):
@@ -323,14 +327,11 @@ def _resend_events(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
         resend(txn)
 
 
-def _resubmit_committed(
-    lost: SimulatedCluster, cluster: _RestoredCluster, payments: Payments
-) -> None:
-    """Let callers repeat the lost orders that have all their receipts, and no provider's call."""
+def _resubmit_committed(lost: SimulatedCluster, cluster: _RestoredCluster) -> None:
+    """Let callers repeat the lost orders that have all their receipts, and started nothing."""
     servers = cluster.databases.values()
     committed = {vote.transaction for server in servers for vote in server.contents.unlogged}
     unsafe = {vote.transaction for server in servers for vote in server.contents.expired}
-    unsafe.update(request.order.partition("/")[0] for request in payments.served_before)
     for txn in sorted(committed - unsafe):
         stored = lost.ended[txn]
         # A child's key may contain the order's id, and would then name a new order.
