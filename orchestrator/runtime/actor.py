@@ -33,9 +33,6 @@ from raytx.orchestrator.telemetry.printed_output import keep_printed_output
 from raytx.orchestrator.telemetry.watchdog import Watchdog
 from raytx.orchestrator.wire.runs import is_reload, of_start
 
-# Python's default thresholds suit small programs, and would trigger hundreds of collections per
-# second here.
-GC_THRESHOLDS = (100_000, 50, 100)
 # How often an actor whose store is on a database server confirms that it still owns the store.
 CONFIRM_EVERY_S = 2.0
 OPEN_RETRY_S = 1.0
@@ -47,6 +44,9 @@ T = TypeVar("T")
 
 class Process:
     """The process that an actor runs in. Simulations supply one with a fake clock and disk."""
+
+    # Python's default suits small programs, and would trigger hundreds of collections per second.
+    new_objects_max = 100_000
 
     def __init__(self) -> None:
         self.monotonic_s: Callable[[], float] = time.monotonic
@@ -107,7 +107,7 @@ class Process:
         self.start_serving()
 
     def start_serving(self) -> None:
-        collect_garbage_rarely()
+        collect_garbage_rarely(self.new_objects_max)
 
     def end(self, error: BaseException) -> NoReturn:  # noqa: ARG002 - a simulation reports it
         """Exit the process at once because of an error."""
@@ -273,11 +273,11 @@ class Actor:
         log_event("crashed", level="ERROR", message=message)
 
 
-def collect_garbage_rarely() -> None:
+def collect_garbage_rarely(new_objects_max: int) -> None:
     """Exclude all existing objects from garbage collection, and collect new ones rarely.
 
     The actors' code creates almost no reference cycles.
     """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(*GC_THRESHOLDS)
+    gc.set_threshold(new_objects_max, 50, 100)

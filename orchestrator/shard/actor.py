@@ -119,10 +119,16 @@ class ShardSpec(msgspec.Struct, frozen=True):
     settings: bytes
 
 
+class _ShardProcess(Process):
+    # A thousand open flows would fill the usual allowance, and each wave of them would be scanned.
+    new_objects_max = 400_000
+
+
 class Shard(Actor):
     """The shard's actor. The constructor starts recovery, so a restart needs no extra call."""
 
     def __init__(self, spec: ShardSpec, process: Process | None = None) -> None:
+        process = process or _ShardProcess()
         methods = {"exchange": self.exchange, "inquire": self.inquire}
         super().__init__(shard_actor(spec.index), spec.deployment, spec.settings, methods, process)
         self._spec = spec

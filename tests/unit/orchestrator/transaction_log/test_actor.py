@@ -211,7 +211,7 @@ async def test_a_log_that_cannot_start_serving_exits(
 ) -> None:
     ended = asyncio.get_running_loop().create_future()
 
-    def broken() -> None:
+    def broken(_) -> None:
         raise MemoryError
 
     monkeypatch.setattr("os._exit", ended.set_result)
