@@ -33,7 +33,7 @@ from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 # A service's applied messages are repeated together at this interval, so that they share one sync.
 # It is a multiple of `BUCKET_MS`.
-SYNC_EVERY_MS = 240
+SYNC_EVERY_MS = 160
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARING, _COMMITTING = TransactionState.PREPARING, TransactionState.COMMITTING
 _ABORTING, _RUNNING = TransactionState.ABORTING, RunState.RUNNING

@@ -8,6 +8,8 @@ there to `prepares` for the next step, or to `decisions`. A stored decision goes
 from __future__ import annotations
 
 from collections.abc import Collection
+from itertools import chain
+from operator import attrgetter
 
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.decisions import Decisions
@@ -33,6 +35,7 @@ from raytx.orchestrator.wire.records import TransactionState
 _SENT, _FINISHING = Phase.SENT, Phase.FINISHING
 _NEW = RunState.NEW
 _FENCED, _PREPARE = Status.FENCED, Kind.PREPARE
+_timers_of = attrgetter("due_ms", "timeout_ms")
 
 
 class TwoPhaseCommit:
@@ -128,7 +131,7 @@ class TwoPhaseCommit:
                 self.votes.time_out(txn, progress)
             elif progress.due_ms <= now_ms:
                 self.retry_step(txn, progress)
-        if txn.execution is not None:
+        if txn.execution is not None and txn.decided is None:
             self.executions.give_way_if_stalled(txn)
         if txn.waits:
             self.attempts.review_waits(txn)
@@ -163,7 +166,7 @@ class TwoPhaseCommit:
 
     def _rearm(self, txn: Transaction) -> None:
         txn.set_timer(NEVER_MS)
-        due_ms = min((min(p.due_ms, p.timeout_ms) for p in txn.steps.values()), default=NEVER_MS)
+        due_ms = min(chain.from_iterable(map(_timers_of, txn.steps.values())), default=NEVER_MS)
         if txn.state is TransactionState.PREPARING and txn.deciding is None:
             due_ms = min(due_ms, txn.expires_ms, txn.driver.due_ms(txn))
             due_ms = min(due_ms, txn.fault.retry_ms) if txn.fault else due_ms
