@@ -406,7 +406,7 @@ class AppendBatch:
         if record.code and record.step in (transaction.sent or ()):
             return ALREADY_SENT
         current = transaction.parked.get(record.step)
-        if record.code == (current.code if current else ""):
+        if _cause_of(record) == _cause_of(current):
             # A shard reports the parked step at every slow retry, and storing each report would
             # grow the log forever.
             return STORED
@@ -780,6 +780,17 @@ _HANDLERS: Final[Mapping[type, Callable[[AppendBatch, Any], AppendResult]]] = {
     Signalled: AppendBatch._signal,  # noqa: SLF001
     Sent: AppendBatch._sent,  # noqa: SLF001
 }
+
+
+def _cause_of(parked: Parked | None) -> tuple[str, ...]:
+    """Return what must change before a new reason is stored. A flow may get stuck further on."""
+    if parked is None or not parked.code:
+        return ()
+    if parked.step:
+        return (parked.code,)
+    # With this code, the message begins by naming the step; see `Parking.park_for_service`.
+    step = parked.message.partition(": ")[0] if parked.code == ErrorCode.SERVICE_ERROR else ""
+    return parked.code, parked.service, step
 
 
 def _awaits(wait: FlowWait | None, event: Signalled) -> bool:

@@ -247,6 +247,22 @@ def test_steps_are_parked_and_unparked_without_duplicate_records(log: Log) -> No
     assert log.take("third").open[0].parked == []
 
 
+@pytest.mark.parametrize(
+    ("code", "service"), [("E_SERVICE_ERROR", "cards"), ("E_SERVICE_UNAVAILABLE", "stock")]
+)
+def test_a_flow_that_is_parked_at_a_later_step_shows_the_new_reason(log, code, service) -> None:
+    log.take()
+    txn = log.begin("k")
+    outage = Parked(txn, "", code, "step 'pay' failed at cards: down", NOW, "cards")
+    later = [
+        Parked(txn, "", code, f"step 'tip' failed at {service}: try {number}", NOW, service)
+        for number in (1, 2)
+    ]
+    log.append(outage, *later)
+    log.reopen()
+    assert log.take("second").open[0].parked == later[:1]
+
+
 def test_a_cancel_binds_an_unknown_key_to_an_aborted_transaction(log: Log, occurred) -> None:
     log.take()
     txn, late = log.id(), log.id()
