@@ -273,7 +273,7 @@ class Actor:
         log_event("crashed", level="ERROR", message=message)
 
 
-def collect_garbage_rarely(new_objects_max: int) -> None:
+def collect_garbage_rarely(new_objects_max: int = Process.new_objects_max) -> None:
     """Exclude all existing objects from garbage collection, and collect new ones rarely.
 
     The actors' code creates almost no reference cycles.
