@@ -97,6 +97,10 @@ class DatabaseCore:
     def is_live(self, entry: SqlEntry) -> bool:
         return self.entries.get(entry.transaction) is entry
 
+    def drop(self, entry: SqlEntry) -> None:
+        """Free an entry's lane without finishing any vote, as a restart of the service would."""
+        self._end(entry, jobs.Finish(entry.transaction))
+
     def note_top(self, top: int, mark_before: int) -> None:
         """Compare the highest receipt with the mark from before the database was asked."""
         self.has_lost, self.mark = top < mark_before, max(self.mark, top)
@@ -325,7 +329,7 @@ class DatabaseCore:
             self._reply(work, status, code, message)
         is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT) and not is_seal
         if not (is_usable and entry.works):
-            self._end(entry, jobs.Finish(entry.transaction))
+            self.drop(entry)
 
     def _finish(self, work: Work) -> None:
         command = work.command

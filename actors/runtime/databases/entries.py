@@ -12,7 +12,7 @@ from raytx.actors.runtime.batches import ledger
 from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.databases.jobs import Answer, Receipt, Vote
 from raytx.orchestrator.wire.ids import fingerprint_of
-from raytx.orchestrator.wire.messages import BUILT_IN, Command, LockWait, Reply, Status
+from raytx.orchestrator.wire.messages import BUILT_IN, SEAL, Command, LockWait, Reply, Status
 from raytx.orchestrator.wire.receipt_names import OrderName
 
 
@@ -60,6 +60,11 @@ class SqlEntry:
     @property
     def vote(self) -> Vote:
         return Vote(self.transaction, self.execution)
+
+    @property
+    def is_sealed(self) -> bool:
+        last = self.works.get(len(self.answers) - 1)
+        return last is not None and last.command.operation == SEAL and not self.answers[-1].code
 
     @property
     def next_work(self) -> Work | None:

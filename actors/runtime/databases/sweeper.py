@@ -88,7 +88,8 @@ class Sweeper:
                 self._ask_about(entry)
         if not self.is_surveying:
             self.is_surveying = True
-            self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes)))
+            sealed = [entry for entry in core.by_lane.values() if entry.is_sealed]
+            self._watch(jobs.Survey(), partial(self._on_survey, core.mark, set(core.votes), sealed))
 
     def report(self) -> dict[str, Any]:
         """Describe the database for the service's status."""
@@ -165,7 +166,9 @@ class Sweeper:
         if core.is_live(holder) and (is_slow or (wound and holder.vote not in core.votes)):
             self._ask_about(holder, is_contested=True, wound=wound)
 
-    def _on_survey(self, mark: int, known: set[Vote], found: jobs.Surveyed | Failure) -> None:
+    def _on_survey(
+        self, mark: int, known: set[Vote], sealed: list[SqlEntry], found: jobs.Surveyed | Failure
+    ) -> None:
         self.is_surveying, core = False, self._core
         if isinstance(found, Failure):
             core.outage = found.message
@@ -175,6 +178,10 @@ class Sweeper:
         core.limit_lanes(found.votes_max)
         self._note_votes(found.votes, known)
         self._end_strays(found.tickets)
+        for entry in filter(core.is_live, sealed):
+            if entry.vote not in found.votes:
+                # An operator has settled the vote, so the shard may never send a decision.
+                core.drop(entry)
         if core.retention.watermark_ms and self.losses is not None:
             self._watch(jobs.Purge(core.retention, self.losses), lambda _: None)
 

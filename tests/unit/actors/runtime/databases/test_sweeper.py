@@ -83,3 +83,18 @@ def test_open_and_prepared_transactions_are_asked_about_but_never_rolled_back():
 def test_the_sessions_of_a_predecessor_are_ended_but_not_those_of_a_successor():
     rig = DatabaseCoreRig(tickets=[TICKET - 1, 2 * TICKET])
     assert rig.jobs == [jobs.Interrupt((TICKET - 1,), ends=True)]
+
+
+def test_a_vote_that_was_settled_by_hand_gives_its_connection_back():
+    rig = DatabaseCoreRig()
+    # This survey began before the seal, so it proves nothing.
+    rig._call(rig.sweeper.sweep)
+    rig.vote(OLD)
+    rig.answer(jobs.Survey, jobs.Surveyed({}, [], 0, 10))
+    rig.sweep(votes=[jobs.Vote(OLD, 1)])
+    assert rig.jobs == []
+    rig.sweep()
+    assert rig.jobs == [jobs.Finish(OLD)]
+    rig.answer(jobs.Finish, jobs.Finished(0))
+    rig.sweep()
+    assert (rig.core.by_lane, rig.core.votes) == ({}, {})
