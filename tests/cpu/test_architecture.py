@@ -32,6 +32,7 @@ PURE_LIBRARIES = frozenset(
     {
         "abc",
         "contextlib",
+        "copy",
         "__future__",
         "bisect",
         "collections",
