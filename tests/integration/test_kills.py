@@ -95,3 +95,5 @@ def test_a_restarted_shard_finishes_transactions_without_callers(
     for pid in [s["pid"] for s in shop.statuses() if s["role"] == "orchestrator"]:
         os.kill(pid, signal.SIGKILL)
     assert shop.audit()["open"] == 0
+    # Leaving the client's `with` block would rightly raise over the submits that got no answer.
+    shop.client.close(0)
