@@ -18,7 +18,7 @@ _CAUSE_CHARS_MAX = 300
 
 def keep_logs(temp_dir: Path, data_dir: Path) -> str:
     """Copy the logs to `logs/ray`, and return the cause and that folder for an error message."""
-    logs, folder = temp_dir / "session_latest" / "logs", data_dir / "logs" / "ray"
+    logs, folder = session_of(temp_dir) / "logs", data_dir / "logs" / "ray"
     if logs.is_dir():
         with suppress(OSError):
             shutil.rmtree(folder, ignore_errors=True)
@@ -26,6 +26,14 @@ def keep_logs(temp_dir: Path, data_dir: Path) -> str:
             shutil.copytree(logs, folder)
             return f"{_cause(folder)}; Ray's logs are in {folder}"
     return ""
+
+
+def session_of(temp_dir: Path) -> Path:
+    """Return the directory with a private head's sockets and logs, which may have been deleted.
+
+    The link `session_latest` is unreliable, because each worker replaces it when it starts.
+    """
+    return next(temp_dir.glob("session_[0-9]*"), temp_dir / "session_latest")
 
 
 def _cause(logs: Path) -> str:

@@ -8,6 +8,7 @@ import pytest
 
 from integration.shop import Shop, order
 from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.deploy.ray_logs import session_of
 from raytx.orchestrator.deploy.supervisor.ray_head import _Connection
 from raytx.orchestrator.telemetry.metrics import series, total
 
@@ -67,6 +68,6 @@ def test_prometheus_metrics_name_their_deployment(shop: Shop) -> None:
         }
     # If Ray's agent cannot listen on its port, it runs without metrics and reports this only in its
     # log.
-    agent_log = _Connection.head.temp_dir / "session_latest/logs/dashboard_agent.log"
+    agent_log = session_of(_Connection.head.temp_dir) / "logs/dashboard_agent.log"
     assert told == set(shop.deployment.actor_names), f"{scraped[:200]}\n{agent_log.read_text()}"
     assert "# no answer" not in scraped

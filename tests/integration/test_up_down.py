@@ -31,6 +31,7 @@ from raytx.actors.shop import app as shop
 from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.orchestrator.deploy.ray_logs import session_of
 from raytx.orchestrator.storage.processes import end_process, is_alive
 from raytx.orchestrator.telemetry.prometheus import TARGETS
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
@@ -153,7 +154,7 @@ def test_the_head_is_private_and_ignores_its_environment(record):
 
 
 def test_the_ray_head_has_no_memory_monitor_and_copies_no_files_under_uv(record):
-    log = Path(record.temp_dir, "session_latest", "logs", "raylet.out").read_text()
+    log = (session_of(Path(record.temp_dir)) / "logs/raylet.out").read_text()
     assert "MemoryMonitor disabled" in log
     # Ray reads this variable on import, so it must be set when the supervisor starts.
     assert b"RAY_ENABLE_UV_RUN_RUNTIME_ENV=0" in read_proc(record.owner, "environ").split(b"\0")

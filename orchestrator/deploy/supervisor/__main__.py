@@ -43,6 +43,7 @@ from raytx.orchestrator.deploy.code_copy import (
 )
 from raytx.orchestrator.deploy.launch import Supervision
 from raytx.orchestrator.deploy.open_votes import finish_votes
+from raytx.orchestrator.deploy.ray_logs import session_of
 from raytx.orchestrator.deploy.record import log_serving
 from raytx.orchestrator.deploy.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
@@ -248,7 +249,7 @@ def _await_crash(
 ) -> str:
     """Wait until the head fails and return how, or "" once the data is unused or deleted."""
     # Without these files, the running actors keep working, but none can be restarted.
-    session = Path(record.temp_dir, "session_latest")
+    session = session_of(Path(record.temp_dir))
     needed = ("sockets/raylet", "sockets/plasma_store", "logs") if record.temp_dir else ()
     with ExitStack() as stack:
         events = {} if unused is None else {unused: ""}

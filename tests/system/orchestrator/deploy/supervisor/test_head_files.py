@@ -1,0 +1,42 @@
+"""The supervisor restarts a head whose files were deleted, and no other."""
+
+import os
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from raytx.orchestrator.deploy.ray_logs import keep_logs
+from raytx.orchestrator.deploy.supervisor import __main__ as supervisor
+
+
+@pytest.fixture
+def session(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A head's files at the moment when a starting worker has removed the link `session_latest`."""
+    monkeypatch.setattr(supervisor, "SOCKETS_CHECK_S", 0)
+    session = tmp_path / "head" / "session_2026-01-01_00-00-00_000000_1"
+    for name in ("sockets/raylet", "sockets/plasma_store", "logs/raylet.out"):
+        (session / name).parent.mkdir(parents=True, exist_ok=True)
+        (session / name).touch()
+    return session
+
+
+def crash_after_one_check(session: Path) -> str:
+    record = SimpleNamespace(servers={"raylet": os.getpid()}, temp_dir=str(session.parent))
+    return supervisor._await_crash(record, None, iter([False, True]).__next__)
+
+
+def test_a_starting_worker_does_not_restart_the_deployment(session: Path) -> None:
+    assert crash_after_one_check(session) == ""
+
+
+def test_logs_are_kept_if_a_starting_worker_is_killed(session: Path, tmp_path: Path) -> None:
+    keep_logs(session.parent, tmp_path)
+    assert (tmp_path / "logs/ray/raylet.out").exists()
+
+
+@pytest.mark.parametrize("deleted", ["sockets", "logs", ".", ".."])
+def test_deleted_files_restart_the_deployment(session: Path, deleted: str) -> None:
+    shutil.rmtree((session / deleted).resolve())
+    assert "were deleted" in crash_after_one_check(session)
