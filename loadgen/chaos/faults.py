@@ -534,7 +534,9 @@ class _LostNodes(Fault):
             (node, {actor: process for actor, process in running.items() if node.hosts(process)})
             for node in nodes
         ]
-        return max(placed, key=lambda one: (sum(map(_is_shard, one[1])), len(one[1])))
+        return max(
+            placed, key=lambda placement: (sum(map(_is_shard, placement[1])), len(placement[1]))
+        )
 
     def _await_successors(self, actors: Mapping[str, ProcessId]) -> list[str]:
         """Wait until Ray has restarted the actors elsewhere; return the actors that ran twice."""

@@ -213,8 +213,8 @@ class _Chain:
         # Turnover never decreases. The only candidate is therefore the last millisecond that starts
         # with a lower turnover than this value has.
         turnover = _turnover(value)
-        first = bisect_left(self._crowded, turnover, key=lambda one: _turnover(one[0]))
-        end = bisect_right(self._crowded, turnover, key=lambda one: _turnover(one[0]))
+        first = bisect_left(self._crowded, turnover, key=lambda entry: _turnover(entry[0]))
+        end = bisect_right(self._crowded, turnover, key=lambda entry: _turnover(entry[0]))
         return any(_within(value, *self._crowded[at]) for at in range(max(first - 1, 0), end))
 
 

@@ -432,7 +432,7 @@ def _cases(
         yield _Case(step, (found or planned[step]).service, role, row_state)
     if len(own) < len(rows):
         for service, row in sorted(
-            set(rows) - set(own), key=lambda one: (one.service, one.row.step)
+            set(rows) - set(own), key=lambda entry: (entry.service, entry.row.step)
         ):
             yield _Case(row.step, service, Role.ABANDONED, row.state)
 

@@ -405,7 +405,7 @@ def failing(observed: Observed) -> Iterator[Advice]:
     for failure in failing_in(observed.actors):
         steps_of[failure.service, failure.code].append(failure)
     for (service, code), steps in sorted(steps_of.items()):
-        worst = max(steps, key=lambda one: one.attempts)
+        worst = max(steps, key=lambda step: step.attempts)
         yield warning(
             f"{plural(len(steps), 'step')} of decided transactions failing at {service}: {code} "
             f"({clipped(worst.message, MESSAGE_CHARS_SHOWN)})",

@@ -119,7 +119,10 @@ def settle(
         if not dry_run:
             votes = [_finish(databases, vote) for vote in votes]
         if takes_over:
-            note_votes(place, databases.ask(lambda one: [vote.transaction for vote in one.votes()]))
+            note_votes(
+                place,
+                databases.ask(lambda database: [vote.transaction for vote in database.votes()]),
+            )
         lost = databases.ask(lambda database: database.has_lost())
     losses = {name: _loss_text(name) for name in lost if lost[name]}
     return Settlement(votes, databases.problems | losses)

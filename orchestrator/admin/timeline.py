@@ -346,7 +346,9 @@ def join_timeline(
         parked=list(stored.parked),
         input=redact(_plain(begun.input)),
         steps=_steps(app, stored, rows, locks),
-        events=[event for _, event in sorted(events, key=lambda one: (one[1].at_ms, one[0]))],
+        events=[
+            event for _, event in sorted(events, key=lambda ranked: (ranked[1].at_ms, ranked[0]))
+        ],
         notes=list(notes),
         trace_id=place.trace_id if place else "",
         sampled=bool(place and place.sampled),
@@ -397,7 +399,7 @@ def _with_carried_locks(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -
                     locks=[GrantedLock(*granted) for granted in lock["locks"]],
                     **{name: lock[name] for name in ("state", "code", "prepared_ms", "lock_count")},
                 )
-    return sorted(steps.values(), key=lambda one: bool(view.flow and one.is_performed))
+    return sorted(steps.values(), key=lambda step: bool(view.flow and step.is_performed))
 
 
 def _logged_locks(log: LogReader, transaction: str) -> list[tuple[str, LockedStep]]:
@@ -719,10 +721,10 @@ def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -
     waits = [stage.number for stage in records.stages if stage.wait is not None]
     prepared = sorted(
         (step for step in started if not step.is_performed),
-        key=lambda one: (
-            bisect_left(waits, position_in_flow(one)),
-            one.started_ms,
-            one.stage is None,
+        key=lambda step: (
+            bisect_left(waits, position_in_flow(step)),
+            step.started_ms,
+            step.stage is None,
         ),
     )
     return prepared + [step for step in started if step.is_performed]

@@ -68,7 +68,7 @@ def lock_waiters(statuses: Iterable[Mapping[str, Any]]) -> list[LockWaiter]:
                 wait["holder"],
                 wait["since_ms"],
             )
-    return sorted(found.values(), key=lambda one: one.since_ms)
+    return sorted(found.values(), key=lambda wait: wait.since_ms)
 
 
 def lock_wait_lines(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> list[str]:

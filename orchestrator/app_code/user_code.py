@@ -167,7 +167,9 @@ def describe_failure(error: BaseException) -> str:
         return text
     # An exception from a library's task has no frame of the app, but the enclosing exception group
     # may have such a frame.
-    raised = max((cause, *groups), key=lambda one: (_has_own_line(one), failed_in_app(one)))
+    raised = max(
+        (cause, *groups), key=lambda candidate: (_has_own_line(candidate), failed_in_app(candidate))
+    )
     return text + app_line(traceback.extract_tb(raised.__traceback__), secrets)
 
 

@@ -497,7 +497,7 @@ def _read(
     """Return the manifest of a copy, and the content of each of its files."""
     contents: dict[str, _Content] = {}
     sources = [(tree, path, path.stat().st_size) for tree in projects for path in tree.copied]
-    sources.sort(key=lambda one: (one[1].suffix not in _CODE, one[2]))
+    sources.sort(key=lambda entry: (entry[1].suffix not in _CODE, entry[2]))
     files, links, left_out, total = dict[str, CopiedFile](), dict[str, str](), list[Path](), 0
     for tree, path, size in sources:
         total += size

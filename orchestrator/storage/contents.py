@@ -114,7 +114,7 @@ def meta_of(snapshot: StoreSnapshot) -> dict[str, Any]:
     meta = dict(snapshot.meta)
     if failovers := snapshot.failovers():
         restores = [*decode_restores(meta.get(RESTORES), snapshot.damaged), *failovers]
-        meta[RESTORES] = msgspec.msgpack.encode(sorted(restores, key=lambda one: one.epoch))
+        meta[RESTORES] = msgspec.msgpack.encode(sorted(restores, key=lambda restore: restore.epoch))
     found = {name: meta[name] for name in _META if name in meta}
     found[DEPLOYMENT_ID] = meta.get(DEPLOYMENT_ID, meta["uuid"])
     return found

@@ -406,7 +406,7 @@ def newest_tracebacks(logs: Path, transaction: str, began_ms: int) -> list[Trace
         newest[attempt.step] = max(
             attempt, newest.get(attempt.step, attempt), key=lambda found: found.at_ms
         )
-    return sorted(newest.values(), key=lambda one: one.at_ms, reverse=True)
+    return sorted(newest.values(), key=lambda failure: failure.at_ms, reverse=True)
 
 
 def failed_attempts(

@@ -110,7 +110,7 @@ def _scan(
                 break
     older = [decided.transaction for _, decided in decisions if decided.transaction not in begun]
     sizes = stored_sizes(log, older)
-    count = count_that_fits(decisions, lambda one: sizes[one[1].transaction], PAGE_BYTES_MAX)
+    count = count_that_fits(decisions, lambda entry: sizes[entry[1].transaction], PAGE_BYTES_MAX)
     if count < len(decisions):
         decisions, end = decisions[:count], decisions[count][0] - 1
         older = [
@@ -146,7 +146,9 @@ def _count_with_results(place: Place, commits: list[FeedCommit]) -> int:
     sizes: Counter[str] = Counter()
     for txn, size in _ledger_rows(place, commits, "txn, length(result)"):
         sizes[txn] += size
-    return count_that_fits(commits, lambda one: sizes[one.decided.transaction], PAGE_BYTES_MAX)
+    return count_that_fits(
+        commits, lambda commit: sizes[commit.decided.transaction], PAGE_BYTES_MAX
+    )
 
 
 def _add_results(place: Place, commits: list[FeedCommit]) -> None:

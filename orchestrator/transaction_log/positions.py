@@ -99,7 +99,7 @@ class Positions:
         began_ms, after = _origin(position.branch)
         if not began_ms:
             return ", which a restore has lost, or which belongs to another deployment"
-        older = bisect_left(self._branches, began_ms, key=lambda one: _origin(one.name)[0])
+        older = bisect_left(self._branches, began_ms, key=lambda branch: _origin(branch.name)[0])
         last = self.at(min(ends[older], after))
         return f": unless it belongs to another deployment, {why} {last}"
 

@@ -290,7 +290,7 @@ class LogStore:
         # Limit the total size, so that the wakes fit into one append and do not delay other records
         # for long.
         sizes = tables.sizes([sleeper.transaction for sleeper in due])
-        return due[: count_that_fits(due, lambda one: sizes[one.transaction], REPLY_BYTES_MAX)]
+        return due[: count_that_fits(due, lambda txn: sizes[txn.transaction], REPLY_BYTES_MAX)]
 
     def position(self) -> Position:
         """The newest position, with the commits that some ledger may not have applied yet."""
@@ -338,7 +338,7 @@ class LogStore:
             for votes in self.votes()
             if votes.sequence > request.after and (rows := votes.rows_at(service))
         ]
-        count = count_that_fits(found, lambda one: sum(map(len, one.rows)), REPLY_BYTES_MAX)
+        count = count_that_fits(found, lambda txn: sum(map(len, txn.rows)), REPLY_BYTES_MAX)
         return RedoReply(found[:count], *self.retention, self._deployment_id())
 
     def votes(self) -> list[StoredVotes]:

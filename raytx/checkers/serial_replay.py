@@ -191,7 +191,7 @@ class _Replay:
         self._app, self._explained = app, refusing
         self._states = {name: BatchState(lambda _: None, tuple) for name in services}
         self._queries = {name: _service(app, name).bound_queries for name in services}
-        self._snapshots = sorted(snapshots, key=lambda one: one.sequence, reverse=True)
+        self._snapshots = sorted(snapshots, key=lambda snapshot: snapshot.sequence, reverse=True)
         # Refused transactions that are open at the current position.
         self._refusing: dict[str, _Logged] = {}
         self._holds = SerialHolds()
@@ -202,7 +202,7 @@ class _Replay:
         rows_of: Callable[[Sequence[str]], Iterable[LedgerRow]],
     ) -> None:
         refused = [logged for _, logged in _decisions(records()) if self._is_refusal(logged)]
-        refused.sort(key=lambda one: one.since)
+        refused.sort(key=lambda refusal: refusal.since)
         upcoming = _with_rows(((logged.since, logged) for logged in refused), rows_of)
         following = next(upcoming, None)
         for sequence, logged in _with_rows(_decisions(records()), rows_of):
@@ -279,7 +279,9 @@ class _Replay:
         )
         # Several orders of parallel steps may explain their results, but they ran in this one.
         names = [answered.step.name for part in parts for answered in part.steps]
-        changes = sorted(self._matching(logged).changes, key=lambda one: names.index(one.step))
+        changes = sorted(
+            self._matching(logged).changes, key=lambda change: names.index(change.step)
+        )
         self._holds.hold(transaction, changes, parts[-1].unsettled, self._states)
         for service in self._states:
             amounts = self._holds.amounts(transaction, service)

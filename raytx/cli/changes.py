@@ -17,7 +17,7 @@ from raytx.orchestrator.values.redaction import REDACTED
 from raytx.orchestrator.values.value_types import Secret
 
 _ENCODER = msgspec.json.Encoder(
-    enc_hook=lambda one: REDACTED if isinstance(one, Secret) else str(one)
+    enc_hook=lambda value: REDACTED if isinstance(value, Secret) else str(value)
 )
 
 

@@ -212,7 +212,9 @@ def _totals(window: MetricsWindow) -> dict[str, Any]:
 
 
 def _saga(name: str, own: MetricsWindow) -> dict[str, Any]:
-    codes = sorted(own.totals("transactions", "code").items(), key=lambda one: (-one[1], one[0]))
+    codes = sorted(
+        own.totals("transactions", "code").items(), key=lambda total: (-total[1], total[0])
+    )
     return {
         "saga": name,
         **_outcome_rates(own),

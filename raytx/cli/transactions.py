@@ -92,20 +92,20 @@ def list_transactions(
 def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: int) -> Table:
     is_wide = width >= WIDE
     cells: dict[str, Callable[[TransactionSummary], Text | str]] = {
-        "transaction": lambda one: (
-            one.transaction if is_wide else one.transaction[: output.ID_CHARS]
+        "transaction": lambda row: (
+            row.transaction if is_wide else row.transaction[: output.ID_CHARS]
         ),
         "state": _state,
-        "saga": lambda one: one.saga + (f" v{one.version}" if is_wide or one.version > 1 else ""),
-        "key": lambda one: redact(one.business_key or one.key) or "-",
-        "began": lambda one: iso(one.began_ms),
-        "age": lambda one: format_duration(max(now_ms - one.began_ms, 0)),
-        "code": lambda one: ", ".join(dict.fromkeys(code for code, _ in _reasons(one))),
-        "service/step": lambda one: ", ".join(dict.fromkeys(step for _, step in _reasons(one))),
+        "saga": lambda row: row.saga + (f" v{row.version}" if is_wide or row.version > 1 else ""),
+        "key": lambda row: redact(row.business_key or row.key) or "-",
+        "began": lambda row: iso(row.began_ms),
+        "age": lambda row: format_duration(max(now_ms - row.began_ms, 0)),
+        "code": lambda row: ", ".join(dict.fromkeys(code for code, _ in _reasons(row))),
+        "service/step": lambda row: ", ".join(dict.fromkeys(step for _, step in _reasons(row))),
     }
     if any(summary.wait for summary in found):
-        cells["waiting for"] = lambda one: awaited(one.wait) if one.wait else ""
-        cells["until"] = lambda one: age(one.wait.until_ms, now_ms) if one.wait else ""
+        cells["waiting for"] = lambda row: awaited(row.wait) if row.wait else ""
+        cells["until"] = lambda row: age(row.wait.until_ms, now_ms) if row.wait else ""
         if not any(map(_reasons, found)):
             del cells["code"], cells["service/step"]
     headers = [name for name in cells if width >= _WIDTH_NEEDED.get(name, 0)]

@@ -403,7 +403,7 @@ class FirstSeen:
             alert if alert.since_ms else alert._replace(since_ms=first_ms[alert.name], exact=False)
             for alert in found
         ]
-        return sorted(dated, key=lambda one: _SEVERITIES.index(one.severity))
+        return sorted(dated, key=lambda item: _SEVERITIES.index(item.severity))
 
 
 def alerts_of(connection: ConnectionStatus, observed: Observed, data: str) -> Iterator[Alert]:

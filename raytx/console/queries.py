@@ -75,7 +75,7 @@ class Queries:
             record = self.place.record()
             return Deployed({}, record.services if record else [])
         sagas: dict[str, list[int]] = {}
-        for saga in sorted(app.sagas, key=lambda one: (one.name, one.version)):
+        for saga in sorted(app.sagas, key=lambda saga: (saga.name, saga.version)):
             sagas.setdefault(saga.name, []).append(saga.version)
         return Deployed(sagas, list(app.by_service))
 

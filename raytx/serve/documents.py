@@ -293,7 +293,7 @@ def encode(document: Any) -> bytes:
 
 
 _ENCODER = msgspec.json.Encoder(
-    enc_hook=lambda one: REDACTED if isinstance(one, Secret) else str(one)
+    enc_hook=lambda value: REDACTED if isinstance(value, Secret) else str(value)
 )
 
 

@@ -131,7 +131,7 @@ class DatabaseConnection:
             f"SELECT identity, txn, execution, number FROM {self._own} AND {_is_receipt_of(prefix)}"
         )
         found = (Receipt(row[0], row[1], int(row[2]), int(row[3]), b"") for row in rows)
-        return max(found, key=lambda one: one.number, default=None)
+        return max(found, key=lambda receipt: receipt.number, default=None)
 
     def insertion(self, new: Receipt, old: Receipt | None = None) -> str:
         """Return the statements that store a receipt in place of an old one."""

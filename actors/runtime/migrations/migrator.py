@@ -192,7 +192,7 @@ def _decisions(
 ) -> Iterator[Command]:
     """Yield the commits first, so that no rollback voids a decided entry that is behind it."""
     committed = {commit.transaction: commit.execution for commit in position.committing}
-    for inquiry in sorted(inquiries, key=lambda one: one.transaction not in committed):
+    for inquiry in sorted(inquiries, key=lambda inquiry: inquiry.transaction not in committed):
         decided = committed.get(inquiry.transaction, 0)
         kind, execution = (Kind.COMMIT, decided) if decided else (Kind.ROLLBACK, inquiry.execution)
         held = flows[inquiry.transaction].held_part if inquiry.transaction in flows else NO_PART

@@ -312,7 +312,7 @@ def _replays(
         for start in range(0, len(ids), CHUNK_SIZE):
             chunk = ids[start : start + CHUNK_SIZE]
             rows = _stored_rows(ledgers, votes, chunk)
-            for stored in sorted(load_stored(log, chunk), key=lambda one: one.begun.transaction):
+            for stored in sorted(load_stored(log, chunk), key=lambda txn: txn.begun.transaction):
                 begun = stored.begun
                 saga = sagas.get((begun.saga, begun.version))
                 if saga is not None and isinstance(saga, Flow) == begun.is_flow:

@@ -109,7 +109,7 @@ class StoredRows(NamedTuple):
         execution = (stored.decided.execution if stored.decided else 0) or latest
         locking = {
             step.row.step: (name, step.row)
-            for name, lock in sorted(self.locks, key=lambda one: one[1].execution)
+            for name, lock in sorted(self.locks, key=lambda named_lock: named_lock[1].execution)
             if lock.is_hold or lock.execution == execution
             for step in (*lock.earlier, lock)
         }

@@ -193,7 +193,9 @@ class NondeterminismCheck:
 def _app_frame(innermost: FrameType) -> FrameType:
     """Return the app's frame that has led to a call in a library, such as `uuid` or `random`."""
     frames = (frame for frame, _ in traceback.walk_stack(innermost))
-    called = list(takewhile(lambda one: one.f_code is not NondeterminismCheck.run.__code__, frames))
+    called = list(
+        takewhile(lambda frame: frame.f_code is not NondeterminismCheck.run.__code__, frames)
+    )
     outside = [
         frame
         for frame in called

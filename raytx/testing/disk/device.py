@@ -310,7 +310,7 @@ class Device:
     def _kill(self, chosen: Callable[[str], bool], *, other_process: bool) -> None:
         self._last_killed = chosen
         # Close files first, so that a connection cannot write anything when it closes.
-        for resource in sorted(self.resources, key=lambda one: not isinstance(one, FileHandle)):
+        for resource in sorted(self.resources, key=lambda held: not isinstance(held, FileHandle)):
             if chosen(resource.path) and other_process >= resource.other_process:
                 self.close(resource)
 

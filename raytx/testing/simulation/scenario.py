@@ -514,7 +514,7 @@ def _at_milestone(
             cluster.send_event(signal, event.after_ms)
     if not isinstance(record, Begun):
         when = AT_A_STAGE if isinstance(record, Staged) else AT_A_WAKE
-        for crash in cluster.due(Crash, lambda one: one.when == when):
+        for crash in cluster.due(Crash, lambda fault: fault.when == when):
             cluster.kill(crash.role, power=crash.power)
 
 

@@ -123,7 +123,7 @@ class ScriptedCluster(SimulatedCluster):
                     yield fault
 
     def provider_fault(self, service: str, _call_ms_max: int) -> tuple[str, int]:
-        found = next(self.due(ProviderFault, lambda one: one.service == service), None)
+        found = next(self.due(ProviderFault, lambda fault: fault.service == service), None)
         return (found.fault, found.after_ms) if found else ("", 0)
 
     def send_event(self, signal: Signal, after_ms: int = 0) -> None:

@@ -290,6 +290,6 @@ def by_time(
     """Give the searches equal shares of CPU time until the time is up, and at least one turn."""
     until_s = time.monotonic() + minutes * 60
     while searches and time.monotonic() < until_s:
-        yield min(searches, key=lambda one: (one.explored.cpu_s, one.started)), batch
+        yield min(searches, key=lambda search: (search.explored.cpu_s, search.started)), batch
         searches = [search for search in searches if search.failures < failures_max]
     yield from ((search, batch) for search in searches if not search.started)

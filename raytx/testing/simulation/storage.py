@@ -309,7 +309,7 @@ class SqlStores(Stores):
         with closing(self._read("log")) as sql:
             contents.meta.update(sql.meta)
             stored = load_stored(sql, [txn for (txn,) in sql.rows("SELECT txn FROM transactions")])
-        for other in sorted(stored, key=lambda one: one.begun.transaction):
+        for other in sorted(stored, key=lambda txn: txn.begun.transaction):
             contents.transactions[other.begun.transaction] = other
             contents.keys[digest_of_key(other.begun.key)] = other.begun.transaction
         return contents
