@@ -12,7 +12,8 @@ from math import inf, log1p
 
 import msgspec
 
-from raytx.orchestrator.admin.timeline import StageView, StepView, Timeline, position_in_flow
+from raytx.orchestrator.admin.timeline import StageView, Timeline
+from raytx.orchestrator.admin.timeline_steps import StepView, position_in_flow
 
 # Gaps are compressed if the longest gap exceeds the sum of the others by this factor. If the chart
 # were drawn to scale, that gap would fill it.

@@ -51,7 +51,13 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.telemetry.event_log import debug_enabled, log_event
 from raytx.orchestrator.wire.ids import PARTITIONS, partition_of
-from raytx.orchestrator.wire.log_messages import AppendReply, AppendResult, DueRequest, TakeRequest
+from raytx.orchestrator.wire.log_messages import (
+    AppendReply,
+    AppendResult,
+    DueRequest,
+    TakeReply,
+    TakeRequest,
+)
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
     ClientBatch,
@@ -326,25 +332,7 @@ class Shard(Actor):
         if is_shared:
             self._spawn(self._watch_database())
         partitions = list(range(self._spec.index, PARTITIONS, self._spec.shards))
-        request = TakeRequest(
-            SCHEMA_VERSION,
-            self._spec.index,
-            self._incarnation,
-            partitions,
-            os.getpid(),
-            self._spec.run,
-            schedules={schedule.name: schedule.rule for schedule in app.schedules},
-        )
-        taken = await call_until_answered(lambda: self._log.take(request))
-        if not taken.epochs:
-            log_event(
-                "superseded",
-                level="WARNING",
-                code=ErrorCode.FENCED,
-                message="the log belongs to another run of the deployment, or another process has "
-                "taken over this shard, so this process is exiting",
-            )
-            self._process.end(SupersededError("another process has taken over this shard"))
+        taken = await self._take(partitions, app)
         self._core.watermark_ms = taken.watermark_ms
         self._exempt, self._stamp, self._history = taken.exempt, taken.stamp, taken.history
         self._restarts = taken.restarts
@@ -376,6 +364,29 @@ class Shard(Actor):
             self._spawn(self._confirm())
         every_s = CONFIRM_EVERY_S if is_shared else CONFIRM_LOCAL_EVERY_S
         self._spawn(self._confirm_regularly(self._confirm, every_s))
+
+    async def _take(self, partitions: list[int], app: App) -> TakeReply:
+        """Take over the partitions in the log, or exit if this process has been superseded."""
+        request = TakeRequest(
+            SCHEMA_VERSION,
+            self._spec.index,
+            self._incarnation,
+            partitions,
+            os.getpid(),
+            self._spec.run,
+            schedules={schedule.name: schedule.rule for schedule in app.schedules},
+        )
+        taken = await call_until_answered(lambda: self._log.take(request))
+        if not taken.epochs:
+            log_event(
+                "superseded",
+                level="WARNING",
+                code=ErrorCode.FENCED,
+                message="the log belongs to another run of the deployment, or another process has "
+                "taken over this shard, so this process is exiting",
+            )
+            self._process.end(SupersededError("another process has taken over this shard"))
+        return taken
 
     def _start_timers(self, app: App, deployment: str) -> None:
         self._spawn(

@@ -25,7 +25,6 @@ from raytx.orchestrator.admin.number_text import age, format_duration
 from raytx.orchestrator.admin.timeline import (
     FlowView,
     StageView,
-    StepView,
     Timeline,
     TimelineEvent,
     timeline,
@@ -33,6 +32,7 @@ from raytx.orchestrator.admin.timeline import (
     with_live_state,
 )
 from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
+from raytx.orchestrator.admin.timeline_steps import StepView
 from raytx.orchestrator.admin.waits import awaited, describe_lock, event_name
 from raytx.orchestrator.deploy.own_databases import deployed_databases
 from raytx.orchestrator.limits import clipped

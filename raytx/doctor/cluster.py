@@ -9,7 +9,7 @@ from ray.exceptions import RayError
 
 from raytx.doctor import Diagnosis, Health
 from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.deploy.supervisor.deployment import (
+from raytx.orchestrator.deploy.supervisor.launcher import (
     describe_problems,
     node_problems,
     nodes_with,

@@ -143,7 +143,7 @@ DRIVEN_BY_HAND = {
     for name in ("definitions/tx", "definitions/asked", "definitions/attempt", "core/flows/run")
 }
 ENGINE = frozenset({"orchestrator", "actors.runtime"})
-RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/deployment.py")
+RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/launcher.py")
 # The benchmarks compare raytx with plain Ray actors.
 RIVALS = "benchmarks"
 

@@ -11,8 +11,9 @@ from polling import until
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.orchestrator.admin.health import advise, observe
-from raytx.orchestrator.admin.timeline import GrantedLock, HeldKey, timeline, with_live_state
+from raytx.orchestrator.admin.timeline import timeline, with_live_state
 from raytx.orchestrator.admin.timeline_chart import lanes
+from raytx.orchestrator.admin.timeline_steps import GrantedLock, HeldKey
 from raytx.orchestrator.client.changes import read_page
 from raytx.orchestrator.client.json_forms import json_commit
 from raytx.orchestrator.storage.engines import place_at

@@ -40,17 +40,16 @@ from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.open_votes import finish_votes
 from raytx.orchestrator.deploy.own_databases import refuse_connected_original
 from raytx.orchestrator.deploy.record import actor_names, log_serving
-from raytx.orchestrator.deploy.supervisor.deployment import (
+from raytx.orchestrator.deploy.supervisor.deployment import ServingDeployment, on_head
+from raytx.orchestrator.deploy.supervisor.handover import reload_deployment
+from raytx.orchestrator.deploy.supervisor.launcher import (
     Launcher,
-    ServingDeployment,
     check_own_address,
     node_of,
     node_problems,
     nodes_with,
-    on_head,
     statuses_of,
 )
-from raytx.orchestrator.deploy.supervisor.handover import reload_deployment
 from raytx.orchestrator.deploy.supervisor.ray_head import (
     Head,
     cluster_id,

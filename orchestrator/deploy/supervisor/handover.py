@@ -20,7 +20,8 @@ from raytx.orchestrator.deploy.handover import SHARD_S_MAX, Handover, deploy_or_
 from raytx.orchestrator.deploy.launch import app_path_of
 from raytx.orchestrator.deploy.open_votes import await_callbacks
 from raytx.orchestrator.deploy.record import actor_names, log_serving
-from raytx.orchestrator.deploy.supervisor.deployment import Launcher, ServingDeployment
+from raytx.orchestrator.deploy.supervisor.deployment import ServingDeployment
+from raytx.orchestrator.deploy.supervisor.launcher import Launcher
 from raytx.orchestrator.deploy.supervisor.ray_head import find_actor, kill_other_runs
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor

@@ -11,7 +11,7 @@ from raytx.doctor.cluster import (
     health_checks,
     self_check,
 )
-from raytx.orchestrator.deploy.supervisor.deployment import problem_of_this_node
+from raytx.orchestrator.deploy.supervisor.launcher import problem_of_this_node
 
 
 def test_rays_default_health_checks_are_too_slow_and_the_recommended_ones_pass() -> None:

@@ -6,8 +6,9 @@ import msgspec
 import pytest
 
 from raytx.orchestrator.admin.number_text import format_duration
-from raytx.orchestrator.admin.timeline import StepView, Timeline, TimelineEvent
+from raytx.orchestrator.admin.timeline import Timeline, TimelineEvent
 from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, Span, lanes
+from raytx.orchestrator.admin.timeline_steps import StepView
 from raytx.orchestrator.wire.records import Parked
 from unit.orchestrator.admin.timeline_chart_fixtures import BEGAN, HOLD, SHIP, drawn, view
 

@@ -1,6 +1,6 @@
 """The order in which a timeline lists a flow's steps."""
 
-from raytx.orchestrator.admin.timeline import StepView, _in_flow_order
+from raytx.orchestrator.admin.timeline_steps import StepView, _in_flow_order
 from raytx.orchestrator.wire.records import FlowRecords
 
 

@@ -8,7 +8,8 @@ import msgspec
 from rich.console import Console
 
 from raytx.cli.show import Waterfall
-from raytx.orchestrator.admin.timeline import StepView, Timeline
+from raytx.orchestrator.admin.timeline import Timeline
+from raytx.orchestrator.admin.timeline_steps import StepView
 
 BEGAN = 1_700_000_000_000
 VIEW = Timeline(

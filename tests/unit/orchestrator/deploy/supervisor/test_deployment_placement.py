@@ -14,6 +14,7 @@ from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.check.app_definitions import definitions_of
 from raytx.orchestrator.deploy.record import actor_names
 from raytx.orchestrator.deploy.supervisor import deployment
+from raytx.orchestrator.deploy.supervisor.launcher import Launcher
 from raytx.orchestrator.deploy.supervisor.ray_head import Head
 from raytx.orchestrator.shard.actor import Shard
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -27,7 +28,7 @@ def node(name: str, address: str = "10.0.0.7", *, alive: bool = True) -> dict[st
 
 def options_of_shard(settings: Settings, head: Head, *, is_shared: bool) -> dict[str, Any]:
     record = Mock(all_settings=settings.model_dump(), run="1")
-    return deployment.Launcher(Mock(is_shared=is_shared), record, shop, head, None)._options(Shard)
+    return Launcher(Mock(is_shared=is_shared), record, shop, head, None)._options(Shard)
 
 
 # This process joined through the node "own". A node gets a new id whenever its raylet dies.
@@ -46,7 +47,7 @@ def test_an_actor_is_pinned_to_a_machine_and_survives_a_raylet_restart(
 ) -> None:
     remote = Mock()
     monkeypatch.setattr(
-        "raytx.orchestrator.deploy.supervisor.deployment._remote_class", lambda _: remote
+        "raytx.orchestrator.deploy.supervisor.launcher._remote_class", lambda _: remote
     )
     monkeypatch.setattr(ray, "nodes", lambda: nodes)
     monkeypatch.setattr(ray, "get_runtime_context", lambda: Mock(get_node_id=lambda: "own"))
@@ -54,7 +55,7 @@ def test_an_actor_is_pinned_to_a_machine_and_survives_a_raylet_restart(
     record = deployment.new_record(
         place, "log", shop, path, Settings(shards=3), supervision=deployment.Supervision()
     )
-    launcher = deployment.Launcher(place, record, shop, JOINED, definitions_of(shop, path, ""))
+    launcher = Launcher(place, record, shop, JOINED, definitions_of(shop, path, ""))
     launcher.create_all(lambda _: None)
     created = [call.kwargs for call in remote.options.call_args_list]
     assert {one["name"]: list(one.get("resources", {})) for one in created} == {
