@@ -254,7 +254,4 @@ def _connect_to_other_process(
             is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
             if is_final or time.monotonic() > until_s:
                 raise
-        if not is_standalone and not deployment.record.in_process:
-            deployment.wait_for_end()
-        if deployment.place.is_shared:
-            time.sleep(REJOIN_S)
+        time.sleep(REJOIN_S)

@@ -49,6 +49,7 @@ class Supervision(NamedTuple):
         must_stop: see `Place.acquire`.
         guardian: the process that restarts this supervisor.
         crash: how the previous run ended, if this one is an automatic restart.
+        users: the pids of the programs that used the previous run of an embedded deployment.
     """
 
     stays: bool = False
@@ -58,6 +59,7 @@ class Supervision(NamedTuple):
     must_stop: Callable[[], None] = lambda: None
     guardian: ProcessId | None = None
     crash: str = ""
+    users: tuple[int, ...] = ()
 
 
 class Launch(NamedTuple):

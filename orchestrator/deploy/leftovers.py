@@ -3,6 +3,7 @@
 import contextlib
 import os
 import shutil
+import stat
 from pathlib import Path
 
 import psutil
@@ -49,10 +50,15 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
     return record
 
 
+def may_have_left_actors(record: DeploymentRecord) -> bool:
+    """Whether a deployment that no longer runs was killed on a cluster, which keeps its actors."""
+    return record.state != "stopped" and bool(record.address) and not record.own_head
+
+
 def refuse_surviving_actors(place: Place) -> None:
     """Refuse data whose actors Ray may restart, since an actor kills the owner of its store."""
     last = place.record()
-    if last is not None and last.state != "stopped" and last.address and not last.own_head:
+    if last is not None and may_have_left_actors(last):
         raise DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
             f"actors of the last deployment on {place.data} may still run on the Ray cluster "
@@ -63,14 +69,13 @@ def refuse_surviving_actors(place: Place) -> None:
 def processes_of_head(temp_dir: Path) -> list[ProcessId]:
     """Return the processes of the Ray head with this private directory.
 
-    Each of these processes has a file open in the directory. The open file is the only reliable
+    Each of these processes writes to a file in the directory. The open file is the only reliable
     sign, because workers overwrite their command line and environment. Drivers that are merely
-    connected to the head are left out.
+    connected to the head are left out, and so are programs that read its logs.
     """
-    found = []
+    found, prefix = [], f"{temp_dir.resolve()}/"
     for process in psutil.process_iter():
-        files = _open_files(process.pid)
-        mine = [name for name in files if name.startswith(f"{temp_dir}/")]
+        mine = _written_files(process.pid, prefix)
         if mine and not any(_DRIVER_LOG in name for name in mine) and process.pid != os.getpid():
             found.append(process.pid)
     return [process_id for pid in found if (process_id := identify(pid)) is not None]
@@ -91,13 +96,16 @@ def remove_head(temp_dir: Path) -> list[ProcessId]:
     return left
 
 
-def _open_files(pid: int) -> list[str]:
+def _written_files(pid: int, prefix: str) -> list[str]:
     names: list[str] = []
-    directory = Path(f"/proc/{pid}/fd")
+    directory = f"/proc/{pid}/fd"
     # The process may have exited, or may belong to another user.
     with contextlib.suppress(OSError):
         for number in os.listdir(directory):  # noqa: PTH208 - names are all that is asked for, thousands of them
             # The file may have been closed in the meantime.
             with contextlib.suppress(FileNotFoundError):
-                names.append(str((directory / number).readlink()))
+                name = os.readlink(link := f"{directory}/{number}")  # noqa: PTH115 - as above
+                # The link's permissions are the mode in which the file was opened.
+                if name.startswith(prefix) and os.lstat(link).st_mode & stat.S_IWUSR:
+                    names.append(name)
     return names

@@ -16,9 +16,9 @@ from raytx.orchestrator.app_code.import_path import import_path, named_import_pa
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.child_process import Child, python_path, read_result, start_child
 from raytx.orchestrator.deploy.gateway_client import ask
-from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.leftovers import clean_up, may_have_left_actors
 from raytx.orchestrator.deploy.ray_logs import keep_logs
-from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX
+from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX, poll
 from raytx.orchestrator.deploy.supervisor import guardian
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
@@ -124,11 +124,14 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
     Returns False if there was nothing to do.
 
     Raises:
-        DefiniteError: E_DATA_DIR_IN_USE if the deployment is embedded, or another process is
-            starting a deployment.
+        DefiniteError: E_DATA_DIR_IN_USE if the deployment is embedded, or another process keeps
+            the data locked.
         IndefiniteError: E_UNREACHABLE if the cluster of a killed supervisor does not answer.
     """
     record = place.running()
+    if record is None and place.path.is_dir() and place.is_taken():
+        progress("waiting for the process that has locked the data")
+        record = poll(place.running, lambda now: bool(now) or not place.is_taken(), STOP_S_MAX)
     if record is not None:
         refuse_embedded(place, record)
         if record.on_cluster or not is_local(record.owner):
@@ -142,7 +145,7 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
     lock = place.lock()
     try:
         left = clean_up(place)
-        if left is not None and not left.own_head and left.address:
+        if left is not None and may_have_left_actors(left):
             from raytx.orchestrator.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
 
             remove_actors(left)

@@ -8,7 +8,7 @@ directly, and tracks which programs use an embedded deployment.
 import asyncio
 import threading
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import msgspec
@@ -19,6 +19,7 @@ from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
+from raytx.orchestrator.storage.processes import identify
 from raytx.orchestrator.storage.system import this_host
 from raytx.orchestrator.wire.address import ActorAddress
 
@@ -28,6 +29,7 @@ FRAME_BYTES_MAX = 2**31 - 1
 # The program that started an embedded deployment is assumed to have died if it has not connected
 # within this time.
 FIRST_USER_S_MAX = 30.0
+_USERS_POLL_S = 0.5
 
 
 class ForwardedCall(msgspec.Struct, frozen=True, array_like=True):
@@ -45,6 +47,9 @@ class Gateway:
     last user leaves, or if no user arrives in time. New users are refused after that. `statuses`
     and `scrape` take a timeout in seconds. If `for_any_host` is true, the gateway listens on the
     node's address instead of a Unix socket.
+
+    `returning` has the pids of the previous gateway's users. Each counts as a user until it has
+    reconnected or exited, or `FIRST_USER_S_MAX` has passed.
     """
 
     def __init__(
@@ -55,12 +60,14 @@ class Gateway:
         unused: Callable[[], None] | None = None,
         *,
         for_any_host: bool = False,
+        returning: Iterable[int] = (),
     ) -> None:
         self._clients_host = "" if for_any_host else this_host()
         self._transport, self._ask_statuses, self._unused = transport, statuses, unused
         self._scrape_agents = scrape
         self._methods: dict[tuple[str, str], ActorPort] = {}
         self._users: Counter[int] = Counter()
+        self._returning = Counter(returning)
         self._over = False
         self._endpoint = Endpoint(
             {
@@ -83,6 +90,10 @@ class Gateway:
             self._open(), self._loop
         ).result()
 
+    def users(self) -> list[int]:
+        """Return one pid for each user, including the users that have yet to reconnect."""
+        return asyncio.run_coroutine_threadsafe(self._all_users(), self._loop).result()
+
     def close(self) -> None:
         asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
@@ -92,9 +103,22 @@ class Gateway:
     async def _open(self) -> ActorAddress:
         self._make_port = self._transport()
         if self._unused is not None:
-            self._loop.call_later(stretched(FIRST_USER_S_MAX), self._end_if_unused)
+            self._await_users(self._loop.time() + stretched(FIRST_USER_S_MAX))
         address: ActorAddress = ADDRESSES.decode(await self._endpoint.address(self._clients_host))
         return address
+
+    def _await_users(self, until_s: float) -> None:
+        is_late = self._loop.time() >= until_s
+        gone = [pid for pid in self._returning if is_late or identify(pid) is None]
+        for pid in gone:
+            del self._returning[pid]
+        if gone or is_late:
+            self._end_if_unused()
+        if not is_late:
+            self._loop.call_later(_USERS_POLL_S, self._await_users, until_s)
+
+    async def _all_users(self) -> list[int]:
+        return [*self._users.elements(), *self._returning.elements()]
 
     async def _close(self) -> None:
         self._over = True
@@ -122,6 +146,7 @@ class Gateway:
         if self._over:
             raise unreachable_error("the deployment is shutting down")
         self._users[pid] += 1
+        self._returning -= Counter([pid])
         try:
             await self._loop.create_future()
         finally:
@@ -131,7 +156,7 @@ class Gateway:
 
     async def _leave(self, _pid: int) -> bytes:
         """Return whether the deployment stops when this user leaves; if so, refuse new users."""
-        ends = self._unused is not None and self._users.total() <= 1
+        ends = self._unused is not None and self._users.total() <= 1 and not self._returning
         if ends:
             self._end()
         return encode(ends)
@@ -140,7 +165,7 @@ class Gateway:
         return encode(sorted(+self._users))
 
     def _end_if_unused(self) -> None:
-        if not self._users.total():
+        if not (self._users.total() or self._returning):
             self._end()
 
     def _end(self) -> None:

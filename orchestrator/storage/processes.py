@@ -1,6 +1,7 @@
 """Identifies, signals and waits for processes without being misled by reused pids."""
 
 import ctypes
+import errno
 import os
 import select
 import signal
@@ -120,7 +121,13 @@ def open_pidfd(pid: int) -> int:
     Raises:
         ProcessLookupError: there is no such process.
     """
-    return _system_call(_PIDFD_OPEN, pid, 0)
+    try:
+        return _system_call(_PIDFD_OPEN, pid, 0)
+    except OSError as error:
+        # These codes mean that a thread has taken over the pid.
+        if error.errno in (errno.ENOENT, errno.EINVAL):
+            raise ProcessLookupError(pid) from error
+        raise
 
 
 def wait_for_end(pidfds: Iterable[int], wait_s: float | None = None) -> list[int]:

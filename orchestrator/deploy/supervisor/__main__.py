@@ -19,8 +19,9 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing, suppress
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -48,7 +49,7 @@ from raytx.orchestrator.deploy.record import log_serving
 from raytx.orchestrator.deploy.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
 from raytx.orchestrator.deploy.start_stop import supervisor_command
 from raytx.orchestrator.deploy.supervisor.guardian import SERVING_SIGNAL, STABLE_S, backoff_s
-from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
+from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, DirectoryLock, Place
 from raytx.orchestrator.storage.processes import ProcessId, identify, open_pidfd, wait_for_end
@@ -134,33 +135,23 @@ def _supervise(
                 lock=lock,
                 address=options.address,
                 dashboard=options.dashboard,
-                supervision=Supervision(
-                    not options.embedded,
-                    None if unused is None else partial(os.eventfd_write, unused, 1),
-                    code,
-                    options.reload_error,
-                    partial(signal.pthread_kill, threading.get_ident(), signal.SIGTERM),
-                    None if options.embedded else _guardian(options),
-                    options.crash,
-                ),
+                supervision=_supervision(options, code, unused),
                 progress=reporter.progress,
             )
         except RaytxError as error:
             _retry_start(options, place, lock, code, error)
             raise
         stack.callback(_end, deployment)
-        log_serving(deployment.record)
-        if options.reload_error:
-            log_event("reload_failed", level="WARNING", message=options.reload_error)
-        remove_other_code(place.path, code.digest, deployment.record.previous_code)
-        stack.callback(_Reloads(deployment, place, reload).close)
-        if guardian := _guardian(options):
-            os.kill(guardian.pid, SERVING_SIGNAL)
-        reporter.result()
-        deployment.start_dashboard()
         began_s = time.monotonic()
-        is_deleted = partial(deployment.place.notice_deletion, lock)
-        if not (crash := _await_crash(deployment.record, unused, is_deleted)):
+        with suppress(OSError):
+            remove_other_code(place.path, code.digest, deployment.record.previous_code)
+        stack.callback(_Reloads(deployment, place, reload).close)
+        with _restarting_after_errors(deployment.record):
+            _announce(deployment.record, options, reporter)
+            deployment.start_dashboard()
+            is_deleted = partial(deployment.place.notice_deletion, lock)
+            crash = _await_crash(deployment.record, unused, is_deleted)
+        if not crash:
             if not deployment.place.is_deleted:
                 wait_until_finished(place, FINISH_S_MAX)
             return
@@ -169,8 +160,45 @@ def _supervise(
         log_event("head_lost", level="ERROR", message=f"{crash}: restarting the deployment")
         failures = 1 if time.monotonic() - began_s > STABLE_S else options.failures + 1
         deployment.abandon(crash)
-    options.crash = crash
+    options.crash, options.users = crash, " ".join(map(str, deployment.users()))
     _restart(options, lock_fd, deployment.record.code, failures=failures)
+
+
+def _supervision(
+    options: argparse.Namespace, code: DeployedCode, unused: int | None
+) -> Supervision:
+    return Supervision(
+        stays=not options.embedded,
+        unused=None if unused is None else partial(os.eventfd_write, unused, 1),
+        code=code,
+        reload_error=options.reload_error,
+        must_stop=partial(signal.pthread_kill, threading.get_ident(), signal.SIGTERM),
+        guardian=None if options.embedded else _guardian(options),
+        crash=options.crash,
+        users=tuple(map(int, options.users.split())),
+    )
+
+
+def _announce(record: DeploymentRecord, options: argparse.Namespace, reporter: Reporter) -> None:
+    log_serving(record)
+    if options.reload_error:
+        log_event("reload_failed", level="WARNING", message=options.reload_error)
+    if guardian := _guardian(options):
+        os.kill(guardian.pid, SERVING_SIGNAL)
+    reporter.result()
+
+
+@contextmanager
+def _restarting_after_errors(record: DeploymentRecord) -> Iterator[None]:
+    """Crash on an unexpected error, because a deployment that stops cleanly is not restarted."""
+    try:
+        yield
+    except Exception:
+        if record.guardian is None:
+            raise
+        with suppress(OSError):
+            traceback.print_exc()
+        os._exit(EXIT_FAILED)
 
 
 class _Reloads:
@@ -198,17 +226,21 @@ class _Reloads:
         # The head's workers have the first copy on their import path for as long as the head runs.
         first = self._deployment.record.code
         while os.eventfd_read(self._asked) and not self._is_closed.is_set():
-            if digest := wanted_code(self._folder):
-                # The outcome cannot be written on a full disk, but the next reload must still run.
-                with suppress(RaytxError, OSError):
-                    reload_deployment(self._deployment, digest, self._is_closed.is_set)
-                    now = self._deployment.record
-                    remove_other_code(self._folder, first, now.code, now.previous_code)
-                note_answered(self._folder)
+            # The outcome cannot be written on a full disk, but the next reload must still run.
+            with suppress(RaytxError, OSError):
+                if not (digest := wanted_code(self._folder)):
+                    continue
+                reload_deployment(self._deployment, digest, self._is_closed.is_set)
+                now = self._deployment.record
+                remove_other_code(self._folder, first, now.code, now.previous_code)
+            note_answered(self._folder)
 
 
 class Stopped(BaseException):
     """Raised when SIGTERM or SIGINT arrives."""
+
+    # The exception is lost if it interrupts a finalizer, or if the app's import catches it.
+    was_raised = False
 
 
 def _retry_start(
@@ -236,6 +268,11 @@ def _deployed_code(options: argparse.Namespace, data_dir: Path) -> DeployedCode:
             import raytx.orchestrator.deploy.supervisor.deployment  # noqa: F401, PLC0415 - it takes a second, and so does the copy
 
             code = copying.wait()
+        if options.crash and options.code not in ("", code.digest):
+            raise config_error(
+                f"the copy of the deployed code {options.code} cannot be read, and the app's "
+                "files have changed since: deploy those files with `raytx up`"
+            )
     os.environ[CODE_PATH] = join_paths(entries_of(data_dir, code))
     return code
 
@@ -247,7 +284,7 @@ def _guardian(options: argparse.Namespace) -> ProcessId | None:
 def _await_crash(
     record: DeploymentRecord, unused: int | None, is_deleted: Callable[[], bool] = lambda: False
 ) -> str:
-    """Wait until the head fails and return how, or "" once the data is unused or deleted."""
+    """Wait until the head fails and return how, or "" if the deployment is to stop."""
     # Without these files, the running actors keep working, but none can be restarted.
     session = session_of(Path(record.temp_dir))
     needed = ("sockets/raylet", "sockets/plasma_store", "logs") if record.temp_dir else ()
@@ -257,7 +294,7 @@ def _await_crash(
             stack.callback(os.close, fd := open_pidfd(pid))
             events[fd] = f"{name} exited"
         while not (ready := wait_for_end(events, SOCKETS_CHECK_S)):
-            if is_deleted():
+            if Stopped.was_raised or is_deleted():
                 return ""
             if not all((session / name).exists() for name in needed):
                 return f"Ray's files in the temporary directory {record.temp_dir} were deleted"
@@ -279,13 +316,14 @@ def _restart(options: argparse.Namespace, lock: int, code: str, **more: object) 
     kept = {name: getattr(options, name) for name in names}
     # The signal stays ignored until a deployment runs again.
     signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
-    command = supervisor_command(**kept, lock_fd=str(lock), code=code, **more)
+    command = supervisor_command(**kept, lock_fd=str(lock), code=code, users=options.users, **more)
     leave_deleted_folder()
     os.execv(sys.executable, command)  # noqa: S606 - itself
 
 
 def _stop(_number: int, _frame: FrameType | None) -> None:
     _on_stop_signals(signal.SIG_IGN)
+    Stopped.was_raised = True
     raise Stopped
 
 
@@ -320,6 +358,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     )
     parser.add_argument("--guardian", type=int, help="the pid of this process's guardian")
     parser.add_argument("--crash", default="", help="how the previous run ended, if it crashed")
+    parser.add_argument("--users", default="", help="the pids of the previous run's users")
     parser.add_argument("--report-fd", type=int)
     parser.add_argument(
         "--failures", type=int, default=0, help="the number of consecutive failed starts"

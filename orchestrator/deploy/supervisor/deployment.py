@@ -6,7 +6,7 @@ import atexit
 import contextlib
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,7 @@ from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.deploy.check.app_definitions import definitions_of
 from raytx.orchestrator.deploy.check.check_process import check_deploy
 from raytx.orchestrator.deploy.launch import Supervision, checked_app, new_record, prepare_place
-from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.leftovers import clean_up, may_have_left_actors
 from raytx.orchestrator.deploy.own_databases import refuse_connected_original
 from raytx.orchestrator.deploy.ray_logs import keep_logs
 from raytx.orchestrator.deploy.record import POLL_S, actor_names, with_definitions
@@ -55,19 +55,16 @@ _IN_THIS_PROGRAM = Supervision()
 
 
 class ServingDeployment:
-    """The record and the gateway of the run that a supervisor serves; thread-safe.
+    """The record and the gateway of the run that a supervisor serves; thread-safe."""
 
-    `unused` is described in `Gateway`.
-    """
-
-    def __init__(self, launcher: Launcher, unused: Callable[[], None] | None = None) -> None:
+    def __init__(self, launcher: Launcher, supervision: Supervision = _IN_THIS_PROGRAM) -> None:
         self.launcher, self.place, self.record = launcher, launcher.place, launcher.record
-        self._unused = unused
+        self._supervision = supervision
         self._gateway: Gateway | None = None
         self._writing, self._is_over = threading.RLock(), False
 
     def serve(self) -> None:
-        self._gateway = open_gateway(self.place, self.record, self._unused)
+        self._gateway = self._open_gateway(self.record)
         self.record = with_definitions(self.record, self.launcher.definitions)
         self.write(
             state="serving",
@@ -101,7 +98,7 @@ class ServingDeployment:
         with self._writing:
             if self._is_over:
                 raise unreachable_error("the deployment is stopping")
-            gateway = open_gateway(self.place, new, self._unused)
+            gateway = self._open_gateway(new)
             # The dashboard may have started since the new record was drafted.
             new = replace(new, gateway=gateway.address, dashboard=self.record.dashboard)
             new = with_definitions(new, launcher.definitions)
@@ -127,6 +124,20 @@ class ServingDeployment:
                 self.record = replace(self.record, **changes)
                 self.place.write_record(self.record)
 
+    def users(self) -> Sequence[int]:
+        with self._writing:
+            return self._gateway.users() if self._gateway else self._supervision.users
+
+    def _open_gateway(self, record: DeploymentRecord) -> Gateway:
+        return Gateway(
+            partial(RayTransport, record.namespace),
+            partial(statuses_of, record),
+            scrape_nodes,
+            self._supervision.unused,
+            for_any_host=self.place.is_shared and not record.own_head,
+            returning=self.users(),
+        )
+
     def _end_writes(self) -> None:
         with self._writing:
             self._is_over = True
@@ -135,10 +146,8 @@ class ServingDeployment:
 class HostedDeployment(ServingDeployment):
     """The deployment that this process runs, on the Ray cluster to which it is connected."""
 
-    def __init__(
-        self, launcher: Launcher, lock: DirectoryLock, unused: Callable[[], None] | None
-    ) -> None:
-        super().__init__(launcher, unused)
+    def __init__(self, launcher: Launcher, lock: DirectoryLock, supervision: Supervision) -> None:
+        super().__init__(launcher, supervision)
         self._lock: DirectoryLock | None = lock
 
     def stop(self) -> None:
@@ -148,14 +157,17 @@ class HostedDeployment(ServingDeployment):
         atexit.unregister(self.stop)
         lock, self._lock = self._lock, None
         try:
+            # A full disk must not keep the actors running.
             with self._writing:
-                self.write(state="stopping", gateway=None)
+                with contextlib.suppress(RaytxError):
+                    self.write(state="stopping", gateway=None)
                 self._end_writes()
             if self._gateway is not None:
                 self._gateway.close()
             kill_run(self.record)
             leave()
-            self.place.write_record(stopped(self.record))
+            with contextlib.suppress(RaytxError):
+                self.place.write_record(stopped(self.record))
         finally:
             self.place.release()
             lock.release()
@@ -226,18 +238,15 @@ def start_deployment(
         place.acquire(supervision.must_stop)
         undo.callback(place.release)
         check()
-        last = clean_up(place)
+        last, until_removed = clean_up(place), undo.enter_context(contextlib.ExitStack())
+        if last is not None and may_have_left_actors(last) and not place.is_shared:
+            # Only that record names the actors, so a start that fails must put it back.
+            until_removed.callback(place.write_record, last)
         manifest = place.create_stores(app.by_service, progress)
         refuse_connected_original(place, app)
         settings = settings or make_settings(**place.settings())
         record = new_record(place, manifest.log, app, app_path, settings, supervision=supervision)
-        place.begin_run(record.run)
-        place.write_record(record)
-        is_retried = record.guardian and record.crash
-        undo.callback(
-            place.write_record,
-            starting_again(record, record.crash) if is_retried else stopped(record),
-        )
+        _begin_run(place, record, undo)
         progress("starting Ray" if address is None else f"joining Ray at {address}")
         head = _connect(place, record, app, address, progress, dashboard=dashboard)
         undo.callback(leave)
@@ -247,14 +256,23 @@ def start_deployment(
         launcher.check_nodes(progress)
         place.write_record(record)
         _remove_last_run(last, check)
+        until_removed.pop_all()
         undo.callback(kill_actors, record.namespace, actor_names(record))
-        deployment = HostedDeployment(launcher, lock, supervision.unused)
+        deployment = HostedDeployment(launcher, lock, supervision)
         launcher.create_all(progress)
         launcher.await_serving(progress)
         deployment.serve()
         undo.pop_all()
     atexit.register(deployment.stop)
     return deployment
+
+
+def _begin_run(place: Place, record: DeploymentRecord, undo: contextlib.ExitStack) -> None:
+    place.begin_run(record.run)
+    place.write_record(record)
+    is_retried = record.guardian and record.crash
+    after_failure = starting_again(record, record.crash) if is_retried else stopped(record)
+    undo.callback(place.write_record, after_failure)
 
 
 def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -> None:
@@ -264,18 +282,6 @@ def _remove_last_run(last: DeploymentRecord | None, check: Callable[[], None]) -
         # Check the code again, because the actors of a killed supervisor may have begun more
         # transactions since the first check.
         check()
-
-
-def open_gateway(
-    place: Place, record: DeploymentRecord, unused: Callable[[], None] | None = None
-) -> Gateway:
-    return Gateway(
-        partial(RayTransport, record.namespace),
-        partial(statuses_of, record),
-        scrape_nodes,
-        unused,
-        for_any_host=place.is_shared and not record.own_head,
-    )
 
 
 def _connect(

@@ -131,7 +131,7 @@ class SmallDeployment:
         self.directory.prepare()
         self._lock = self.directory.lock()
         self.ways = Ways(shards, answers_all=answers_all)
-        self._keeper = keeper
+        self._keeper, self._users = keeper, []
         self.gateway = self._open_gateway()
         record = {
             "schema": DIRECTORY_SCHEMA,
@@ -160,6 +160,7 @@ class SmallDeployment:
     def begin_restart(self) -> None:
         """Stop serving, as `raytx reload` does, but keep the process and its lock."""
         self.directory.write_record(starting_again(self.record))
+        self._users = self.gateway.users()
         self._close_gateway()
 
     def end_restart(self) -> None:
@@ -171,7 +172,7 @@ class SmallDeployment:
 
     def _open_gateway(self) -> Gateway:
         unused = None if self._keeper else self.unused.set
-        return Gateway(lambda: self.ways, lambda _: [], lambda _: "", unused)
+        return Gateway(lambda: self.ways, lambda _: [], lambda _: "", unused, returning=self._users)
 
     def _close_gateway(self) -> None:
         for shard in self.ways.shards.values():

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -13,6 +16,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from child_processes import ChildProcess
 from raytx.orchestrator import IndefiniteError, connect
 from raytx.orchestrator.client import connecting
 from raytx.orchestrator.client.client import Client
@@ -107,11 +111,13 @@ def test_an_outage_is_logged_but_a_restart_is_not(
         client.close(timeout_s=0)
 
 
+@pytest.mark.parametrize("keeper", [True, False], ids=["brought up", "embedded"])
 def test_connecting_during_a_restart_waits_until_it_is_over(
-    deploy: Callable[..., SmallDeployment], monkeypatch: pytest.MonkeyPatch
+    deploy: Callable[..., SmallDeployment], monkeypatch: pytest.MonkeyPatch, keeper: bool
 ) -> None:
-    deployment = deploy()
-    found = []
+    deployment = deploy(keeper=keeper)
+    found, awaited_exits = [], []
+    monkeypatch.setattr(Deployment, "wait_for_end", lambda _: awaited_exits.append(True))
 
     def restarts_after_it_was_found(*args: Any, **named: Any) -> Deployment:
         if found:
@@ -124,6 +130,7 @@ def test_connecting_during_a_restart_waits_until_it_is_over(
     monkeypatch.setattr(connecting, "attach_or_start", restarts_after_it_was_found)
     with connect(deployment.directory.path) as client:
         assert committed(client, "after the restart")
+        assert not awaited_exits
     assert len(found) == 2
 
 
@@ -224,6 +231,24 @@ def test_an_embedded_deployment_runs_until_its_last_user_has_left(
     second.close()
     assert deployment.unused.wait(10)
     looking.close()
+
+
+def test_an_embedded_deployment_waits_for_its_users_to_reconnect(tmp_path: Path, deploy) -> None:
+    deployment = deploy(keeper=False)
+    script = "import raytx, sys; c = raytx.connect('data'); print(flush=True); sys.stdin.read()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with ChildProcess([sys.executable, "-c", script], cwd=tmp_path, **pipes) as slow:
+        try:
+            slow.stdout.readline()
+            slow.send_signal(signal.SIGSTOP)
+            deployment.begin_restart()
+            deployment.end_restart()
+            with connect(deployment.directory.path) as brief:
+                brief.deployment.wait_for_end = lambda: None
+            assert not deployment.unused.is_set()
+        finally:
+            slow.kill()
+    assert deployment.unused.wait(60)
 
 
 async def test_no_client_can_join_an_embedded_deployment_that_is_stopping(

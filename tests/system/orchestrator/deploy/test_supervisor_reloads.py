@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
@@ -19,6 +19,7 @@ import pytest
 from polling import until
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.reload import reload_code
+from raytx.orchestrator.deploy.reload_requests import RELOAD_SIGNAL
 from raytx.orchestrator.deploy.start_stop import bring_down, bring_up
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -113,6 +114,72 @@ def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) 
             os.kill(first.owner.pid, signal.SIGTERM)
         until(lambda: is_alive(first.guardian), False)
         assert directory.running() is None
+
+
+def test_a_restart_never_deploys_edits_in_place_of_a_lost_copy(tmp_path: Path) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop.write_text(APP)
+    with supervised(shop, tmp_path / "data") as directory:
+        shop.write_text(APP.replace("old", "edited"))
+        shutil.rmtree(directory.path / "code" / directory.running().code)
+        first, log = crash(directory), directory.path / "logs/keeper.log"
+        until(lambda: "have changed" in log.read_text() or directory.running().run != first.run)
+        shop.write_text(APP)
+        assert next_run(directory, first).namespace == "old"
+
+
+def test_an_unexpected_error_restarts_the_supervisor(tmp_path: Path) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop.write_text(APP + "import signal\nsignal.signal(signal.SIGHUP, lambda *_: 1 / 0)\n")
+    with supervised(shop, tmp_path / "data") as directory:
+        first = directory.running()
+        os.kill(first.owner.pid, signal.SIGHUP)
+        until(lambda: is_alive(first.owner), False)
+        os.kill(first.servers["head"], signal.SIGKILL)
+        assert next_run(directory, first).crash == "the supervisor exited with code 3"
+        assert "ZeroDivisionError" in (directory.path / "logs/keeper.log").read_text()
+
+
+def test_a_stop_request_counts_even_if_the_app_swallows_it(tmp_path: Path) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    swallows = """
+import contextlib, signal, sys
+if "--crash" in sys.argv:
+    with contextlib.suppress(BaseException):
+        signal.raise_signal(signal.SIGTERM)
+"""
+    shop.write_text(APP + swallows)
+    with supervised(shop, tmp_path / "data") as directory:
+        first = crash(directory)
+        until(lambda: is_alive(first.guardian), False)
+        assert directory.record().state == "stopped"
+
+
+def test_reloads_still_work_after_a_request_could_not_be_read(tmp_path: Path) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop.write_text(APP)
+    with supervised(shop, tmp_path / "data") as directory:
+        (wanted := directory.path / "code/wanted").symlink_to("wanted")
+        os.kill(directory.running().owner.pid, RELOAD_SIGNAL)
+        until(wanted.is_symlink, False)
+        shop.write_text(APP.replace("old", "newer"))
+        assert reload_code(directory).is_changed
+
+
+def test_down_waits_for_a_start_that_has_no_record_yet(tmp_path: Path) -> None:
+    (shop := tmp_path / "project/shop.py").parent.mkdir()
+    shop.write_text(APP)
+    (directory := DataDirectory(tmp_path / "data")).prepare()
+    lock = directory.lock()
+    with ExitStack() as stack:
+
+        def finish_start(progress: str) -> None:
+            if progress.startswith("waiting"):
+                lock.release()
+                stack.enter_context(supervised(shop, directory.path))
+
+        assert bring_down(directory, finish_start)
+        assert directory.record().state == "stopped"
 
 
 def test_a_deployment_stops_once_its_directory_is_deleted(tmp_path: Path) -> None:

@@ -5,8 +5,11 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from msgspec.structs import replace
 
 from child_processes import ChildProcess
 from raytx.orchestrator.storage.processes import ask_to_end, identify, open_pidfd, wait_for_exit
@@ -32,3 +35,9 @@ def test_the_descriptor_is_not_inherited() -> None:
     pidfd = open_pidfd(os.getpid())
     assert not os.get_inheritable(pidfd)
     os.close(pidfd)
+
+
+def test_a_process_has_exited_if_a_thread_has_its_pid() -> None:
+    with ThreadPoolExecutor(1) as pool:
+        thread = pool.submit(threading.get_native_id).result()
+        assert wait_for_exit(replace(identify(os.getpid()), pid=thread, started=0), 0)

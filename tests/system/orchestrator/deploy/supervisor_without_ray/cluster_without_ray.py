@@ -36,6 +36,9 @@ class Deployment:
     def start_dashboard(self) -> None:
         """Do nothing, since this fake has no dashboard."""
 
+    def users(self) -> list[int]:
+        return []
+
     def write(self, **changes: Any) -> None:
         self.record = replace(self.record, **changes)
         self.place.write_record(self.record)

@@ -1,4 +1,4 @@
-"""The supervisor restarts a head whose files were deleted, and no other."""
+"""What a head's files say about its health and its processes."""
 
 import os
 import shutil
@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from child_processes import ChildProcess
+from raytx.orchestrator.deploy.leftovers import processes_of_head
 from raytx.orchestrator.deploy.ray_logs import keep_logs
 from raytx.orchestrator.deploy.supervisor import __main__ as supervisor
 
@@ -40,3 +42,21 @@ def test_logs_are_kept_if_a_starting_worker_is_killed(session: Path, tmp_path: P
 def test_deleted_files_restart_the_deployment(session: Path, deleted: str) -> None:
     shutil.rmtree((session / deleted).resolve())
     assert "were deleted" in crash_after_one_check(session)
+
+
+@pytest.mark.parametrize("name", ["head", "link"])
+def test_a_reader_of_the_logs_is_not_killed_with_the_head(
+    session: Path, tmp_path: Path, name: str
+) -> None:
+    (tmp_path / "link").symlink_to("head")
+    log, command = session / "logs/raylet.out", ["/bin/sleep", "600"]
+    with (
+        log.open() as read,
+        log.open("a") as written,
+        ChildProcess(command, stdin=read) as reader,
+        ChildProcess(command, stdout=written) as raylet,
+    ):
+        found = processes_of_head(tmp_path / name)
+        reader.kill()
+        raylet.kill()
+    assert [process.pid for process in found] == [raylet.pid]

@@ -1,0 +1,55 @@
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+
+from raytx import App
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.deploy.launch import Supervision, new_record
+from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.supervisor.deployment import (
+    HostedDeployment,
+    ServingDeployment,
+    start_deployment,
+)
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, unreachable_error
+from raytx.orchestrator.storage.data_directory import DataDirectory
+
+
+def test_a_switch_is_withdrawn_once_the_disk_has_room_again(tmp_path, monkeypatch):
+    place = DataDirectory(tmp_path)
+    record = new_record(place, "", App([], []), "a:app", Settings(), supervision=Supervision())
+    deployment = ServingDeployment(SimpleNamespace(place=place, record=record))
+    deployment.announce_switch(is_switching=True)
+
+    def fail_once(_record):
+        monkeypatch.undo()
+        raise DefiniteError(ErrorCode.DATA_DIR, "the disk is full")
+
+    monkeypatch.setattr(place, "write_record", fail_once)
+    deployment.announce_switch(is_switching=False)
+    assert not place.record().is_switching
+
+
+def test_a_deployment_stops_its_actors_on_a_full_disk(tmp_path, monkeypatch):
+    place, ray = DataDirectory(tmp_path), Mock()
+    record = new_record(place, "", App([], []), "a:app", Settings(), supervision=Supervision())
+    place.write_record = Mock(side_effect=DefiniteError(ErrorCode.DATA_DIR, "the disk is full"))
+    for name in ("kill_run", "leave"):
+        monkeypatch.setattr(f"{HostedDeployment.__module__}.{name}", getattr(ray, name))
+    launcher = SimpleNamespace(place=place, record=record)
+    HostedDeployment(launcher, place.lock(), Supervision()).stop()
+    assert [name for name, _, _ in ray.mock_calls] == ["kill_run", "leave"]
+
+
+def test_a_failed_start_does_not_forget_the_actors_of_a_killed_supervisor(tmp_path, monkeypatch):
+    (place := DataDirectory(tmp_path / "data")).prepare()
+    record = new_record(place, "", App([], []), "a:app", Settings(), supervision=Supervision())
+    dead = replace(record.owner, started=0)
+    place.write_record(replace(record, state="serving", owner=dead, address="127.0.0.1:1"))
+    join = Mock(side_effect=unreachable_error("no answer"))
+    monkeypatch.setattr(f"{HostedDeployment.__module__}.join", join)
+    with pytest.raises(IndefiniteError, match="no answer"):
+        start_deployment(place.path, "raytx.actors.shop:app", address="127.0.0.1:1")
+    assert getattr(clean_up(place), "namespace", None) == record.namespace
