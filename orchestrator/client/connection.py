@@ -11,7 +11,7 @@ import threading
 import time
 import uuid
 from collections import deque
-from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping
+from collections.abc import Callable, Coroutine, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -220,6 +220,8 @@ class Connection:
         self._name = name or uuid.uuid4().hex
         self._numbers = itertools.count(1)
         self._handles: dict[int, Handle] = {}
+        # The handles that have left `_handles`, but whose failure has yet to reach their outbox.
+        self._failing: Sequence[Handle | None] = ()
         self._requests: dict[int, Request] = {}
         # Requests that were sent more than once and have an unanswered copy. That copy may still be
         # executed after another copy is refused.
@@ -257,7 +259,11 @@ class Connection:
 
     def pending(self) -> list[Pending[Any]]:
         """Return the handles of the unanswered requests, except those of queries."""
-        return [*self._handles.copy().values(), *self.follower.pending()]
+        return [
+            *self._handles.copy().values(),
+            *filter(None, self._failing),
+            *self.follower.pending(),
+        ]
 
     def when_idle(self, callback: Callable[[], None]) -> None:
         """Call back on the event loop once no request is waiting. This takes no lock."""
@@ -421,9 +427,11 @@ class Connection:
 
     def _fail_handles(self, text: str) -> None:
         with self._lock:
-            handles, self._handles = list(self._handles.values()), {}
+            self._failing = handles = list(self._handles.values())
+            self._handles = {}
         for handle in handles:
             handle.settle(None, unreachable_error(text))
+        self._failing = ()
 
     def _run(self) -> None:
         asyncio.set_event_loop(self._loop)
@@ -569,8 +577,10 @@ class Connection:
                 f"the request was sent again after a lost connection, and one copy was refused "
                 f"({error}); the other one may still be executed: retry with the same key"
             )
+        self._failing = [self._handles.get(number)]
         if (handle := self._drop(number)) is not None:
             handle.settle(None, error)
+        self._failing = ()
 
     def _drop(self, number: int) -> Handle | None:
         """Forget a request, and return its handle unless the request was abandoned or failed."""

@@ -202,9 +202,10 @@ class Follower:
     def fail(self, text: str) -> None:
         with self._lock:
             self._failure = text
-            handles, self._open = self._open, {}
+            handles = list(self._open)
         for handle in handles:
             handle.settle(None, unreachable_error(text))
+        self._open = {}
 
     def leave_to_parent(self, error: RaytxError) -> None:
         # Use a new lock, because a thread of the parent may have held the old lock at the time of

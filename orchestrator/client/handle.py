@@ -282,11 +282,13 @@ class Pending(Generic[T]):
         with _LOCK:
             if self._done:
                 return
-            self._value, self._error, self._done, self._demand = value, error, True, None
+            self._value, self._error, self._demand = value, error, None
             callbacks, self._callbacks = self._callbacks, None
             name = error and not self._is_stored() and self._unread_as
             if error and name and self._outbox is not None:
                 self._outbox.failed(name, error)
+            # A client that is closing ignores handles that are done, so note the failure first.
+            self._done = True
         for callback in callbacks or ():
             try:
                 callback(self)

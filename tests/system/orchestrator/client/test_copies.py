@@ -47,6 +47,26 @@ def test_a_copy_reports_only_its_own_failures(host):
         pass
 
 
+@pytest.mark.parametrize("cause", ["refusal", "end of the connection"])
+def test_a_copy_that_closes_while_a_request_fails_reports_it(tmp_path, monkeypatch, cause):
+    deployment = SmallDeployment(tmp_path / "data")
+    copy, seen = copies.ClientCopy(str(tmp_path / "data")), []
+    handle, connection = copy.submit("open_books", BOOKS, key="wait"), copy._connection
+    # Until the failure is noted, a hand-over on another thread must find the request unconfirmed.
+    outbox = copy._outbox
+    monkeypatch.setattr(outbox, "failed", lambda *_: seen.append(outbox._unconfirmed(connection)))
+
+    async def fail():
+        if cause == "refusal":
+            connection._refuse(handle.number, DefiniteError("E_INVALID_KEY", "refused"))
+        else:
+            connection.fail("gone")
+
+    connection.run(fail())
+    deployment.stop()
+    assert seen == [[handle]]
+
+
 def test_no_secret_travels(host, tmp_path):
     with patch.dict(os.environ, XDG_STATE_HOME=str(tmp_path / "state")):
         place = place_at("postgresql://ann:hunter2@127.0.0.1/shop?sslpassword=hunter3")
