@@ -74,6 +74,8 @@ class Endpoint:
 
         The address is empty if this process cannot listen now; calls then go through Ray.
         """
+        if self.closed:
+            return encode(ActorAddress(self.incarnation, self.token))
         same_host = host == this_host()
         if same_host not in self._servers:
             self._servers[same_host] = asyncio.get_running_loop().create_task(

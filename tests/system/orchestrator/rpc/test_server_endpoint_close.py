@@ -29,3 +29,11 @@ async def test_a_connection_that_arrives_during_close_is_closed(turns, monkeypat
             await asyncio.sleep(0)
         await endpoint.close()
     assert [one for one in accepted if one.fileno() >= 0] == []
+
+
+async def test_a_closed_endpoint_does_not_begin_to_listen() -> None:
+    endpoint = Endpoint({})
+    await endpoint.close()
+    address = ADDRESSES.decode(await endpoint.address(this_host()))
+    await endpoint.close()
+    assert address.path == ""
