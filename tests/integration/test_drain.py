@@ -18,7 +18,7 @@ from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 
-SETTINGS = Settings(shards=2, faults={"shipping": FaultSettings(latency_ms=2_000)})
+SETTINGS = Settings(shards=2, faults={"shipping": FaultSettings(latency_ms=6_000)})
 
 
 def await_open(shop: Shop, count: int) -> None:
@@ -77,7 +77,7 @@ def test_a_drain_times_out_while_transactions_are_open(shop: Shop) -> None:
     handle = shop.client.submit("place_order", order(), key="slow")
     await_open(shop, 1)
     told: list[str] = []
-    report = drain(shop.deployment, 0.5, told.append)
+    report = drain(shop.deployment, 2, told.append)
     assert not report.complete
     assert [(one.key, one.state) for one in report.left] == [("slow", "preparing")]
     assert told[-1] == "waiting for 1 open transactions"

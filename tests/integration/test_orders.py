@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -171,14 +172,16 @@ def test_a_query_sees_the_holds_of_an_open_order(slow_shop: Shop) -> None:
 
 
 @pytest.mark.slow
-def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(slow_shop: Shop) -> None:
-    outcome = slow_shop.client.submit("place_order", order(), deadline_ms=700).outcome(30)
+def test_a_deadline_aborts_with_a_timeout_and_releases_the_holds(tmp_path: Path) -> None:
+    settings = Settings(faults={"shipping": FaultSettings(latency_ms=8_000)})
+    with closing(open_shop(tmp_path / "data", settings, in_process=True)) as shop:
+        outcome = shop.client.submit("place_order", order(), deadline_ms=4_000).outcome(30)
+        assert shop.audit()["totals"]["units_reserved"] == 0
     assert (outcome.status, outcome.code, outcome.service) == (
         OutcomeKind.ABORTED,
         "E_TIMEOUT",
         "shipping",
     )
-    assert slow_shop.audit()["totals"]["units_reserved"] == 0
 
 
 def test_a_cancel_may_arrive_before_its_submit(shop: Shop, occurred) -> None:

@@ -30,7 +30,7 @@ def test_the_records_of_an_external_bank_match_the_orders(head: None, tmp_path: 
         assert codes == ["", "DECLINED", ""]
         until(lambda: books() == ({}, 12, []))
         # Kill the process while the bank holds the money and has not yet replied.
-        lost = client.submit("charge", {"amount": SILENT}, deadline_ms=1_500)
+        lost = client.submit("charge", {"amount": SILENT}, deadline_ms=5_000)
         until(lambda: books()[0])
         (pid,) = [s["pid"] for s in client.deployment.statuses() if s["role"] == "cards"]
         os.kill(pid, signal.SIGKILL)

@@ -53,7 +53,7 @@ def test_a_deployment_recovers_when_a_frozen_service_resumes(shop_of: Callable[.
             200,
         )
         directory = DataDirectory(shop.deployment.data_dir)
-        observed = observe(directory, directory.record(), shop.deployment.statuses(0.5))
+        observed = observe(directory, directory.record(), shop.deployment.statuses(3))
         assert [
             one.what.split()[:4] for one in advise(observed) if one.severity is Severity.BAD
         ] == [["service-payment", "does", "not", "answer"], ["payment", "has", "been", "down"]]

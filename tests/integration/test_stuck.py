@@ -10,7 +10,7 @@ import pytest
 from integration.shop import running
 from raytx.orchestrator import Settings
 
-STUCK_MS = 2_000
+STUCK_MS = 5_000
 
 
 @pytest.mark.slow

@@ -23,6 +23,7 @@ from raytx import (
     connect,
 )
 from raytx.cli.main import cli
+from raytx.orchestrator.admin.forget import Erasure
 from raytx.orchestrator.admin.timeline import timeline
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.tables import PostgresTables
@@ -230,13 +231,18 @@ def test_an_erasure_finishes_by_itself_after_a_crash_at_every_write(
 
 
 @on_sqlite
-def test_a_blocked_erasure_says_why_and_finishes_after_a_restart(data) -> None:
+def test_a_blocked_erasure_says_why_and_finishes_after_a_restart(data, monkeypatch) -> None:
+    # Shorten only the wait for the erasure, because `timeout_s` also limits each call to the log.
+    monkeypatch.setattr(
+        "raytx.orchestrator.admin.operator.Erasure",
+        lambda call, _, progress: Erasure(call, 0.5, progress),
+    )
     with connect(data, app=clinic.app, in_process=True) as client:
         visit(client, ANN)
         settle(client)
         reader = client.deployment.place.read_service("rooms")
         with pytest.raises(IndefiniteError, match=r"E_PENDING.*'rooms'.*reading an old snapshot"):
-            forget(client, timeout_s=0.5)
+            forget(client)
         assert visit(client, BOB).committed
     with closing(reader), connect(data, app=clinic.app, in_process=True) as client:
         assert places_of(ANN, data)

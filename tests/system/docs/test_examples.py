@@ -292,7 +292,7 @@ def test_the_saga_pays_and_sends_its_receipt(examples: Path) -> None:
 
 def test_a_query_does_not_offer_the_money_that_a_sleeper_holds(examples: Path) -> None:
     with connect(examples / "data", app="approvals:app", in_process=True) as client:
-        client.submit("top_up", {"owner": "ann", "amount_minor": 100}).outcome()
+        client.submit("top_up", {"owner": "ann", "amount_minor": 100}).applied().answer()
         client.submit("withdraw", {"owner": "ann", "amount_minor": 30}).waiting().answer()
         assert client.query("wallets", "balance", {"owner": "ann"}).answer() == {
             "available_minor": 70

@@ -10,10 +10,12 @@ import sys
 import threading
 import time
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
 
 from child_processes import ChildProcess
+from polling import until
 from raytx.loadgen.chaos.fault_plan import FaultKind, PlannedFault
 from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.inject import FaultInjector, full_disk, injected, small_disk
@@ -183,7 +185,8 @@ def test_a_process_dies_at_the_chosen_sync(tmp_path):
     with child(SYNC, tmp_path / "file") as process:
         victim = identify(process.pid)
         with injected(victim, ("fsync", "fdatasync"), "signal=SIGKILL:when=5"):
-            # strace does not signal when it has attached.
+            until(lambda: "TracerPid:\t0" not in Path(f"/proc/{victim.pid}/status").read_text())
+            # Nothing shows when strace, having attached, begins to intercept calls.
             time.sleep(0.5)
             process.stdin.write("\n")
             process.stdin.flush()

@@ -38,6 +38,25 @@ class Client:
         return handle
 
 
+def answering_together(count, after_s):
+    """Return a client that answers from another thread, some time after the last submit."""
+    client = Client(lambda number: None)
+    submit = client.submit
+
+    def answer_all():
+        for handle in client.handles:
+            handle.settle(COMMITTED, None)
+
+    def counted(*arguments, **options):
+        handle = submit(*arguments, **options)
+        if len(client.handles) == count:
+            threading.Timer(after_s, answer_all).start()
+        return handle
+
+    client.submit = counted
+    return client
+
+
 def feed(orders=10_000):
     made = []
     made.append(Basket("1", "17850", "France", [Line("22423", 4, 1_275)]))
@@ -137,12 +156,11 @@ def test_the_lateness_of_submits_is_measured():
     assert tally.lateness_ms()["max"] >= 180
     # 100 of the 200 orders were due while the submit was blocked.
     assert sorted(tally.lateness_us.elements())[tally.lateness_us.total() * 4 // 5] >= 20_000
-    slow = Client(lambda number: None)
-    threading.Timer(
-        0.5, lambda: [handle.settle(COMMITTED, None) for handle in slow.handles]
-    ).start()
+    slow = answering_together(50, after_s=0.31)
     intended: list[int] = []
-    _, tally, _ = run(slow, duration=0.2, watch=lambda key, began, ended: intended.append(began))
+    _, tally, _ = run(
+        slow, duration=0.2, orders=50, watch=lambda key, began, ended: intended.append(began)
+    )
     assert tally.latencies.get_max_value() >= 300_000
     late_ms = [
         left * 1e3 - began / 1e6 for left, began in zip(slow.times, sorted(intended), strict=True)
@@ -181,7 +199,9 @@ def test_an_outcome_counts_in_the_second_of_its_arrival_even_if_noticed_later():
     def answered_later(saga, data, *, key):
         handle = submit(saga, data, key=key)
         timers.append(threading.Timer(0.05, handle.settle, (COMMITTED, None)))
-        timers[-1].start()
+        # The first order stays in flight until the first report.
+        if len(timers) > 1:
+            timers[-1].start()
         return handle
 
     client.submit = answered_later
@@ -190,6 +210,7 @@ def test_an_outcome_counts_in_the_second_of_its_arrival_even_if_noticed_later():
     def progress(tally, in_flight):
         if not delayed:
             delayed.append(in_flight)
+            timers[0].start()
             time.sleep(0.7)
 
     _, tally, _ = run(client, rate=200.0, duration=0.7, progress=progress)
@@ -209,13 +230,7 @@ def test_an_unknown_outcome_is_counted_as_unknown():
 
 
 def test_the_run_ends_when_answers_come_from_another_thread():
-    client = Client(lambda number: None)
-    timer = threading.Timer(
-        0.4, lambda: [handle.settle(COMMITTED, None) for handle in client.handles]
-    )
-    timer.start()
-    _, tally, _ = run(client, duration=0.2)
-    timer.join()
+    _, tally, _ = run(answering_together(50, after_s=0.2), duration=0.2, orders=50)
     assert set(tally.orders.outcomes) == {Answer.COMMITTED}
 
 

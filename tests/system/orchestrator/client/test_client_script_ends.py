@@ -16,6 +16,7 @@ import contextlib, gc, os, select, signal, sys, threading, time
 import psutil
 from raytx import IndefiniteError, connect
 from raytx.orchestrator.client import outbox
+from raytx.orchestrator.deploy import gateway_client
 from raytx.orchestrator.storage.processes import open_pidfd
 from system.orchestrator.deploy.small_deployment import SmallDeployment
 
@@ -42,6 +43,7 @@ def end(number):
     select.select([ended], [], [])
 
 def stop():
+    gateway_client.LEAVE_S_MAX = 0.05
     os.kill(supervisor, signal.SIGSTOP)
     # The supervisor's other threads keep answering until one thread has received the signal.
     while psutil.Process(supervisor).status() != psutil.STATUS_STOPPED:

@@ -79,7 +79,7 @@ app = App(services=[rooms, mail], sagas=[flow])
 
 
 def book(client, room: str, **options):
-    return client.submit("stay", {"room": room}, key=room, **options).outcome(60)
+    return client.submit("stay", {"room": room}, key=room, **options).applied().answer(60)
 
 
 def booked(client) -> list[str]:

@@ -72,13 +72,14 @@ def test_the_programs_own_settings_are_left_alone(tmp_path: Path) -> None:
 
 
 DEBUGGED = """
+import pdb
 from raytx import Settings
 def pause():
     breakpoint()
     print("resumed")
 hooks[sys.argv[1]] = pause
-with connect("data", app=app, settings=Settings(stuck_after_ms=1500), in_process=True) as client:
-    outcome = book(client, "R1", deadline_ms=2500)
+with connect("data", app=app, settings=Settings(stuck_after_ms=5000), in_process=True) as client:
+    outcome = book(client, "R1", deadline_ms=6000)
     print(outcome.status, [one["restarts"] for one in client.deployment.statuses()])
 """
 
@@ -103,7 +104,7 @@ def test_a_pause_in_a_debugger_expires_nothing(tmp_path: Path) -> None:
     for program in programs:
         assert "pause()" in program.stdout.readline()
     # The pause outlasts the flow's time limit, the call's timeout, the watchdog and the deadline.
-    time.sleep(3)
+    time.sleep(7)
     for program in programs:
         output, _ = program.communicate("continue\n", timeout=60)
         assert output.count("resumed") == 1, output

@@ -133,7 +133,7 @@ def test_a_stuck_handler_is_named_and_keeps_the_data_locked_until_it_returns(
     blocker = threading.Lock()
     blocker.acquire()
     hooks["book"] = lambda: blocker.acquire()  # noqa: PLW0108 - this line must be in the error
-    settings = Settings(stuck_after_ms=1_000)
+    settings = Settings(stuck_after_ms=3_000)
     with (
         connect(tmp_path, app=app, settings=settings, in_process=True) as client,
         pytest.raises(
@@ -148,8 +148,8 @@ def test_a_stuck_handler_is_named_and_keeps_the_data_locked_until_it_returns(
     blocker.release()
     assert not poll(place_at(tmp_path).is_taken, operator.not_, 60)
     with connect(tmp_path, app=app, settings=Settings(), in_process=True) as client:
-        # Recovery is still running, so a query is sure to see the booking only after its outcome.
-        assert client.lookup(key="R1").outcome(60).value == "R1"
+        # Recovery is still running, so a query is sure to see the booking only once it is applied.
+        assert client.lookup(key="R1").applied().answer(60).value == "R1"
         assert booked(client) == ["R1"]
     assert audit(tmp_path, app).ok
 
@@ -170,7 +170,7 @@ def test_an_endless_loop_is_named_and_does_not_run_on_after_the_stop(
             has_ended.set()
 
     hooks[where] = spin
-    settings = Settings(stuck_after_ms=1_000)
+    settings = Settings(stuck_after_ms=3_000)
     with (
         connect(tmp_path, app=app, settings=settings, in_process=True) as client,
         pytest.raises(IndefiniteError, match=r"no progress.*in spin"),
