@@ -685,7 +685,8 @@ class Client:
         `handle.outcome()`. After the close, pending handles raise E_UNREACHABLE.
 
         Closing the last client of an embedded deployment also waits until the services have applied
-        all commits and rollbacks, and the deployment has stopped.
+        all commits and rollbacks, and the deployment has stopped. After a restart, the deployment
+        counts its earlier clients for up to 30 s, to let them reconnect.
 
         Args:
             timeout_s: how long to wait for the requests to be stored. By default, the client gives

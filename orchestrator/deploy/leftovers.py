@@ -46,7 +46,9 @@ def clean_up(directory: Place) -> DeploymentRecord | None:
     # waiting for it.
     is_guarded = record.guardian is not None and record.guardian == identify(os.getppid())
     if record.owner != this_process() and not is_guarded:
-        directory.write_record(stopped(record))
+        # On a full disk the record stays, so the next command repeats this clean-up.
+        with contextlib.suppress(DefiniteError):
+            directory.write_record(stopped(record))
     return record
 
 

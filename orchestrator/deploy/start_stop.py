@@ -24,7 +24,7 @@ from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_envi
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.runtime.app import not_importable
-from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.storage.place import DeploymentRecord, Place, directory_errors
 from raytx.orchestrator.storage.processes import ask_to_end, end_process, is_alive, is_local
 from raytx.orchestrator.storage.system import require_ray_support
 
@@ -129,7 +129,9 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
         IndefiniteError: E_UNREACHABLE if the cluster of a killed supervisor does not answer.
     """
     record = place.running()
-    if record is None and place.path.is_dir() and place.is_taken():
+    with directory_errors(place.path):
+        may_be_starting = record is None and place.path.is_dir() and place.is_taken()
+    if may_be_starting:
         progress("waiting for the process that has locked the data")
         record = poll(place.running, lambda now: bool(now) or not place.is_taken(), STOP_S_MAX)
     if record is not None:

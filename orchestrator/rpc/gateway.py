@@ -67,7 +67,7 @@ class Gateway:
         self._scrape_agents = scrape
         self._methods: dict[tuple[str, str], ActorPort] = {}
         self._users: Counter[int] = Counter()
-        self._returning = Counter(returning)
+        self._returning = Counter(filter(self._may_return, returning))
         self._over = False
         self._endpoint = Endpoint(
             {
@@ -92,7 +92,8 @@ class Gateway:
 
     def users(self) -> list[int]:
         """Return one pid for each user, including the users that have yet to reconnect."""
-        return asyncio.run_coroutine_threadsafe(self._all_users(), self._loop).result()
+        # Copy instead of asking the loop, which may be blocked in a call to a lost head.
+        return [*self._returning.copy().elements(), *self._users.copy().elements()]
 
     def close(self) -> None:
         asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
@@ -109,7 +110,7 @@ class Gateway:
 
     def _await_users(self, until_s: float) -> None:
         is_late = self._loop.time() >= until_s
-        gone = [pid for pid in self._returning if is_late or identify(pid) is None]
+        gone = [pid for pid in self._returning if is_late or not self._may_return(pid)]
         for pid in gone:
             del self._returning[pid]
         if gone or is_late:
@@ -117,8 +118,9 @@ class Gateway:
         if not is_late:
             self._loop.call_later(_USERS_POLL_S, self._await_users, until_s)
 
-    async def _all_users(self) -> list[int]:
-        return [*self._users.elements(), *self._returning.elements()]
+    def _may_return(self, pid: int) -> bool:
+        """Whether a user is still running, or may be on another host."""
+        return not self._clients_host or identify(pid) is not None
 
     async def _close(self) -> None:
         self._over = True

@@ -125,8 +125,7 @@ class ServingDeployment:
                 self.place.write_record(self.record)
 
     def users(self) -> Sequence[int]:
-        with self._writing:
-            return self._gateway.users() if self._gateway else self._supervision.users
+        return self._gateway.users() if self._gateway else self._supervision.users
 
     def _open_gateway(self, record: DeploymentRecord) -> Gateway:
         return Gateway(

@@ -208,7 +208,7 @@ def test_an_outcome_counts_in_the_second_of_its_arrival_even_if_noticed_later():
     delayed = []
 
     def progress(tally, in_flight):
-        if not delayed:
+        if timers and not delayed:
             delayed.append(in_flight)
             timers[0].start()
             time.sleep(0.7)

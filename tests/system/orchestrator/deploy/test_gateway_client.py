@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -26,6 +27,7 @@ from raytx.orchestrator.deploy.attachment import Deployment, attach, attach_or_s
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
 from raytx.orchestrator.deploy.start_stop import refuse_embedded
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.rpc.gateway import Gateway
 from raytx.orchestrator.storage.place import DeploymentRecord
 from system.orchestrator.deploy.small_deployment import SmallDeployment, in_a_process
 
@@ -249,6 +251,15 @@ def test_an_embedded_deployment_waits_for_its_users_to_reconnect(tmp_path: Path,
         finally:
             slow.kill()
     assert deployment.unused.wait(60)
+
+
+@pytest.mark.parametrize("for_any_host", [False, True])
+def test_a_new_gateway_waits_although_no_earlier_user_is_found_here(monkeypatch, for_any_host):
+    monkeypatch.setattr("raytx.orchestrator.rpc.server._node_ip", lambda: "127.0.0.1")
+    unused, pids = threading.Event(), [2**22 + 1]
+    gateway = Gateway(Mock, Mock(), Mock(), unused.set, for_any_host=for_any_host, returning=pids)
+    with contextlib.closing(gateway):
+        assert (unused.is_set(), gateway.users()) == (False, pids if for_any_host else [])
 
 
 async def test_no_client_can_join_an_embedded_deployment_that_is_stopping(

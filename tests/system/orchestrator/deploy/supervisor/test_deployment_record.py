@@ -8,6 +8,7 @@ from raytx import App
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.launch import Supervision, new_record
 from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.orchestrator.deploy.start_stop import bring_down
 from raytx.orchestrator.deploy.supervisor.deployment import (
     HostedDeployment,
     ServingDeployment,
@@ -43,13 +44,33 @@ def test_a_deployment_stops_its_actors_on_a_full_disk(tmp_path, monkeypatch):
     assert [name for name, _, _ in ray.mock_calls] == ["kill_run", "leave"]
 
 
-def test_a_failed_start_does_not_forget_the_actors_of_a_killed_supervisor(tmp_path, monkeypatch):
+def killed_on_a_cluster(tmp_path):
     (place := DataDirectory(tmp_path / "data")).prepare()
     record = new_record(place, "", App([], []), "a:app", Settings(), supervision=Supervision())
     dead = replace(record.owner, started=0)
     place.write_record(replace(record, state="serving", owner=dead, address="127.0.0.1:1"))
+    return place
+
+
+def test_a_failed_start_does_not_forget_the_actors_of_a_killed_supervisor(tmp_path, monkeypatch):
+    place = killed_on_a_cluster(tmp_path)
+    record = place.record()
     join = Mock(side_effect=unreachable_error("no answer"))
     monkeypatch.setattr(f"{HostedDeployment.__module__}.join", join)
     with pytest.raises(IndefiniteError, match="no answer"):
         start_deployment(place.path, "raytx.actors.shop:app", address="127.0.0.1:1")
     assert getattr(clean_up(place), "namespace", None) == record.namespace
+
+
+def test_down_removes_the_actors_of_a_killed_supervisor_on_a_full_disk(tmp_path, monkeypatch):
+    place, remove = killed_on_a_cluster(tmp_path), Mock()
+    place.write_record = Mock(side_effect=DefiniteError(ErrorCode.DATA_DIR, "the disk is full"))
+    monkeypatch.setattr("raytx.orchestrator.deploy.supervisor.ray_head.remove_actors", remove)
+    assert bring_down(place)
+    remove.assert_called_once_with(place.record())
+
+
+def test_down_explains_a_lock_that_it_cannot_open(tmp_path):
+    (tmp_path / "lock").mkdir()
+    with pytest.raises(DefiniteError, match="E_DATA_DIR: "):
+        bring_down(DataDirectory(tmp_path))
