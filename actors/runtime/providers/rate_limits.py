@@ -78,6 +78,7 @@ class Turns:
         self._others: OrderedDict[asyncio.Future[None], None] = OrderedDict()
         # These are times on the loop's clock.
         self._next_s = self._paused_until_s = self._overloaded_until_s = -math.inf
+        self._gave_up_s = -math.inf
         self._timer: asyncio.TimerHandle | None = None
 
     @property
@@ -98,9 +99,7 @@ class Turns:
             await turn
         except asyncio.CancelledError:
             if turn is next(iter(self._others), None):
-                # The oldest call's transaction has given up, so those behind it are about to do
-                # the same. Serve the newest calls first for a while, as they can still succeed.
-                self._overloaded_until_s = loop.time() + (loop.time() - since_s)
+                self._note_giving_up(since_s, loop.time())
             queue.pop(turn, None)
             raise
         return True
@@ -116,6 +115,15 @@ class Turns:
         paused_s = max(self._paused_until_s - asyncio.get_running_loop().time(), 0)
         rate = float(self._limit.calls_per_s) if self._limit else 0
         return {"calls_per_s": rate, "paused_ms": int(paused_s * 1_000)}
+
+    def _note_giving_up(self, since_s: float, now_s: float) -> None:
+        """Serve the newest calls first for a while if the oldest ones keep giving up.
+
+        One may have been cancelled, but a second suggests that those behind it will time out.
+        """
+        if self._gave_up_s >= since_s:
+            self._overloaded_until_s = now_s + (now_s - since_s)
+        self._gave_up_s = now_s
 
     def _set_timer(self) -> None:
         if self._timer is None and self.has_queue:

@@ -17,6 +17,7 @@ from raytx import Call, DefiniteError, HttpService, RateLimit, RateLimited, Serv
 from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.providers.provider import Delay, Provider, rate_limit_of, requested_delay
+from raytx.actors.runtime.providers.rate_limits import Turns
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
@@ -182,3 +183,21 @@ def test_wrong_numbers_are_refused_by_name(wrong) -> None:
         RateLimit(wrong)
     with pytest.raises(ValueError, match="retry_after_ms"):
         RateLimited(wrong)
+
+
+def test_one_cancelled_call_does_not_reorder_the_queue() -> None:
+    turns, started = Turns(RateLimit(calls_per_s=1)), []
+
+    async def call(number: int) -> None:
+        await turns.take(is_urgent=False)
+        started.append(number)
+
+    async def run() -> None:
+        tasks = [asyncio.create_task(call(number)) for number in range(7)]
+        await asyncio.sleep(2.5)
+        tasks[3].cancel()
+        await asyncio.wait(tasks)
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        runner.run(run())
+    assert started == [0, 1, 2, 4, 5, 6]
