@@ -58,7 +58,7 @@ class Decisions:
             self._append(txn, decided)
 
     def decide_cancelled(self, txn: Transaction) -> None:
-        self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled by the caller")
+        self.decide_abort(txn, ErrorCode.CANCELLED, "cancelled on request")
 
     def decide_resolved(self, txn: Transaction) -> None:
         """Propose an ABORT that leaves the transaction's effects at providers in place."""

@@ -302,7 +302,7 @@ class Sleepers:
                     Decision.ABORT,
                     self._call.wall_ms,
                     ErrorCode.CANCELLED,
-                    "cancelled by the caller",
+                    "cancelled on request",
                     flow=FlowEnd(),
                 )
             )

@@ -63,7 +63,7 @@ _SAME_REQUEST = f"keep the request's fields and their defaults, and {_NEW_FUNCTI
 _ABSENT: Final = object()
 # The after-abort requests of an undecided transaction are built with this abort reason, because any
 # transaction can be cancelled.
-_CANCELLED: Final = AbortReason(ErrorCode.CANCELLED, "cancelled by the caller")
+_CANCELLED: Final = AbortReason(ErrorCode.CANCELLED, "cancelled on request")
 
 
 class Built(NamedTuple):
