@@ -95,7 +95,7 @@ class Delivery:
             restarts,
             may_skip_sync,
         )
-        if txn.held.execution or txn.databases or txn.begun.origin:
+        if txn.held.execution or txn.databases or txn.begun.origin or txn.begun.start_ms:
             command = _completed(command, txn, step.service)
         effects.commands[step.service].append(command)
 
@@ -196,6 +196,8 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
         command = replace(command, held=txn.held.execution, unsettled=txn.held.unsettled)
     if (origin := txn.begun.origin) is not None:
         command = replace(command, may_park=True, identity=origin.identity)
+    if txn.has_no_caller:
+        command = replace(command, has_no_caller=True)
     is_sql = command.execution and command.kind is _PREPARE and service in txn.databases
     if not is_sql or txn.execution is None:
         return command
@@ -204,4 +206,6 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
         identity=OrderName.of(txn.begun).encode(),
         retried=txn.decision_may_be_lost,
         ticket=txn.execution.tickets.get(service, 0),
+        has_called=txn.execution.has_called,
+        lost_calls=txn.lost_calls.count(service),
     )

@@ -65,6 +65,8 @@ class Execution(msgspec.Struct, eq=False):
     # The size of the latest carried votes; 0 if the services have stored all votes.
     carried_bytes: int = 0
     has_stalled: bool = False
+    # Whether a call was sent after a locking step, so that a rerun may have to replace it.
+    has_called: bool = False
     # Whether any transaction needs one of this execution's locks, and whether an older one does.
     is_contested: bool = False
     is_wounded: bool = False

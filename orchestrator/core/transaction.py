@@ -132,6 +132,8 @@ class Transaction(msgspec.Struct, eq=False):
     cancelled: bool = False
     # Why a database last made the flow run again.
     rerun_cause: str = ""
+    # The database of each serialization failure that has cost a call.
+    lost_calls: tuple[str, ...] = ()
     # While this is false, `is_parked` is known to be false and need not be computed.
     may_be_parked: bool = False
     callers: list[ReplyTo] = []

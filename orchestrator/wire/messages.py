@@ -158,6 +158,12 @@ class Command(Wire, frozen=True):
     unsettled: tuple[str, ...] | None = None
     # In a service's own database, the open transaction that has answered the earlier steps, or 0.
     ticket: int = 0
+    # Whether nobody is waiting for the transaction, so that other new work goes first.
+    has_no_caller: bool = False
+    # For a prepare in such a database: whether a rerun of this execution may replace a call, and
+    # how many calls have been replaced because of that database's serialization failures.
+    has_called: bool = False
+    lost_calls: int = 0
 
     @property
     def stores_vote(self) -> bool:
@@ -208,6 +214,8 @@ class Reply(Wire, frozen=True):
     carried: bytes | None = None
     # Whether a receipt proves that the order has committed before the log lost its decision.
     has_committed: bool = False
+    # With DOUBTED, whether a service's own database has reported a serialization failure.
+    is_stale: bool = False
 
 
 class CommandBatch(Wire, frozen=True):
