@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
 from databases.banks import new_database, sql
@@ -54,10 +55,18 @@ def till(statement: str):
 
 
 def write(client: Client, data: Path) -> None:
+    write_sleepers(client, data)
+    write_prepared(client, data)
+
+
+def write_sleepers(client: Client, data: Path) -> None:
     assert client.submit("buy", {"guest": "ann", "seats": 1}, key="ann").outcome(WAIT_S).committed
     for guest in ("bob", "cleo"):
         client.submit("invite", {"guest": guest, "seats": 2}, key=guest).waiting().answer(WAIT_S)
     until(lambda: states(data)["ann"], "committed")
+
+
+def write_prepared(client: Client, data: Path) -> None:
     switch("finish").touch()
     client.submit("buy", {"guest": "dan", "seats": 3}, key="dan")
     until(lambda: states(data).get("dan"), "committing")
@@ -68,7 +77,7 @@ def write(client: Client, data: Path) -> None:
 
 def run_writer(location: str) -> None:
     with tempfile.TemporaryDirectory() as switches:
-        written = subprocess.run([sys.executable, __file__, location], env=os.environ | {"CINEMA_SWITCHES": switches}, check=False)
+        written = subprocess.run([sys.executable, sys.argv[0], location], env=os.environ | {"CINEMA_SWITCHES": switches}, check=False)
     assert written.returncode == -signal.SIGKILL, written
 
 
@@ -87,16 +96,22 @@ def dump_till() -> list[str]:
     return scripts
 
 
-def expect(name: str, data: Path) -> None:
-    values = {"found": contents(data, every=True), "changes": changes(data, "release.cinema:app"), "till": dump_till()}
+def expect(name: str, data: Path, app: str) -> None:
+    values = {"found": contents(data, every=True), "changes": changes(data, app), "till": dump_till()}
     (folder(name) / f"{name}.json.xz").write_bytes(lzma.compress(json.dumps(values).encode(), preset=9))
+
+
+def make(name: str) -> None:
+    """Store the data of the app `release.NAME` for both engines. The running script writes it, when given a location."""
+    store = partial(expect, app=f"release.{name}:app")
+    with tempfile.TemporaryDirectory() as directory, PostgresServer(max_prepared_transactions="64") as server:
+        os.environ |= {"XDG_STATE_HOME": directory, "RAYTX_TILL_URL": new_database(server, cinema.SCHEMA)}
+        make_directory(Path(directory), name, run_writer, store)
+        os.environ["RAYTX_TILL_URL"] = new_database(server, cinema.SCHEMA)
+        make_dump(f"sql_{name}", run_writer, store)
 
 
 if __name__ == "__main__":
     if len(sys.argv) > 1:
         write_and_kill(sys.argv[1], "release.make_2847c9d:app", write)
-    with tempfile.TemporaryDirectory() as directory, PostgresServer(max_prepared_transactions="64") as server:
-        os.environ |= {"XDG_STATE_HOME": directory, "RAYTX_TILL_URL": new_database(server, cinema.SCHEMA)}
-        make_directory(Path(directory), "cinema", run_writer, expect)
-        os.environ["RAYTX_TILL_URL"] = new_database(server, cinema.SCHEMA)
-        make_dump("sql_cinema", run_writer, expect)
+    make("cinema")

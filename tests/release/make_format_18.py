@@ -11,21 +11,28 @@ import tempfile
 from pathlib import Path
 
 from polling import until
-from raytx import Settings, TransactionQuery, __version__, connect
+from raytx import Client, Settings, TransactionQuery, __version__, connect
 from raytx.orchestrator.definitions import tx
 from raytx.testing.postgres_server import PostgresServer
 from release import invoicing
 from release.make_format import KEPT_MS, WAIT_S, pack
 from release.postgres_dumps import make
 
+
+def replace_charge(client: Client) -> None:
+    """Park a renewal at its charge, and take its invoice number meanwhile."""
+    invoicing.Collector.is_down = True
+    client.submit("bill", {"name": "ada"}).outcome(WAIT_S)
+    until(lambda: client.transactions(TransactionQuery(parked=True)).answer())
+    client.submit("sell", {"name": "bob"}).outcome(WAIT_S)
+    invoicing.Collector.is_down = False
+
+
 if __name__ == "__main__":
-    tx._DEFAULT_WAIT_MS, invoicing.Collector.is_down, is_old = KEPT_MS, True, __version__ == "0.3.0"
+    tx._DEFAULT_WAIT_MS, is_old = KEPT_MS, __version__ == "0.3.0"
     with tempfile.TemporaryDirectory() as data:
         with connect(data, app=invoicing.app, in_process=True, settings=Settings(shards=1, retention_ms=KEPT_MS)) as client:
-            client.submit("bill", {"name": "ada"}).outcome(WAIT_S)
-            until(lambda: client.transactions(TransactionQuery(parked=True)).answer())
-            client.submit("sell", {"name": "bob"}).outcome(WAIT_S)
-            invoicing.Collector.is_down = False
+            replace_charge(client)
             if is_old:
                 until(lambda: client.transactions(TransactionQuery(parked=True, code="E_FINGERPRINT")).answer())
             else:

@@ -42,7 +42,7 @@ DOCUMENTED: dict[str, dict[str, list[str] | None]] = {
         "raytx.actors.shop.flow": ["app"], "raytx.actors.shop.serializable": ["app"],
         "raytx.orchestrator.deploy.drain": ["drain"], "raytx.loadgen.cli": ["main"]},
 }
-DOCUMENTED["2847c9d"] = DOCUMENTED["315714b"] = DOCUMENTED["9ee530c"] = DOCUMENTED["2762885"]
+DOCUMENTED["f4e22ed"] = DOCUMENTED["2847c9d"] = DOCUMENTED["315714b"] = DOCUMENTED["9ee530c"] = DOCUMENTED["2762885"]
 # Users get instances of these classes from raytx and never call them
 MADE_BY_RAYTX = frozenset({"Change", "Changes", "Client", "Handle", "QueryHandle", "State", "Ended", "Scenario", "Tx", "AnswerHandle", "Waiting"})
 # Internal members; the manual uses these words for something else

@@ -14,7 +14,7 @@ from release.command_line import commands, parse
 from unit.console import market
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
 
-RELEASES = [Path(__file__).with_name(commit) for commit in ("f2b2a6e", "bc56c65", "2762885", "9ee530c", "315714b", "2847c9d")]
+RELEASES = [Path(__file__).with_name(commit) for commit in ("f2b2a6e", "bc56c65", "2762885", "9ee530c", "315714b", "2847c9d", "f4e22ed")]
 LINES = sorted({line for release in RELEASES for line in (release / "command_lines.txt").read_text(encoding="utf-8").splitlines()})
 
 
@@ -128,6 +128,8 @@ def browser(tmp_path: Path) -> Any:
         "/transactions?state=open&sleeping=no",
         "/login?next=/parked",
         f"/acts/new?act=retry&id={transaction_id(2)}&id={transaction_id(3)}",
+        f"/acts/new?act=retry&id={transaction_id(2)}&served=charge",
+        f"/acts/new?act=retry&id={transaction_id(2)}&not_served=yes",
         "/acts/new?act=cancel&state=open&matching=yes",
         f"/acts/new?act=resolve&id={transaction_id(2)}&step=receive",
         "/acts/new?act=pause&saga=place_order",

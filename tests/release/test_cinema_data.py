@@ -1,0 +1,95 @@
+"""Data written by commits 2847c9d and f4e22ed (releases 0.3.0 and 0.4.0) opens on both engines, and its open work finishes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from databases.banks import new_database, sql
+from polling import until
+from raytx import Client, DefiniteError, Operator, connect
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.transaction_log import lost_work
+from raytx.testing.postgres_server import PostgresServer
+from release.make_format import KEPT_MS
+from release.postgres_dumps import restore
+from release.reading import OF_2847C9D, OF_F4E22ED, changes, contents, expected, folder, raytx, unpack, wait_until_ended
+from release.stored_formats import WAIT_S, lost
+
+PREPARED = "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()"
+SALES = "SELECT string_agg(guest || ' ' || cents, ', ' ORDER BY guest) FROM sales"
+
+
+@pytest.fixture(scope="module")
+def server(postgres_installed):
+    with PostgresServer(max_prepared_transactions="64", fsync="off") as started:
+        yield started
+
+
+@pytest.fixture(params=[*OF_2847C9D, *OF_F4E22ED])
+def name(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture
+def app(name: str) -> str:
+    return f"release.{name.removeprefix('sql_')}:app"
+
+
+@pytest.fixture
+def till(name: str, server, monkeypatch: pytest.MonkeyPatch) -> str:
+    schema, *scripts = expected(name)["till"]
+    monkeypatch.setenv("RAYTX_TILL_URL", url := new_database(server, schema))
+    for script in scripts:
+        sql(url, script)
+    assert sql(url, PREPARED) == 2
+    return url
+
+
+@pytest.fixture
+def data(name: str, postgres, tmp_path: Path):
+    yield place_at(restore(name, postgres, folder(name))).path if name.startswith("sql_") else unpack(name, tmp_path)
+    postgres.sql(f"DROP SCHEMA IF EXISTS {name} CASCADE")
+
+
+def test_stored_data_reads_the_same_and_can_be_settled(name: str, app: str, data: Path, till: str) -> None:
+    place = place_at(data)
+    version, first_format, workers = ("0.3.0", 16, {}) if name in OF_2847C9D else ("0.4.0", 18, {"till": 2})
+    assert (data_version(place), place.record().workers) == ((version, first_format + place.is_shared), workers)
+    assert lost(expected(name)["found"], contents(data, every=True)) == []
+    assert changes(data, app) == expected(name)["changes"]
+    raytx(data, "settle")
+    assert (sql(till, PREPARED), sql(till, SALES)) == (0, "ann 950, dan 2750")
+
+
+def test_stored_work_finishes_once(name: str, app: str, data: Path, till: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Otherwise the served pledge would be parked again, because the sample is over a day old.
+    monkeypatch.setattr(lost_work, "KEYS_KEPT_MS", KEPT_MS)
+    with connect(data, app=app, in_process=True) as client:
+        until(lambda: sql(till, PREPARED), 0)
+        assert client.lookup(key="eve").outcome(WAIT_S).code == "E_TIMEOUT"
+        assert client.submit("buy", {"guest": "dan", "seats": 3}, key="dan").outcome(WAIT_S).value == "dan paid 2750"
+        for guest in ("bob", "cleo"):
+            client.signal("friend_comes", guest == "bob", key=guest).answer(WAIT_S)
+        if name in OF_F4E22ED:
+            finish_confirmed(client, data)
+        wait_until_ended(data, parked_too=True)
+        assert client.query("hall", "booked", None).answer() == 9
+        assert client.submit("buy", {"guest": "flo", "seats": 12}).outcome(WAIT_S).code == "E_TOO_LITTLE"
+        assert Operator(client).close_loss(who="ann") or name in OF_2847C9D
+    assert sql(till, SALES) == "ann 950, bob 2750, cleo 1850, dan 2750"
+    assert raytx(data, "audit")["ok"]
+
+
+def finish_confirmed(client: Client, data: Path) -> None:
+    """Neither sleeper needs another confirmation, and the served one cannot be cancelled."""
+    with pytest.raises(DefiniteError, match="E_TOO_LATE"):
+        client.cancel(key="pledge").outcome(WAIT_S)
+    for key, results in (("pledge", {"charge": 500}), ("renewal", {"next": 2, "charge": 2})):
+        client.signal("confirmed", {"name": "ada"}, key=key).answer(WAIT_S)
+        outcome = client.lookup(key=key).applied().answer(WAIT_S)
+        assert outcome.results == results
+    steps = raytx(data, "show", outcome.transaction)["steps"]
+    assert {step["step"]: step["state"] for step in steps} == {"next": "COMMITTED", "charge": "ROLLED_BACK", "charge.r1": "COMMITTED"}
