@@ -32,6 +32,7 @@ CREATE FUNCTION check_sum() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
 END $$;
 CREATE CONSTRAINT TRIGGER sums AFTER INSERT ON ledger INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION check_sum()"""
+EMPTY_BODY = "LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'"
 
 
 def running(*statements):
@@ -61,6 +62,84 @@ def test_deferred_triggers_see_the_settings_of_their_steps(url, steps_of, bookin
         )
     assert steps.run(running("SHOW my.tenant")) == ""
     assert steps.commit() == notes if notes else "out of balance" in steps.seal().message
+
+
+TOTALS = """CREATE TABLE orders (id text); CREATE TABLE lines (id text, cents int);
+CREATE FUNCTION total() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    INSERT INTO notes SELECT concat_ws(' ', NEW.id, current_setting('my.tenant', true), sum(cents))
+    FROM lines WHERE id = NEW.id;
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER total AFTER INSERT ON orders INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION total()"""
+
+
+def book(steps, bookings):
+    """A booking such as "ax" opens order x for tenant a, and "ax5" adds a line. "-" is nobody."""
+    for tenant, order, *cents in bookings.split():
+        row = f"lines VALUES ('{order}', {cents[0]})" if cents else f"orders VALUES ('{order}')"
+        setting = "SELECT 1" if tenant == "-" else f"SET LOCAL my.tenant = {tenant}"
+        steps.attempt(running(setting, f"INSERT INTO {row}"))
+
+
+@pytest.mark.parametrize(
+    ("bookings", "notes"),
+    [
+        ("ax ax4 ax5", ["x a 9"]),
+        ("ax -x4", ["x a 4"]),
+        ("-x ax4", ["x a 4"]),
+        ("ax by ax4 by5 cx1", ["x a 5", "y b 5"]),
+        ("ax bx? cy -z", ["x a", "y c", "z c"]),
+    ],
+)
+def test_deferred_triggers_see_the_rows_of_all_steps(url, steps_of, bookings, notes):
+    sql(url, TOTALS)
+    book(steps := steps_of(Plain(url)), bookings)
+    assert steps.commit() == notes
+    assert sql(url, "SELECT count(*) FROM raytx_marks") == 0
+
+
+def test_a_trigger_keeps_the_role_and_the_search_path_of_its_step(url, steps_of):
+    role = f"role_{uuid4().hex}"
+    sql(url, f"{TOTALS}; CREATE ROLE {role}; CREATE SCHEMA {role} AUTHORIZATION {role}")
+    sql(url, f"CREATE TABLE {role}.notes (name text, author text DEFAULT current_user)")
+    sql(url, f"GRANT ALL ON SCHEMA public TO {role}")
+    sql(url, f"GRANT ALL ON orders, lines, {role}.notes TO {role}")
+    steps, tenant = steps_of(Plain(url)), f"SET ROLE {role}; SET search_path = {role}, public"
+    for order, setting in (("x", tenant), ("y", "SELECT 1"), ("z", tenant)):
+        steps.run(running(setting, f"INSERT INTO orders VALUES ('{order}')"))
+    assert steps.commit() == ["y"]
+    assert sql(url, f"SELECT array_agg(name) FROM {role}.notes WHERE author = '{role}'") == list(
+        "xz"
+    )
+
+
+def test_marks_cause_no_conflict_between_flows(url, steps_of):
+    sql(url, f"{TOTALS}; CREATE OR REPLACE FUNCTION total() RETURNS trigger {EMPTY_BODY}")
+    kind = type("Strict", (Plain,), {"transaction_isolation": "SERIALIZABLE"})
+    flows = [steps_of(kind(url)) for _ in range(3)]
+    flows[0].run(running("SELECT 1"))
+    sql(url, "ANALYZE raytx_marks")
+    for steps in flows:
+        book(steps, "ax by")
+    assert [steps.seal() for steps in flows] == [None] * 3
+    for steps in flows:
+        steps.abort()
+
+
+def test_a_role_that_cannot_create_the_marks_commits_no_wrong_rows(url, steps_of):
+    role = f"role_{uuid4().hex}"
+    steps_of(Plain(url))
+    sql(url, f"{TOTALS}; CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA public TO {role}")
+    sql(url, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+    book(steps := steps_of(Plain(make_conninfo(url, user=role))), "ax ax4")
+    assert steps.commit() == ["x a 4"]
+    book(steps, "ax by")
+    assert "need the table raytx_marks" in steps.seal().message
+    assert steps.abort() == []
+    sql(url, f"CREATE OR REPLACE FUNCTION total() RETURNS trigger {EMPTY_BODY}")
+    book(steps, "ax by")
+    assert steps.commit() == []
 
 
 @pytest.mark.parametrize("key", ["-5000000000", "-1, 2"])
@@ -93,7 +172,7 @@ def test_only_the_constraints_of_written_tables_are_named(url):
     sql(url, "CREATE TABLE seats (number int UNIQUE INITIALLY DEFERRED)")
     with psycopg.connect(url) as db:
         db.execute("INSERT INTO seats VALUES (1)")
-        checks = checks_by_name(PsycopgLink(db), are_triggers=False)
+        checks = checks_by_name(PsycopgLink(db))
     assert checks[0] == "SET CONSTRAINTS public.seats_number_key IMMEDIATE"
 
 

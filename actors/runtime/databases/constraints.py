@@ -20,8 +20,8 @@ SELECT string_agg(name, ', '), string_agg(name, ', ') FILTER (WHERE condeferred)
         SELECT tgconstraint FROM pg_trigger WHERE tgdeferrable AND tgrelid = ANY(ARRAY(
             SELECT relation FROM pg_locks
             WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'))))
-    AND (contype = 't') = {are_triggers} AND has_schema_privilege(connamespace, 'USAGE') AND (
-        SELECT bool_and(condeferred = own.condeferred AND (contype = 't') = {are_triggers})
+    AND contype <> 't' AND has_schema_privilege(connamespace, 'USAGE') AND (
+        SELECT bool_and(condeferred = own.condeferred AND contype <> 't')
         FROM pg_constraint WHERE conname = own.conname AND connamespace = own.connamespace)
 ) named"""
 
@@ -42,12 +42,12 @@ class Deferrables(NamedTuple):
         if not (self.has_deferred_keys or is_timing_changed):
             return []
         if self.has_triggers or self.has_immediate or is_timing_changed:
-            return checks_by_name(link, are_triggers=False)
+            return checks_by_name(link)
         return _checks("ALL", "ALL")
 
 
-def checks_by_name(link: Link, *, are_triggers: bool) -> list[str]:
-    return _checks(*link.rows(_OF_WRITTEN_TABLES.format(are_triggers=are_triggers))[0])
+def checks_by_name(link: Link) -> list[str]:
+    return _checks(*link.rows(_OF_WRITTEN_TABLES)[0])
 
 
 def declared_timing(link: Link) -> str:

@@ -190,7 +190,7 @@ class PostgresLane:
         connection, service = session.connection, self._service
         match job:
             case jobs.Begin(ticket, identity):
-                self._is_open = True
+                self._is_open, session.deferrables = True, self._shared.deferrables
                 timeouts = app.Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
                 isolation = isolation_of(service) or service.isolation_level()
                 return session.begin(ticket, identity, timeouts, isolation)
@@ -280,9 +280,13 @@ class PostgresLane:
             is_second = isinstance(error, psycopg.IntegrityError) and "raytx_receipts" in str(error)
             if is_second or app.is_conflict(error):
                 return _conflict(error)
-            if may_pass(error) or isinstance(error, InvalidSavepointSpecification):
+            advice = self._current().triggers.advice()
+            is_trial = advice and isinstance(error, psycopg.errors.ReadOnlySqlTransaction)
+            if isinstance(error, InvalidSavepointSpecification) or (
+                may_pass(error) and not is_trial
+            ):
                 raise
-            advice = _UNPREPARABLE if isinstance(error, psycopg.NotSupportedError) else ""
+            advice = _UNPREPARABLE if isinstance(error, psycopg.NotSupportedError) else advice
             message = (
                 f"the database of {self._service.name!r} refused to prepare the transaction: "
                 f"{app.text_of(error)}{advice}"

@@ -13,6 +13,8 @@ from raytx.actors.runtime.databases.connection import literal
 from raytx.orchestrator.storage.postgres.link import Link
 
 Settings = Mapping[str, str]
+# None stands for a setting's default.
+Changes = Mapping[str, str | None]
 
 _CUSTOM_NAME: Final = re.compile(
     r"""(?:\bset\s+(?:local\s+|session\s+)?"?|')([a-z_]\w*(?:\.[a-z_]\w*)+)"""
@@ -23,7 +25,8 @@ _SETTING: Final = re.compile(r"set_config|current_setting|set\s+(local\s|session
 _READS_SETTING: Final = "::text ~ ':funcid (2077|3294) '"
 _STORED_CODE: Final = f"""SELECT lower(proname), source FROM pg_proc,
     LATERAL (SELECT CASE prosrc WHEN '' THEN pg_get_functiondef(oid) ELSE prosrc END) body(source)
-WHERE oid >= 16384 AND source ~* 'set_config|current_setting|advisory|constraints'
+WHERE oid >= 16384 AND proname <> 'raytx_marks'
+    AND source ~* 'set_config|current_setting|advisory|constraints'
 UNION SELECT '', pg_get_expr(rule, polrelid)
 FROM pg_policy, LATERAL (VALUES (polqual), (polwithcheck)) rules(rule) WHERE rule{_READS_SETTING}
 UNION SELECT '', pg_get_expr(adbin, 0) FROM pg_attrdef WHERE adbin{_READS_SETTING}
@@ -89,9 +92,20 @@ def without_own(settings: Settings) -> Settings:
     return {name: value for name, value in settings.items() if name not in _OWN_SETTINGS}
 
 
-def statement_for(settings: Settings, *, is_local: bool) -> str:
+def difference(old: Changes, new: Changes) -> dict[str, str | None]:
+    return {name: new.get(name) for name in (*old, *new) if old.get(name) != new.get(name)}
+
+
+def assignments(changes: Changes) -> list[tuple[str, str | None]]:
+    """Put changes in order. An assumed role may lack the right to change the other settings."""
+    others = [(name, value) for name, value in changes.items() if name != "role"]
+    return [("role", None), *others, ("role", changes["role"])] if "role" in changes else others
+
+
+def statement_for(changes: Changes, *, is_local: bool) -> str:
     calls = (
-        f"pg_catalog.set_config({literal(name)}, {literal(value)}, {is_local})"
-        for name, value in settings.items()
+        f"pg_catalog.set_config({literal(name)}, {'NULL' if value is None else literal(value)}, "
+        f"{is_local})"
+        for name, value in assignments(changes)
     )
-    return f"SELECT {', '.join(calls)}" if settings else ""
+    return f"SELECT {', '.join(calls)}" if changes else ""

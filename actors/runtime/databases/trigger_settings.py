@@ -1,0 +1,171 @@
+"""Lets deferred triggers run at the seal, each under the settings with which its row was written.
+
+PostgreSQL fires deferred triggers in the order of their writes, and cannot fire only some of them.
+Where the settings may change, raytx therefore inserts a mark into a table of its own. That table's
+deferred trigger switches the settings for the triggers behind it. No mark is ever committed.
+"""
+
+# ruff: noqa: S608 - the statements contain only numbers, quoted literals and quoted names
+
+import json
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import psycopg
+
+from raytx.actors.runtime.databases.connection import literal
+from raytx.actors.runtime.databases.session_state import (
+    Changes,
+    Settings,
+    assignments,
+    difference,
+    statement_for,
+    without_own,
+)
+from raytx.orchestrator.storage.postgres.link import Link
+
+_CREATE: Final = """CREATE UNLOGGED TABLE raytx_marks (number int NOT NULL);
+CREATE OR REPLACE FUNCTION raytx_marks() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN
+    PERFORM set_config(key, value, true)
+    FROM json_each_text(nullif(current_setting(''raytx.mark_'' || NEW.number, true), '''')::json);
+    RETURN NULL;
+END';
+CREATE CONSTRAINT TRIGGER raytx_marks AFTER INSERT ON raytx_marks INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION raytx_marks()"""
+_USABLE_TABLE: Final = """
+SELECT (SELECT format('%s.%I', relnamespace::regnamespace, relname)
+    FROM pg_class c JOIN pg_trigger ON tgrelid = c.oid WHERE c.oid = to_regclass('raytx_marks')
+    AND has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
+    AND has_table_privilege(c.oid, 'DELETE') LIMIT 1),
+to_regclass('raytx_marks') IS NULL AND has_schema_privilege(current_schema(), 'CREATE')"""
+_CHECK_ALL: Final = "SET CONSTRAINTS ALL IMMEDIATE"
+_TRY: Final = "SAVEPOINT raytx_check; SET LOCAL transaction_read_only = on"
+_TAKE_BACK: Final = "ROLLBACK TO raytx_check; RELEASE raytx_check"
+
+
+class _Mark(NamedTuple):
+    """The end of some writes of the step at `position`. `row` is a ctid, or "" without a table."""
+
+    position: int
+    changes: Changes
+    ends_step: bool
+    row: str
+
+
+def marks_table(link: Link) -> str:
+    """Return the name of the table of marks, or "" if the role can neither use nor create it."""
+    ((name, can_create),) = link.rows(_USABLE_TABLE)
+    if can_create == "t":
+        # Another process may be creating it, or the server may restrict DDL in other ways.
+        with suppress(psycopg.ProgrammingError, psycopg.IntegrityError, psycopg.InternalError):
+            link.rows(_CREATE)
+        ((name, _),) = link.rows(_USABLE_TABLE)
+    return name
+
+
+class TriggerSettings:
+    """The marks of one transaction. `usual` has the settings with which every step begins.
+
+    `table` is the result of `marks_table`.
+    """
+
+    def __init__(self, link: Link, usual: Settings, table: str) -> None:
+        self._link, self._usual, self._table = link, usual, table
+        self._marks: list[_Mark] = []
+
+    @property
+    def has_marks(self) -> bool:
+        return bool(self._marks)
+
+    def mark(self, position: int, settings: Settings, *, ends_step: bool) -> None:
+        """Give these settings to the triggers of the writes since the previous mark."""
+        changes, row = difference(self._usual, without_own(settings)), ""
+        if ends_step and not (changes or self._marks):
+            return
+        if table := self._table:
+            ((row, _),) = self._link.rows(
+                "SELECT pg_catalog.set_config('role', NULL, true); "
+                f"WITH mark AS (INSERT INTO {table} VALUES ({len(self._marks)}) RETURNING ctid) "
+                "SELECT ctid::text, "
+                f"pg_catalog.set_config('role', {literal(settings.get('role', 'none'))}, true) "
+                "FROM mark"
+            )
+        self._marks.append(_Mark(position, changes, ends_step, row))
+
+    def undo(self, position: int) -> None:
+        self._marks = [mark for mark in self._marks if mark.position < position]
+
+    def checks(self, settings: Settings, reset: str) -> str:
+        """Return the statements that fire all triggers. `settings` are those of the last writes.
+
+        `reset` is the SQL that gives the session the settings of the service's login.
+        """
+        marks = self._take_marks(reset)
+        last = _Mark(0, difference(self._usual, without_own(settings)), ends_step=True, row="")
+        views = self._views([*marks.values(), last])
+        start = f"{reset}; {statement_for(self._usual, is_local=True)}"
+        first = statement_for(views[0], is_local=True)
+        if all(view == views[0] for view in views):
+            return f"{start}; {first}; {_CHECK_ALL}"
+        if all(mark.row for mark in marks.values()):
+            switches = {
+                f"raytx.mark_{number}": _as_json(view)
+                for number, view in zip(marks, views[1:], strict=True)
+            }
+            return f"{start}; {statement_for(switches, is_local=True)}; {first}; {_CHECK_ALL}"
+        # Triggers that write nothing, and pass under all of the settings, pass under their own.
+        trials = dict.fromkeys(statement_for(view, is_local=True) for view in views)
+        tried = (f"{_TRY}; {trial}; {_CHECK_ALL}; {_TAKE_BACK}" for trial in trials)
+        return "; ".join([start, *tried, first, _CHECK_ALL])
+
+    def advice(self) -> str:
+        """Return what to add to an error of `checks`."""
+        if all(mark.row for mark in self._marks):
+            return ""
+        return (
+            ". If the flow uses different settings, such as two tenants, its deferred triggers "
+            "need the table raytx_marks: grant the service's role CREATE on its schema until the "
+            "table exists, or SELECT, INSERT and DELETE on the existing table"
+        )
+
+    def _take_marks(self, reset: str) -> dict[int, _Mark]:
+        """Delete the rows, and return the marks that no rollback has removed, by their numbers."""
+        rows, left = ", ".join(literal(mark.row) for mark in self._marks if mark.row), []
+        if rows:
+            # At SERIALIZABLE, a scan of the whole table would conflict with every other flow.
+            left = self._link.rows(
+                f"{reset}; SET LOCAL enable_seqscan = off; WITH gone AS (DELETE FROM {self._table} "
+                f"WHERE ctid = ANY(ARRAY[{rows}]::tid[]) RETURNING number) TABLE gone"
+            )
+        return {
+            number: mark
+            for number, mark in enumerate(self._marks)
+            if not mark.row or [str(number)] in left
+        }
+
+    def _views(self, marks: list[_Mark]) -> list[Changes]:
+        """Return the value of every changed setting for the writes before each mark.
+
+        As in one plain transaction, a custom setting that has no value in a step gets that of
+        another step. Any other setting had a value, under which the step's handler has run.
+        """
+        usual = {name: self._usual.get(name) for mark in marks for name in mark.changes}
+        shared = dict(usual)
+
+        def share(mark: _Mark) -> None:
+            unset = (name for name in mark.changes if "." in name and usual[name] is None)
+            shared.update({name: mark.changes[name] for name in unset if mark.ends_step})
+
+        for mark in reversed(marks):
+            share(mark)
+        views: list[Changes] = []
+        for mark in marks:
+            share(mark)
+            views.append({**(shared if mark.ends_step else usual), **mark.changes})
+        return views
+
+
+def _as_json(changes: Changes) -> str:
+    """The type `json` keeps the order of keys, and a key that occurs twice."""
+    pairs = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in assignments(changes))
+    return f"{{{', '.join(pairs)}}}"
