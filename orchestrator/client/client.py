@@ -125,8 +125,8 @@ class Client:
     """A connection to one deployment.
 
     A client is thread-safe, and can be passed to Ray tasks and actors. Leaving its `with` block
-    calls `close`. If the block ends normally but a request may have been lost, it raises
-    E_UNREACHABLE.
+    calls `close`. If the block ends normally but a request has failed that could succeed if sent
+    again, it raises E_UNREACHABLE. Permanent refusals are only logged.
     """
 
     # False for raytx's own commands, which have their own time limits and reports.

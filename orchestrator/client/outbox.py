@@ -5,8 +5,8 @@
 import logging
 import threading
 import time
-from collections import deque
-from collections.abc import Callable
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection
 from itertools import islice
 from typing import Any, Final, TypeVar
 
@@ -28,7 +28,15 @@ NAMES_SHOWN: Final = 5
 # Callbacks may submit more during the hand-over, but must not prolong it for ever.
 ROUNDS_MAX: Final = 8
 _LOOK_S: Final = 0.1
-# An event can lose a race against a timeout or another event. Sending it again would not help.
+# The same request may be accepted later. Any other definite error is a permanent refusal.
+_PASSING: Final = (
+    ErrorCode.OVERLOADED,
+    ErrorCode.DRAINING,
+    ErrorCode.PAUSED,
+    ErrorCode.UNAVAILABLE,
+    ErrorCode.DISK_FULL,
+)
+# A correct program can lose a race against a timeout or another event, so these are only warnings.
 _LOST_RACES: Final = (ErrorCode.TOO_LATE, ErrorCode.EVENT_CONFLICT)
 
 PendingT = TypeVar("PendingT", bound=Pending[Any])
@@ -40,23 +48,26 @@ class Outbox:
     def __init__(self) -> None:
         # Errors are kept as text, because a traceback would keep the client alive.
         self._failures: dict[str, str] = {}
-        self._late: dict[str, str] = {}
+        # The code and the message of each permanent refusal.
+        self._refusals: dict[str, tuple[str, str]] = {}
 
     def add(self, handle: PendingT, name: str) -> PendingT:
         """Follow a request. It takes the place of an earlier request with the same name."""
-        if self._failures:
+        if self._failures or self._refusals:
             self.forget(name)
         handle._report_to(self, name)
         return handle
 
     def failed(self, name: str, error: RaytxError) -> None:
-        notes = self._late if error.code in _LOST_RACES else self._failures
-        if len(notes) < FAILURES_MAX:
-            notes[name] = str(error)
+        if isinstance(error, IndefiniteError) or error.code in _PASSING:
+            if len(self._failures) < FAILURES_MAX:
+                self._failures[name] = str(error)
+        elif len(self._refusals) < FAILURES_MAX:
+            self._refusals[name] = error.code, error.message
 
     def forget(self, name: str) -> None:
         self._failures.pop(name, None)
-        self._late.pop(name, None)
+        self._refusals.pop(name, None)
 
     def hand_over(self, connection: Connection, timeout_s: float | None) -> None:
         """Wait until every request is stored or refused, and note the others as failures."""
@@ -71,22 +82,31 @@ class Outbox:
                     self.failed(name, error)
 
     def take_error(self) -> IndefiniteError | None:
-        """Describe the failures since the last call, and log the events that came too late."""
-        late, self._late = self._late.copy(), {}
-        if late:
-            text = "%d of this client's events came too late. The first was %s: %s"
-            tell_program(logging.WARNING, text, len(late), *next(iter(late.items())))
+        """Log the permanent refusals since the last call, and describe the other failures."""
+        self._log_refusals()
         failures, self._failures = self._failures.copy(), {}
         if not failures:
             return None
         count = f"{'at least ' * (len(failures) == FAILURES_MAX)}{len(failures):,}"
-        names = ", ".join(islice(failures, NAMES_SHOWN)) + ", ..." * (len(failures) > NAMES_SHOWN)
+        names = _some_of(failures)
         first = next(iter(failures.values()))
         advice = ", and pass wait_ms to submit" * first.startswith(ErrorCode.OVERLOADED)
         return unreachable_error(
             f"{count} of this client's requests may not have been accepted ({names}). The first "
             f"failed with {first}. Send them again with the same keys{advice}"
         )
+
+    def _log_refusals(self) -> None:
+        """Log one line for each code, so that a harmless refusal cannot hide a serious one."""
+        refusals, self._refusals = self._refusals.copy(), {}
+        by_code: defaultdict[str, list[str]] = defaultdict(list)
+        for name, (code, _) in refusals.items():
+            by_code[code].append(name)
+        for code, names in by_code.items():
+            count = f"{'at least ' * (len(refusals) == FAILURES_MAX)}{len(names):,}"
+            level = logging.WARNING if code in _LOST_RACES else logging.ERROR
+            text = "%s of this client's requests were refused with %s (%s). First reason: %s"
+            tell_program(level, text, count, code, _some_of(names), refusals[names[0]][1])
 
     def _unconfirmed(self, connection: Connection) -> list[Pending[Any]]:
         return [
@@ -118,6 +138,10 @@ class Outbox:
                     return
                 patience.renew()
                 asked.extend(islice(receipts, 1))
+
+
+def _some_of(names: Collection[str]) -> str:
+    return ", ".join(islice(names, NAMES_SHOWN)) + ", ..." * (len(names) > NAMES_SHOWN)
 
 
 def _receipt(connection: Connection, handle: Pending[Any]) -> Pending[Any]:

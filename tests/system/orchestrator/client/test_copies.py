@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from polling import until
-from raytx import App, DefiniteError, IndefiniteError, connect
+from raytx import App, DefiniteError, IndefiniteError, Operator, connect
 from raytx.actors import shop
 from raytx.orchestrator.client import connecting, copies
 from raytx.orchestrator.storage.engines import place_at
@@ -41,9 +41,10 @@ def test_copies_share_a_connection_and_survive_their_blocks(host):
 
 def test_a_copy_reports_only_its_own_failures(host):
     first, second = copy_of(host), copy_of(host)
+    Operator(host).pause(saga="pay", who="ann", reason="stocktaking")
     with second:
-        until(first.signal("paid", {}, key="nobody").done)
-    with pytest.raises(IndefiniteError, match="event paid for nobody"), first:
+        until(first.submit("pay", {}, key="paused").done)
+    with pytest.raises(IndefiniteError, match=r"\(paused\)"), first:
         pass
 
 

@@ -1,5 +1,6 @@
 """A closing client hands over its requests, and reports those that it could not."""
 
+import pickle
 import sys
 from contextlib import suppress
 
@@ -8,6 +9,7 @@ import pytest
 from polling import until
 from raytx import DefiniteError, IndefiniteError, Operator, Settings, TransactionQuery, connect
 from raytx.orchestrator.client import outbox
+from raytx.orchestrator.errors import RefusedForNowError
 from system.orchestrator.client import club
 from system.orchestrator.deploy.small_deployment import SmallDeployment
 
@@ -69,7 +71,53 @@ def test_an_event_that_has_lost_a_race_is_logged_but_not_raised(host, tmp_path, 
     with connect(tmp_path) as client:
         client.signal("paid", {}, key="decided")
         client.signal("paid", {"number": 2}, key="open", item="deposit")
-    assert "2 of this client's events came too late" in caplog.text
+    assert [one.levelname for one in caplog.records] == ["WARNING"] * 2
+    assert "E_TOO_LATE (event paid for decided)" in caplog.text
+    assert "E_EVENT_CONFLICT (event paid/deposit for open)" in caplog.text
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_permanent_refusals_are_logged_but_not_raised(host, tmp_path, caplog, is_copy):
+    for key in ("read", "missed"):
+        assert host.submit("join", {}, key=key).outcome(60).committed
+    with pickle.loads(pickle.dumps(host)) if is_copy else connect(tmp_path) as client:
+        handles = [client.submit("join", {"number": 1}, key=key) for key in ("read", "missed")]
+        client.signal("paid", {}, key="nobody")
+        with pytest.raises(DefiniteError):
+            handles[0].outcome(60)
+    assert {one.levelname for one in caplog.records} == {"ERROR"}
+    assert "1 of this client's requests were refused with E_KEY_CONFLICT (missed)" in caplog.text
+    assert "E_UNKNOWN (event paid for nobody)" in caplog.text
+
+
+def test_a_mixed_batch_raises_only_for_requests_that_can_be_sent_again(host, tmp_path, caplog):
+    assert host.submit("join", {}, key="conflict").outcome(60).committed
+    Operator(host).pause(saga="pay", who="ann", reason="stocktaking")
+    client = connect(tmp_path)
+    client.submit("join", {"number": 1}, key="conflict")
+    with pytest.raises(IndefiniteError, match=r": 1 of .*\(paused\).*E_PAUSED"), client:
+        client.submit("pay", {}, key="paused")
+    assert "E_KEY_CONFLICT (conflict)" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("error", "is_raised"),
+    [
+        *((DefiniteError(code, "no"), True) for code in ("E_DISK_FULL", "E_UNAVAILABLE")),
+        (RefusedForNowError("E_DRAINING", "no", 100), True),
+        (IndefiniteError("E_UNREACHABLE", "no"), True),
+        *(
+            (DefiniteError(f"E_{code}", "no"), False)
+            for code in ("INVALID_INPUT", "TOO_LARGE", "UNKNOWN_SAGA", "UNKNOWN_EVENT")
+        ),
+    ],
+    ids=str,
+)
+def test_a_failure_is_either_raised_or_logged_once(error, is_raised, caplog):
+    box = outbox.Outbox()
+    box.failed("order", error)
+    assert (box.take_error() is not None, box.take_error()) == (is_raised, None)
+    assert caplog.text.count(f"{error.code} (order)") == (not is_raised)
 
 
 def test_a_silent_deployment_is_given_up(unanswered, monkeypatch):
