@@ -8,7 +8,7 @@ from inspect import isfunction
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.actor import DatabaseActor
-from raytx.actors.runtime.databases.attributes import value_of, workers_of
+from raytx.actors.runtime.databases.attributes import value_of
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
@@ -85,7 +85,6 @@ class DatabaseService(Service):
         super().__init__()
         check_timeouts(self)
         check_limit(self, "connections_max", CONNECTIONS_MAX)
-        workers_of(self)
         if not isfunction(type(self).isolation_level):
             problem = "is not a setting: use the attribute transaction_isolation"
             raise definition_error(type(self), "isolation_level", problem)

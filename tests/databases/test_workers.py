@@ -11,25 +11,34 @@ from databases.banks import sql, transfer
 from databases.stacks import Plain
 from integration.user_programs import run
 from polling import until
-from raytx import DefiniteError
 from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.attributes import workers_of
+from raytx.actors.runtime.databases.attributes import ignored_attributes, workers_of
 from raytx.actors.runtime.databases.loan import LOAN
 
 SOURCE = Path(__file__).with_name("workers_app.py").read_text()
 
 
 @pytest.mark.parametrize(
-    ("workers", "lanes"), [(0, 8), (True, 8), (2.0, 8), ("2", 8), (9, 8), (65, 99)]
+    ("workers", "lanes"),
+    [
+        *((own, 8) for own in (0, -1, 9, True, 2.0, "secret", ["secret"], ThreadPoolExecutor)),
+        *((own, 8) for own in (lambda self: 3, property(lambda self: {}["secret"]))),
+        (property(lambda self: 32), 16),
+        (65, 99),
+    ],
 )
-def test_an_unsuitable_number_is_refused(workers, lanes):
-    with pytest.raises(DefiniteError, match=r"E_SERVICE_DEFINITION.*workers"):
-        type("Shop", (Plain,), {"workers": workers, "connections_max": lanes})()
+def test_an_unusable_value_is_ignored_with_a_warning(workers, lanes):
+    service = type("Released", (Plain,), {"workers": workers, "connections_max": lanes})()
+    (warning,) = ignored_attributes(service)
+    assert workers_of(service) == 1
+    assert warning.startswith("`workers` is ignored")
+    assert "secret" not in warning
 
 
-@pytest.mark.parametrize("own", [None, ["ann"], ThreadPoolExecutor, lambda self: 3])
-def test_an_attribute_with_another_purpose_is_left_alone(own):
-    assert workers_of(type("Released", (Plain,), {"workers": own})()) == 1
+@pytest.mark.parametrize(("workers", "count"), [(None, 1), (16, 16), (property(lambda _: 2), 2)])
+def test_a_usable_value_gets_no_warning(workers, count):
+    service = type("Shop", (Plain,), {"workers": workers})()
+    assert (workers_of(service), list(ignored_attributes(service))) == (count, [])
 
 
 def test_the_in_process_mode_starts_no_workers(rig):

@@ -8,7 +8,6 @@ from contextlib import suppress
 from inspect import isfunction, signature
 from typing import Any, Final
 
-from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.handlers.operation import Refused
 
 ISOLATION_LEVELS: Final = ("read uncommitted", "read committed", "repeatable read", "serializable")
@@ -28,18 +27,9 @@ def queries_max_of(service: object) -> int:
     return given if type(given) is int and given > 0 else QUERIES_MAX
 
 
-def workers_of(service: Any) -> int:
-    """Return `workers`, or raise E_SERVICE_DEFINITION if it is text or an unsuitable number."""
-    given = getattr(service, "workers", 1)
-    if not isinstance(given, int | float | str):
-        return 1
-    if type(given) is not int or not 1 <= given <= WORKERS_MAX:
-        problem = f"must be a whole number from 1 to {WORKERS_MAX}; got {given!r}"
-    elif given > service.connections_max:
-        problem = f"is {given}, and each needs a connection: raise connections_max to at least that"
-    else:
-        return given
-    raise definition_error(type(service), "workers", problem)
+def workers_of(service: object) -> int:
+    """Return `workers`, or 1 if its value is unusable."""
+    return _read_workers(service)[0]
 
 
 def refusal_for(service: object, error: BaseException) -> Refused | None:
@@ -65,6 +55,8 @@ def ignored_attributes(service: object) -> Iterator[str]:
             yield f"`refusals` ignores {kind.__name__}: give it a code such as 'SOLD_OUT'"
     if type(count := getattr(service, "queries_max", None)) is int and count < 1:
         yield "`queries_max` is ignored, because it must be at least 1"
+    if problem := _read_workers(service)[1]:
+        yield f"`workers` is ignored, because {problem}; rename it if it has another purpose"
 
 
 def value_of(given: Any) -> Any:
@@ -75,6 +67,23 @@ def value_of(given: Any) -> Any:
     function = getattr(given, "__func__", given)
     is_plain = isfunction(getattr(function, "__wrapped__", function))
     return function() if is_plain and not signature(function).parameters else given()
+
+
+def _read_workers(service: Any) -> tuple[int, str]:
+    """Return the number of workers, and why the attribute is unusable, or ""."""
+    try:
+        given = getattr(service, "workers", None)
+    except Exception as error:  # noqa: BLE001 - a subclass's own property may raise anything
+        return 1, f"reading it raised {type(error).__name__}"
+    if given is None:
+        return 1, ""
+    if type(given) is not int:
+        return 1, f"its type is {type(given).__name__}, not int"
+    if not 1 <= given <= WORKERS_MAX:
+        return 1, f"{given} is not from 1 to {WORKERS_MAX}"
+    if given > service.connections_max:
+        return 1, f"{given} workers need a `connections_max` of at least {given}"
+    return given, ""
 
 
 def _refusals_of(service: object) -> Mapping[Any, Any]:
