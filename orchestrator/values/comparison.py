@@ -3,7 +3,6 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from copy import deepcopy
 from dataclasses import fields, is_dataclass
 from datetime import datetime, time, timedelta
 from decimal import Decimal
@@ -131,7 +130,7 @@ class Comparison:
             # A missing attribute raises an error when it is used, so it cannot be mistaken.
             if _is_own_attribute(type(sent), name, part) and hasattr(read, name):
                 parts = part, getattr(read, name)
-                if not _have_same_content(*parts) and not _is_made_anew(read, name):
+                if not _is_computed(read, name) and not _have_same_content(*parts):
                     sent_data, read_data = map(_content, parts)
                     difference = Difference((*self._path, name), sent_data, read_data, True)
                     self.differences.append(difference)
@@ -241,7 +240,12 @@ def _is_own_attribute(kind: type, name: str, value: Any) -> bool:
 
 @cache
 def _has_init_var(kind: type) -> bool:
-    return not signature(kind).parameters.keys() <= set(field_names(kind) or ())
+    names = set(field_names(kind) or ())
+    # The signature of a pydantic dataclass has the aliases of its fields.
+    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
+        if name in names:
+            names |= {field.alias, str(field.validation_alias)}
+    return not signature(kind).parameters.keys() <= names
 
 
 def _attributes_of(value: Any) -> dict[str, Any]:
@@ -251,16 +255,12 @@ def _attributes_of(value: Any) -> dict[str, Any]:
     return {**(attributes or {}), **slots}
 
 
-def _is_made_anew(record: Any, name: str) -> bool:
-    """Whether the class gives each instance its own value, such as a timestamp or a random id."""
-    if not _has_init_var(type(record)):  # type: ignore[arg-type]
-        with suppress(Exception):
-            given = {
-                field.name: getattr(record, field.name) for field in fields(record) if field.init
-            }
-            twin = type(record)(**deepcopy(given))
-            return not _have_same_content(getattr(record, name), getattr(twin, name))
-    return False
+def _is_computed(record: Any, name: str) -> bool:
+    """Whether a record that was rebuilt from its fields has computed this attribute by itself.
+
+    The sender's value may then be stale, or random. An `InitVar` could have influenced any value.
+    """
+    return not _has_init_var(type(record)) and name in _attributes_of(record)  # type: ignore[arg-type]
 
 
 def _have_same_content(first: Any, second: Any) -> bool:

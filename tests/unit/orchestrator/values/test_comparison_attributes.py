@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
+import pydantic
 import pytest
 
 from raytx.orchestrator.values.codec import codec_of
@@ -95,9 +96,56 @@ def test_an_attribute_that_no_two_instances_share_is_accepted(make):
     stamped = Stamped(900)
     assert codec_of(Stamped).encode(stamped)[1].total == 900
     assert list(stamped.lines) == ["a", "b"]
-    stamped.total = 870
-    with pytest.raises(ValueError, match="total: it would arrive"):
-        codec_of(Stamped).encode(stamped)
+
+
+@dataclass
+class Line:
+    count: int
+    cents: int
+    currency = "GBP"
+
+    def __post_init__(self):
+        self.total = self.count * self.cents
+
+
+@dataclass
+class SlottedLine:
+    __slots__ = ("cents", "count", "total")
+    count: int
+    cents: int
+    __post_init__ = Line.__post_init__
+
+
+@dataclass
+class LazyLine:
+    count: int
+    cents: int
+
+    @cached_property
+    def total(self):
+        return self.count * self.cents
+
+
+@pydantic.dataclasses.dataclass(config={"populate_by_name": True})
+class AliasedLine:
+    count: int
+    cents: int = pydantic.Field(alias="unitPrice")
+    __post_init__ = Line.__post_init__
+
+
+@pytest.mark.parametrize("kind", [Line, SlottedLine, LazyLine, AliasedLine])
+def test_an_attribute_is_computed_again_from_changed_fields(kind):
+    line = kind(5, 100)
+    line.count = line.total - 497
+    assert codec_of(kind).encode(line)[1].total == 300
+    assert codec_of(list[kind]).encode([line])[1][0].total == 300
+
+
+def test_an_attribute_that_the_class_does_not_compute_is_refused():
+    line = Line(5, 100)
+    line.currency = "EUR"
+    with pytest.raises(ValueError, match="currency: it would arrive"):
+        codec_of(Line).encode(line)
 
 
 def test_the_private_bookkeeping_of_an_orm_is_not_compared():
