@@ -28,6 +28,7 @@ from raytx.orchestrator.deploy.attachment import (
 from raytx.orchestrator.deploy.decimal_context import decimal_context_of
 from raytx.orchestrator.deploy.gateway_client import REJOIN_S
 from raytx.orchestrator.deploy.in_process.hosts import is_hosted, share_or_start
+from raytx.orchestrator.deploy.own_databases import UPGRADED
 from raytx.orchestrator.deploy.record import poll
 from raytx.orchestrator.deploy.successor import COPIED
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
@@ -109,7 +110,7 @@ def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
     # An in-process deployment logs its warnings in this program anyway.
     is_unheard = deployment.owned and not deployment.record.in_process
     for warning in deployment.warnings if is_unheard else ():
-        if warning.startswith(COPIED):
+        if warning.startswith((COPIED, UPGRADED)):
             tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
     # Every task would repeat its driver's warning.
     if not is_ray_worker():

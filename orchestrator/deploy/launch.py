@@ -15,6 +15,7 @@ from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.deploy.check.app_definitions import stored_definitions
 from raytx.orchestrator.deploy.code_copy import DeployedCode
+from raytx.orchestrator.deploy.own_databases import engine_warnings
 from raytx.orchestrator.deploy.successor import check_successor
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
@@ -77,7 +78,7 @@ def prepare_place(place: Place, app: App) -> list[str]:
     """
     if not place.is_shared:
         refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
-    warnings = place.check_location()
+    warnings = [*place.check_location(), *engine_warnings(place, app)]
     place.prepare()
     return [*warnings, *check_successor(place)]
 

@@ -112,7 +112,8 @@ EVENTS: Final = {
         "purge_failed": "old rows could not be deleted",
         "metrics_failed": "metrics could not be sent to Ray; logged once",
         "checkpoint_held": "a long-running reader is making a write-ahead log grow",
-        "exposed": "Ray is reachable without a token, or the data has been copied elsewhere",
+        "exposed": "Ray is reachable without a token, the data has been copied elsewhere, or an "
+        "upgrade changes how a service uses its `engine`",
         "indirect": "calls to an actor temporarily go through Ray",
         "not_listening": "an actor temporarily accepts no connections",
         "connection_refused": "an invalid connection was closed; logged for the 1st, 10th, "

@@ -38,7 +38,7 @@ from raytx.orchestrator.deploy.code_copy import (
 from raytx.orchestrator.deploy.launch import Supervision, checked_app, new_record
 from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.deploy.open_votes import finish_votes
-from raytx.orchestrator.deploy.own_databases import refuse_connected_original
+from raytx.orchestrator.deploy.own_databases import engine_warnings, refuse_connected_original
 from raytx.orchestrator.deploy.record import actor_names, log_serving
 from raytx.orchestrator.deploy.supervisor.deployment import ServingDeployment, on_head
 from raytx.orchestrator.deploy.supervisor.handover import reload_deployment
@@ -287,6 +287,7 @@ class _Supervisor:
     def _plan(self, app_path: str, settings: Settings) -> Launcher:
         app = checked_app(app_path, settings)
         definitions = definitions_of(app, app_path, self._code.digest)
+        warnings = engine_warnings(self._place, app)
         self._check(definitions)
         manifest = self._place.create_stores(app.by_service, self._progress)
         supervision = Supervision(stays=True, code=self._code)
@@ -294,7 +295,7 @@ class _Supervisor:
             self._place, manifest.log, app, app_path, settings, supervision=supervision
         )
         record = replace(
-            on_head(record, self._head, []), on_cluster=True, nodes=_count_nodes(settings)
+            on_head(record, self._head, warnings), on_cluster=True, nodes=_count_nodes(settings)
         )
         return Launcher(self._place, record, app, self._head, definitions)
 
