@@ -42,6 +42,7 @@ nav:
           - how-to/submit.md
           - how-to/use-with-ray.md
           - how-to/call-a-provider.md
+          - how-to/charge-and-refund.md
           - how-to/retry-and-poll.md
           - how-to/wait-for-approval.md
           - how-to/start-and-schedule.md

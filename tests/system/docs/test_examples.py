@@ -65,6 +65,7 @@ RUN_ELSEWHERE = {
         "django_staff",
         "site_settings",
     },
+    "system/docs/test_charge_and_refund.py": {"instant_cards"},
     "system/docs/test_scale_up.py": {"divided_accounts"},
     "postgres/test_orms.py": {"orm_warehouse"},
     "system/test_pytest_plugin.py": {"test_last_seat"},
