@@ -207,5 +207,5 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
         retried=txn.decision_may_be_lost,
         ticket=txn.execution.tickets.get(service, 0),
         has_called=txn.execution.has_called,
-        lost_calls=txn.lost_calls.count(service),
+        lost_calls=txn.driver.lost_calls(txn, service),
     )

@@ -98,6 +98,10 @@ class Driver(ABC, Generic[Txn]):
         """Return the shortest pause before the shard retries a parked or blocked transaction."""
         return 0
 
+    def lost_calls(self, _txn: Txn, _service: str) -> int:
+        """Return how often a serialization failure at a service has made a rerun replace calls."""
+        return 0
+
     def on_due(self, txn: Txn) -> None:
         """Handle the driver's own timer."""
 

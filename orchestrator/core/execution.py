@@ -112,6 +112,9 @@ class Execution(msgspec.Struct, eq=False):
     def note_failure(self, progress: StepProgress) -> None:
         self.failed[progress.step.name] = replace(progress)
 
+    def note_call(self) -> None:
+        self.has_called = True
+
     def note_stall(self) -> None:
         self.has_stalled = True
 

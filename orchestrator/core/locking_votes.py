@@ -100,6 +100,8 @@ class LockingVotes:
             progress.note_error(reply.code, reply.message)
         if reply.status is Status.DOUBTED and reply.message:
             txn.note_rerun(reply.message)
+        if reply.is_stale and execution.has_called:
+            txn.note_stale(progress.step.service)
         lock = txn.lock_wait_of(progress)
         is_blocked = lock and not is_id(lock.holder) and not progress.has_voted
         if is_blocked and (pause_ms := txn.driver.retry_pause_ms(txn)):

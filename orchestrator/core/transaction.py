@@ -132,8 +132,8 @@ class Transaction(msgspec.Struct, eq=False):
     cancelled: bool = False
     # Why a database last made the flow run again.
     rerun_cause: str = ""
-    # The database of each serialization failure that has cost a call.
-    lost_calls: tuple[str, ...] = ()
+    # The service whose serialization failure has followed a call that is not replaced yet, or "".
+    stale_at: str = ""
     # While this is false, `is_parked` is known to be false and need not be computed.
     may_be_parked: bool = False
     callers: list[ReplyTo] = []
@@ -327,6 +327,9 @@ class Transaction(msgspec.Struct, eq=False):
 
     def note_rerun(self, cause: str) -> None:
         self.rerun_cause = cause
+
+    def note_stale(self, service: str) -> None:
+        self.stale_at = service
 
     def note_held(self, part: Part) -> None:
         self.held = part

@@ -16,6 +16,8 @@ class Replacement(Wire, frozen=True):
     first_stage: int
     # Whether the calls had got no answer, as in an outage of their provider.
     was_unanswered: bool = False
+    # The service whose database caused the rerun with a serialization failure, or "".
+    stale_at: str = ""
 
 
 def unused_name(name: str, replaced: Container[str]) -> str:

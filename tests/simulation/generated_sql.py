@@ -29,8 +29,8 @@ CROWDS = (1, 2, 2, 2, 3, 3, 3, 5)
 class Tables(DatabaseService):
     """Every update changes its row in a way that depends on the order of all earlier ones."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self, name: str, isolation: str = "READ COMMITTED") -> None:
+        self.name, self.transaction_isolation = name, isolation
         super().__init__()
 
     def transact_run(self, db: OpenTransaction, program: Program) -> Result | Refused:
@@ -97,7 +97,7 @@ async def _run(tx: Tx, data: Input) -> list[int]:
     return [one.digest for one in run.results] + run.order
 
 
-_TABLES = [Tables(name) for name in SQL]
+_TABLES = [Tables("north"), Tables("south", "SERIALIZABLE")]
 flow = replace(
     generated.flow,
     run=_run,

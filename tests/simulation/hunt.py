@@ -5,6 +5,7 @@
 import sys
 from functools import partial
 from pathlib import Path
+from types import ModuleType
 from typing import Annotated
 
 import typer
@@ -16,22 +17,21 @@ from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import Simulator, tell
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
-from simulation import generated, generated_sql, purchases
+from simulation import generated, generated_sql, invoices, popular_rows, purchases
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
 ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 16
 # These schedules also have services with databases of their own.
 SQL_EVERY = 4
-# These schedules restore a backup in the middle of payments.
-PURCHASES_EVERY = 16
+# Each of these workloads gets one seed in 16, by its remainder.
+AIMED_EVERY, AIMED = 16, {5: popular_rows, 9: invoices, 11: purchases}
 
 
-def report(run: Run, *, on_disk: bool = False, has_sql: bool = False, buys: bool = False) -> str:
+def report(run: Run, workload: ModuleType = generated, *, on_disk: bool = False) -> str:
     command = replay_command(run)
-    run = _simulator(on_disk=on_disk, has_sql=has_sql, buys=buys).shrink(run)
-    plan_of = (purchases if buys else generated_sql if has_sql else generated).plan_of
+    run = _simulator(workload, on_disk=on_disk).shrink(run)
     inputs = {(one.key, one.saga, decode_plain(one.input)["number"]) for one in run.submits}
-    plans = [f"{key}, {saga}: {plan_of(saga, number)}" for key, saga, number in sorted(inputs)]
+    plans = [f"{key}, {saga}: {workload.plan_of(saga, n)}" for key, saga, n in sorted(inputs)]
     faults = f"seed {run.seed}: {run.options}\nwith the faults {run.fired}"
     return "\n".join([tell(run.trace), *plans, faults, ": ".join(run.violation or ()), command])
 
@@ -47,22 +47,16 @@ def _is_on_disk(seed: int) -> bool:
     return seed % ON_DISK_EVERY == ON_DISK_EVERY - 1
 
 
-def _kind_of(seed: int) -> dict[str, bool]:
-    return {
-        "on_disk": _is_on_disk(seed),
-        "has_sql": seed % SQL_EVERY == 2,
-        "buys": seed % PURCHASES_EVERY == 11,
-    }
+def _workload_of(seed: int) -> ModuleType:
+    return AIMED.get(seed % AIMED_EVERY, generated_sql if seed % SQL_EVERY == 2 else generated)
 
 
-def _simulator(*, on_disk: bool, has_sql: bool, buys: bool) -> Simulator:
-    if buys:
-        return purchases.simulator()
-    return generated_sql.simulator() if has_sql else generated.simulator(on_disk=on_disk)
+def _simulator(workload: ModuleType, *, on_disk: bool) -> Simulator:
+    return generated.simulator(on_disk=on_disk) if workload is generated else workload.simulator()
 
 
 def run_case(seed: int, variation: str = "") -> Run:
-    return _simulator(**_kind_of(seed)).vary(seed, variation)
+    return _simulator(_workload_of(seed), on_disk=_is_on_disk(seed)).vary(seed, variation)
 
 
 def new_search(first: Case) -> Search:
@@ -98,7 +92,8 @@ def hunt(
         flush=True,
     )
     for run in search.findings.values() if shrink else ():
-        print(f"\n{report(run, **_kind_of(run.seed))}", flush=True)
+        text = report(run, _workload_of(run.seed), on_disk=_is_on_disk(run.seed))
+        print(f"\n{text}", flush=True)
     sys.exit(1 if told else 0)
 
 

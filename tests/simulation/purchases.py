@@ -18,7 +18,7 @@ from simulation.generated import DAY_MS, VERDICT, Input
 from simulation.generated_sql import Tables
 from simulation.programs import Carrier, Op, Program
 
-FEATURES = ("waits", "books", "pays out", "delays", "gives up", "is free", "voids")
+FEATURES = ("waits", "books", "pays out", "delays", "gives up", "is free", "voids", "prices")
 TROUBLES = (
     *({}, {}, {"decline": 0.3}, {"decline": 0.3}, {"transient": 0.2}),
     *({"crash": 0.01}, {"lose": 0.1, "double": 0.1}, {"retention_ms": 1_000}),
@@ -43,16 +43,19 @@ async def order(tx: Tx, data: Input) -> None:
 
 async def payout(tx: Tx, data: Input) -> None:
     plan = plan_of("payout", data.number)
+    price = 0
     if "books" in plan:
-        await tx.step("north.run", Program(ops=[Op("update", ROWS[data.number % len(ROWS)])]))
+        ops = [Op("update", ROWS[data.number % len(ROWS)])]
+        price = (await tx.step("north.run", Program(ops=ops))).digest
         if "is free" in plan:
             return
+    amount = price + tx.now.microsecond // 2_000 if "prices" in plan else 0
     for card in range(2):
         with suppress(Abort, StepError):
             async with tx.attempt():
                 is_unlucky = card < _luck(tx)
                 mood = "no" if is_unlucky and "voids" not in plan else "yes"
-                await tx.step("carrier.run", Program(mood=mood), name="charge")
+                await tx.step("carrier.run", Program(mood=mood, salt=amount), name="charge")
                 if is_unlucky:
                     raise Abort("TOO_RISKY")
             return

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from heapq import heappop, heappush
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -18,9 +17,9 @@ import msgspec
 from raytx.actors.runtime.batches import ledger
 from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.databases import jobs
-from raytx.actors.runtime.databases.crowds import Crowds
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Receipt, Vote
+from raytx.actors.runtime.databases.lane_queue import LaneQueue
 from raytx.actors.runtime.locking.runner import age_of
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.errors import ErrorCode
@@ -39,6 +38,7 @@ from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
 # A permanent error refuses its step at this attempt. Earlier ones may only have lost a race.
 CONSTRAINT_ATTEMPTS: Final = 3
 _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
+_CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
 _DONE: Final = Answer(NO_FIELDS)
 
 
@@ -73,9 +73,8 @@ class DatabaseCore:
         # The entry on each lane that is in use. It may have been dropped.
         self.by_lane: dict[int, SqlEntry] = {}
         self.next_ticket = self._number = first_ticket
-        self._lanes_max, self.crowds = lanes, Crowds(lanes)
+        self.queue = LaneQueue(lanes, self.by_lane.values(), self.is_live)
         self._free = list(reversed(range(lanes)))
-        self._queue: list[tuple[tuple[int, str, str], int, SqlEntry]] = []
         # The commits and rollbacks that wait for a running `Finish` of their transaction.
         self._ending: dict[str, list[Work]] = {}
 
@@ -105,12 +104,9 @@ class DatabaseCore:
         """Compare the highest receipt with the mark from before the database was asked."""
         self.has_lost, self.mark = top < mark_before, max(self.mark, top)
 
-    def limit_lanes(self, votes_max: int) -> None:
-        self._lanes_max = max(votes_max, 1)
-
     def free_lanes(self) -> None:
         """Make room for queued flows, if too many others are waiting for the same holder."""
-        for entry in self.crowds.surplus(self.entries.values(), self.now_ms):
+        for entry in self.queue.crowds.surplus(self.entries.values(), self.now_ms):
             assert entry.lock is not None
             message = f"a row that is locked by {entry.lock.holder}"
             self._fail(entry, Failure(FailureCause.CONFLICT, "", message))
@@ -132,7 +128,7 @@ class DatabaseCore:
     def report(self, entry: SqlEntry) -> None:
         """Tell the shard what the unanswered steps are waiting for."""
         entry.is_reported = True
-        self.crowds.note(entry, self.now_ms)
+        self.queue.crowds.note(entry, self.now_ms)
         for position, work in entry.works.items():
             if position >= len(entry.answers):
                 self._tell(entry, work)
@@ -217,7 +213,8 @@ class DatabaseCore:
             command = work.command
             if entry.lane is None:
                 entry.busy_ms = self.now_ms
-                heappush(self._queue, (entry.age, entry.ticket, entry))
+                entry.note_first(command)
+                self.queue.add(entry)
                 self._grant_lanes()
             elif command.operation == SEAL:
                 self._seal(entry, command)
@@ -231,19 +228,12 @@ class DatabaseCore:
                 self._refuse_second_commit(entry, f"a different request for {command.step!r}")
 
     def _grant_lanes(self) -> None:
-        passed_over = []
-        while self._queue and self._free and len(self.by_lane) < self._lanes_max:
-            entry = (queued := heappop(self._queue))[2]
-            if self.is_live(entry) and self.crowds.ahead_of(entry, self.by_lane.values()):
-                passed_over.append(queued)
-            elif self.is_live(entry):
-                self.end_wait(entry)
-                entry.lane = self._free.pop()
-                self.by_lane[entry.lane] = entry
-                begin = jobs.Begin(entry.ticket, entry.works[0].command.identity)
-                self._start(entry, begin, partial(self._on_began, self.mark))
-        for queued in passed_over:
-            heappush(self._queue, queued)
+        while entry := self.queue.take(self.now_ms):
+            self.end_wait(entry)
+            entry.lane, entry.lane_ms = self._free.pop(), self.now_ms
+            self.by_lane[entry.lane] = entry
+            begin = jobs.Begin(entry.ticket, entry.works[0].command.identity)
+            self._start(entry, begin, partial(self._on_began, self.mark))
 
     def _on_began(self, mark_before: int, entry: SqlEntry, began: jobs.Began) -> None:
         self.note_top(began.top, mark_before)
@@ -313,6 +303,9 @@ class DatabaseCore:
     def _fail(self, entry: SqlEntry, failure: Failure) -> None:
         (cause, code, message), work = failure, entry.works[len(entry.answers)]
         command, is_seal = work.command, work.command.operation == SEAL
+        if cause is FailureCause.LOCKED and command.has_called and not is_seal:
+            # A rerun might replace the call, so `_advance` repeats the step in this transaction.
+            return
         is_final = command.attempt >= CONSTRAINT_ATTEMPTS and not command.may_park
         if cause in _PERMANENT and is_final:
             self._answer(entry, Answer(b"", str(code), message))
@@ -321,9 +314,11 @@ class DatabaseCore:
         self.report(entry)
         if cause is FailureCause.MISFIT:
             self._reply(work, Status.NO, code, message, has_committed=entry.past is not None)
-        elif cause is FailureCause.CONFLICT or is_seal:
+        elif cause in _CONFLICTS or is_seal:
             # Unlike a retry, a rerun frees the votes in the other databases at once.
-            self.reruns.append(Handled(work, ledger.answer(command, Status.DOUBTED, code, message)))
+            is_stale = cause is FailureCause.STALE
+            reply = ledger.answer(command, Status.DOUBTED, code, message, is_stale=is_stale)
+            self.reruns.append(Handled(work, reply))
         else:
             status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
             self._reply(work, status, code, message)

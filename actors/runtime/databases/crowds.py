@@ -69,18 +69,6 @@ class Crowds:
         ahead = list(filter(self._is_limited, running)) if self._is_limited(entry) else []
         return ahead if len(ahead) >= self._together_max else []
 
-    def to_wound(
-        self, queued: Collection[SqlEntry], running: Collection[SqlEntry]
-    ) -> set[SqlEntry]:
-        """Return the running entries whose lanes an older, queued entry could use."""
-        found: set[SqlEntry] = set()
-        for entry in sorted(queued, key=attrgetter("age")):
-            ahead = self.ahead_of(entry, running)
-            found.update(other for other in ahead or running if entry.age < other.age)
-            if not ahead:
-                break
-        return found
-
     def _is_limited(self, entry: SqlEntry) -> bool:
         return any(entry.transaction in transactions for transactions in self._limited.values())
 

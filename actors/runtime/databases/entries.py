@@ -41,12 +41,19 @@ class SqlEntry:
     # Serializable services use the same order. Otherwise, a deadlock that involves both kinds of
     # service might have no waiter that is older than its holder.
     age: tuple[int, str, str]
+    # These fields decide when the entry gets a lane. The kind is the first step's operation, and
+    # the others are that step's `Command` fields.
+    kind: str = ""
+    has_no_caller: bool = False
+    has_called: bool = False
+    lost_calls: int = 0
     # The latest message at each position, and the answers to the first positions.
     works: dict[int, Work] = field(default_factory=dict)
     answers: list[Answer] = field(default_factory=list)
     # The positions of the steps whose changes are in the transaction, by name.
     kept: dict[str, int] = field(default_factory=dict)
     lane: int | None = None
+    lane_ms: int = 0
     # Since when the entry has been waiting for a lane or a job; None while it is idle.
     busy_ms: int | None = None
     lock: LockWait | None = None
@@ -69,6 +76,10 @@ class SqlEntry:
     @property
     def next_work(self) -> Work | None:
         return self.works.get(len(self.answers))
+
+    def note_first(self, command: Command) -> None:
+        self.kind, self.has_no_caller = command.operation, command.has_no_caller
+        self.has_called, self.lost_calls = command.has_called, command.lost_calls
 
     def note_answer(self, answer: Answer) -> Work:
         """Record the answer to the next step, and return that step's message."""

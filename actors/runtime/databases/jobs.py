@@ -51,7 +51,7 @@ class Receipt(NamedTuple):
 
 
 class FailureCause(Enum):
-    """Why a job has failed. After the last three, an open transaction is unusable."""
+    """Why a job has failed. After the last four, an open transaction is unusable."""
 
     # The handler raised, violated a constraint, or caused another error of the database that a
     # retry will not cure. Its step was undone.
@@ -60,7 +60,11 @@ class FailureCause(Enum):
     INVALID = auto()
     # The request, the result or the whole transaction can never be accepted.
     MISFIT = auto()
-    # A lock timeout, a deadlock, or a second receipt for the same order.
+    # A lock timeout. Unless it ended a seal, only its step was undone.
+    LOCKED = auto()
+    # A serialization failure.
+    STALE = auto()
+    # A deadlock, a lock that the app would not wait for, or a second receipt for the same order.
     CONFLICT = auto()
     # The connection or the transaction was lost. A seal or a commit may still have taken effect.
     LOST = auto()

@@ -397,7 +397,12 @@ class PostgresLane:
 
 
 def _conflict(error: psycopg.Error) -> Failure:
-    return Failure(FailureCause.CONFLICT, "", clipped(app.text_of(error)))
+    cause = FailureCause.CONFLICT
+    if isinstance(error, psycopg.errors.SerializationFailure):
+        cause = FailureCause.STALE
+    elif isinstance(error, psycopg.errors.LockNotAvailable) and not _is_nowait(error):
+        cause = FailureCause.LOCKED
+    return Failure(cause, "", clipped(app.text_of(error)))
 
 
 def _is_nowait(error: psycopg.Error) -> bool:

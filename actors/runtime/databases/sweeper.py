@@ -118,7 +118,7 @@ class Sweeper:
 
     def _wait_for_lanes(self, queued: list[SqlEntry]) -> None:
         holders = list(self._core.by_lane.values())
-        wounded = self._core.crowds.to_wound(queued, holders)
+        wounded = self._core.queue.to_wound(queued, self._core.now_ms)
         for holder in holders:
             if self._core.now_ms - holder.began_ms >= TICK_MS:
                 self._contest(holder, wound=holder in wounded)
@@ -175,7 +175,7 @@ class Sweeper:
             return
         core.outage, core.knows_votes = "", True
         core.note_top(found.top, mark)
-        core.limit_lanes(found.votes_max)
+        core.queue.limit(found.votes_max)
         self._note_votes(found.votes, known)
         self._end_strays(found.tickets)
         for entry in filter(core.is_live, sealed):

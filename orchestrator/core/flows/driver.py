@@ -28,7 +28,13 @@ from raytx.orchestrator.core.flows.progress import (
     logged_step,
     needless_steps,
 )
-from raytx.orchestrator.core.flows.replacements import is_within_limits, retry_pause_ms
+from raytx.orchestrator.core.flows.replacements import (
+    CURES,
+    LOST_CALLS_MAX,
+    is_within_limits,
+    retry_pause_ms,
+    stale_databases,
+)
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.core.parking import STEP_TIMEOUTS
 from raytx.orchestrator.core.states import Phase, StepEvent
@@ -204,7 +210,9 @@ class FlowDriver(Driver[Transaction]):
         elif record.replaces is not None:
             flow.run.note_replacement(record)
             execution_of(txn).thaw()
-            self.replay(txn)
+            txn.note_stale("")
+            # After a serialization failure, the flow queues again for a newer snapshot.
+            (self._executions.restart if record.replaces.stale_at else self.replay)(txn)
         else:
             self._follow(txn, flow.run.answer([], self._call.wall_ms))
 
@@ -254,6 +262,10 @@ class FlowDriver(Driver[Transaction]):
 
     def retry_pause_ms(self, txn: Transaction) -> int:
         return retry_pause_ms(_flow_of(txn).records.stages)
+
+    def lost_calls(self, txn: Transaction, service: str) -> int:
+        stages = _flow_of(txn).records.stages
+        return stale_databases(stages).count(service) if stages else 0
 
     def on_due(self, txn: Transaction) -> None:
         """Handle the flow's own timer; see `FlowProgress.due_ms`."""
@@ -462,13 +474,21 @@ class FlowDriver(Driver[Transaction]):
     def _replacement(self, txn: Transaction, stale: Fail) -> Send | Fail:
         flow = _flow_of(txn)
         assert flow.run is not None
-        following = flow.run.replacement(stale, self._call.wall_ms, flow.unanswered_calls)
-        if isinstance(following, Fail) or following.record is None:
+        wall_ms, unanswered = self._call.wall_ms, flow.unanswered_calls
+        following = flow.run.replacement(stale, wall_ms, unanswered, txn.stale_at)
+        # A flow that has reached a limit runs again only if an operator retries it.
+        if isinstance(following, Fail) or following.record is None or flow.has_reached_limit:
             return following
-        # A flow that has reached the limit runs again only if an operator retries it.
-        if flow.has_reached_limit or is_within_limits([*flow.records.stages, following.record]):
+        stages = [*flow.records.stages, following.record]
+        if txn.stale_at and len(stale_databases(stages)) > LOST_CALLS_MAX:
+            message = (
+                f"its rows in the database of {txn.stale_at!r} keep changing while it calls a "
+                f"provider: {CURES}; {stale.message}"
+            )
+        elif is_within_limits(stages):
             return following
-        message = f"its calls have been replaced too often: {stale.message}"
+        else:
+            message = f"its calls have been replaced too often: {stale.message}"
         return replace(stale, message=clipped(message), is_fault=True)
 
     def _obey(self, txn: Transaction, following: Next) -> None:
@@ -533,6 +553,8 @@ class FlowDriver(Driver[Transaction]):
         flow.answers, flow.unanswered = {step.name: None for step in steps}, len(steps)
         flow.has_failure = flow.has_new_refusal = False
         stage = UNLOGGED if steps[0].locking else len(flow.records.stages) - 1
+        if txn.databases and steps[0].locking and flow.run and flow.run.has_called:
+            execution_of(txn).note_call()
         for step in steps:
             staged = StagedStep(
                 step.name,

@@ -11,7 +11,7 @@ must therefore never cause the rollback of a pinned call, which a rerun might wa
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from hashlib import blake2b
 
 import msgspec
@@ -23,6 +23,9 @@ from raytx.orchestrator.wire.records import Staged, StepAnswer
 # How often one part may replace calls that may have been accepted, and any calls at all.
 REPLACEMENTS_MAX = 10
 UNANSWERED_REPLACEMENTS_MAX = 100
+# How many of those replacements may follow serialization failures.
+LOST_CALLS_MAX = 4
+CURES = "lock those rows before the call, or leave generated ids out of its request"
 
 
 class AbandonedCalls:
@@ -111,6 +114,19 @@ def binding_failures(stages: Sequence[Staged]) -> dict[StepIdentity, StepAnswer]
 def is_within_limits(stages: Sequence[Staged]) -> bool:
     answered, total = _counts(stages)
     return answered <= REPLACEMENTS_MAX and total <= UNANSWERED_REPLACEMENTS_MAX
+
+
+def stale_databases(stages: Sequence[Staged]) -> list[str]:
+    """Name the service of each serialization failure that has led to a replacement."""
+    return [
+        stage.replaces.stale_at for stage in stages if stage.replaces and stage.replaces.stale_at
+    ]
+
+
+def has_open_call(stages: Sequence[Staged], replaced: Container[int]) -> bool:
+    """Whether one of these stages is a call that rests on the running part."""
+    calls = stages[pinned_count(stages) :]
+    return any(stage.basis and stage.steps and stage.number not in replaced for stage in calls)
 
 
 def retry_pause_ms(stages: Sequence[Staged]) -> int:

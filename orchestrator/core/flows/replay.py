@@ -12,7 +12,12 @@ from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.core.flows.inbox import Inbox
 from raytx.orchestrator.core.flows.moves import Fail, failure_of, steps_text, wait_text
 from raytx.orchestrator.core.flows.parts import Parts, identity_of
-from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, pinned_count
+from raytx.orchestrator.core.flows.replacements import (
+    AbandonedCalls,
+    basis_of,
+    has_open_call,
+    pinned_count,
+)
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode
@@ -57,6 +62,11 @@ class ReplayCursor:
     def is_replaying(self) -> bool:
         """Whether the log has stages that the function has not reached yet."""
         return self._position < len(self.stages)
+
+    @property
+    def has_called(self) -> bool:
+        """Whether this run has passed a call that a rerun may have to replace."""
+        return has_open_call(self.stages[: self._position], self.replaced)
 
     def _pass_stage(self) -> None:
         self._passed, self._position = self._position, self._position + 1

@@ -232,7 +232,9 @@ class FlowRun(ReplayCursor):
             self._inbox.extend(records.events)
         return self._advance(wall_ms, self._follow(wall_ms))
 
-    def replacement(self, stale: Fail, wall_ms: int, unanswered: Collection[str]) -> Send | Fail:
+    def replacement(
+        self, stale: Fail, wall_ms: int, unanswered: Collection[str], stale_at: str
+    ) -> Send | Fail:
         """Return the stage that replaces stale calls, unless the function is not deterministic.
 
         Once that stage is durable, call `note_replacement` and run the function again.
@@ -252,7 +254,7 @@ class FlowRun(ReplayCursor):
             [],
             abandoned=[name for name in names if name not in abandoned],
             has_branch_contexts=True,
-            replaces=Replacement(first, all(name in unanswered for name in names)),
+            replaces=Replacement(first, all(name in unanswered for name in names), stale_at),
         )
         return Send([], record)
 

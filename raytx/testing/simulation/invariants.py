@@ -8,6 +8,7 @@ from itertools import chain
 
 from raytx.orchestrator.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain
+from raytx.orchestrator.core.flows.replacements import CURES
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.runtime.participant import LedgerReader, StepState
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -228,10 +229,11 @@ def _starts(cluster: SimulatedCluster, log: LogContents) -> Iterator[str]:
 def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
     """Find aborts whose codes can only result from a bug in the protocol."""
     for txn, decided in cluster.decisions.items():
-        # A declared saga cannot replace a step whose request has changed.
+        # A declared saga with a caller replaces no step. Another program may win every conflict.
         has_diverged = decided.flow and decided.code in (ErrorCode.REPLAY, ErrorCode.FINGERPRINT)
+        is_outrun = cluster.options.database_faults and CURES in decided.message
         if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (
-            has_diverged and not cluster.options.bad_release
+            has_diverged and not (cluster.options.bad_release or is_outrun)
         ):
             yield Guarantee.LIVE, f"{txn} was aborted with {decided.code}: {decided.message}"
 

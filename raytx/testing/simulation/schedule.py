@@ -11,7 +11,6 @@ from functools import partial
 from itertools import chain, islice
 
 from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.transaction_log import erasures
@@ -280,8 +279,7 @@ def wakes_ms(cluster: SimulatedCluster) -> list[int]:
 def _attend_parked(cluster: SimulatedCluster) -> None:
     """Act as the operator for the work that the manual says is parked, although nothing is broken.
 
-    A start or signal is parked if its target has refused it. A declared saga without a caller is
-    parked if its locking steps ran again and changed a request that it had already sent.
+    A start or signal is parked if its target has refused it.
     """
     log = cluster.served_log() if flows_of(cluster.app) else None
     for txn, stored in log.held().items() if log and cluster.client else ():
@@ -296,9 +294,6 @@ def _attend_parked(cluster: SimulatedCluster) -> None:
                     "simulator",
                     parked.code,
                 )
-                cluster.run_as(cluster.client, *act)
-            elif parked.code == ErrorCode.FINGERPRINT and not (parked.step or stored.begun.is_flow):
-                act = cluster.client.act, ActKind.CANCEL, txn, "", "simulator", parked.code
                 cluster.run_as(cluster.client, *act)
 
 

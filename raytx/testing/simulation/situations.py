@@ -70,6 +70,7 @@ class Situation(StrEnum):
     SQL_RERUN = "a flow that has lost its open transaction"
     SQL_DEADLOCK = "a deadlock in an app with such databases"
     LOCK_TIMEOUT = "an SQL step whose wait for a row times out"
+    SERIALIZATION_FAILURE = "an SQL step whose row has changed since its snapshot"
     CONNECTIONS_BUSY = "an SQL step that waits for a connection"
     PREPARE_LATE = "a PREPARE that runs after its connection was given up"
     SESSION_EVICTED = "a session that is ended because nobody owns it"

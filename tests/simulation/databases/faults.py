@@ -21,6 +21,7 @@ from simulation.databases.workers import SimulatedWorker
 _LENGTHS_MS = (0, 30, 400, 3_000)
 # The rows that other programs lock. A workload should use these names too.
 ROWS = ("r0", "r1", "r2", "r3")
+ANOTHER_WRITER = "another writer"
 
 
 class DatabaseFaults:
@@ -38,6 +39,15 @@ class DatabaseFaults:
             server.observers.append(self._changed)
             if options.database_faults and self._rng.hits("early program", 0.3):
                 self._run_program(server)
+            if options.database_faults and self._rng.hits(ANOTHER_WRITER, 0.3):
+                self._write(server, self._rng.pick("writes every", (100, 500)))
+
+    def _write(self, server: Server, every_ms: int) -> None:
+        """Keep rewriting a row with its own value, which only a snapshot notices."""
+        if server.holder_of(ROWS[0]) is None:
+            server.note_change(ROWS[:1])
+        again = partial(self._write, server, every_ms)
+        self._cluster.after(every_ms, None, partial(self._cluster.while_faulty, again))
 
     def _changed(self, server: Server, _event: str, _prepared: Prepared) -> None:
         """Aim faults at the moments after a vote has been made or finished."""

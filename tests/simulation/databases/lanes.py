@@ -9,6 +9,7 @@ from typing import Any
 
 from raytx.actors.runtime.batches.work import UNASKED
 from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.attributes import isolation_of
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.handlers.invocation import encode_result, read_request
 from raytx.actors.runtime.handlers.operation import Operation, Refused
@@ -20,7 +21,7 @@ from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing.simulation.process import SimulatedProcess
 from raytx.testing.simulation.situations import Situation
-from simulation.databases.server import Blocked, OpenTransaction, RowWait, Savepoint
+from simulation.databases.server import Blocked, OpenTransaction, Outdated, RowWait, Savepoint
 
 VOTES_MAX = 100
 # The connection breaks before a job, after it, or while the server has yet to run it. Or the job
@@ -32,6 +33,8 @@ _DOWN = _LOST._replace(cause=FailureCause.UNREACHABLE)
 _RAISED = Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
 _VIOLATED = _RAISED._replace(cause=FailureCause.CONSTRAINT)
 _CONFLICT = Failure(FailureCause.CONFLICT, "", "")
+_STALE = Failure(FailureCause.STALE, "", "could not serialize access")
+_LOCKED = Failure(FailureCause.LOCKED, "", "")
 Done = Callable[[Any], None]
 
 
@@ -48,11 +51,12 @@ class SimulatedDatabase:
     cut_until_ms = 0
 
     def __init__(
-        self, process: SimulatedProcess, operations: Mapping[str, Operation], lock_timeout_ms: int
+        self, process: SimulatedProcess, operations: Mapping[str, Operation], service: Any
     ) -> None:
         self.name, self._process, self._cluster = process.role, process, process.cluster
         self._server = process.cluster.databases[service_of_worker(process.role) or process.role]
-        self._operations, self._lock_timeout_ms = operations, lock_timeout_ms
+        self._operations, self._lock_timeout_ms = operations, service.lock_timeout_ms
+        self._is_serializable = isolation_of(service) == "serializable"
         self._queues: dict[int, deque[tuple[jobs.Job, Done]]] = {}
         self._open: dict[int, OpenTransaction] = {}
         # The numbered lanes that have a connection, and the votes whose callbacks have not run.
@@ -159,18 +163,22 @@ class SimulatedDatabase:
                 db.savepoints.pop()
                 server.wake_waiters()
                 done(failure)
-                if failure is _CONFLICT:
+                if failure is _LOCKED:
                     self._cluster.reach(Situation.LOCK_TIMEOUT)
 
         db.savepoints[-1].writes.clear()
         db.wait = wait = RowWait(row, retry, partial(fail, _RAISED))
-        self._cluster.after(self._lock_timeout_ms, None, partial(fail, _CONFLICT))
+        self._cluster.after(self._lock_timeout_ms, None, partial(fail, _LOCKED))
 
     def _handle(self, db: OpenTransaction, run: jobs.Run) -> Answer | Failure:
         command, operation = run.command, self._operations[run.command.operation]
         request = read_request(operation, command, accepted=False)
         try:
             result = operation.start(command, db, request, UNASKED)  # type: ignore[arg-type]
+        except Outdated:
+            db.undo(command.position)
+            self._cluster.reach(Situation.SERIALIZATION_FAILURE)
+            return _STALE
         except (RaytxError, ConstraintError) as error:
             db.undo(command.position)
             return _RAISED if isinstance(error, RaytxError) else _VIOLATED
@@ -201,7 +209,7 @@ class SimulatedDatabase:
         match job:
             case jobs.Begin():
                 self.connected.add(lane)
-                self._open[lane] = server.begin(job.ticket)
+                self._open[lane] = server.begin(job.ticket, is_serializable=self._is_serializable)
                 return jobs.Began(self._find(job.identity), contents.top)
             case jobs.Finish():
                 server.end(self._open.pop(lane, None))

@@ -1,4 +1,4 @@
-"""An in-memory PostgreSQL database: row locks, savepoints, a sequence and prepared transactions.
+"""An in-memory PostgreSQL database: row locks, snapshots, savepoints, a sequence and votes.
 
 It neither detects deadlocks nor ends idle transactions, because either would hide a rule that the
 service has broken.
@@ -6,7 +6,8 @@ service has broken.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -16,6 +17,10 @@ from raytx.orchestrator.wire.messages import Command
 
 class Blocked(BaseException):
     """A statement must wait for the row in its argument. No handler may catch this."""
+
+
+class Outdated(BaseException):
+    """A serialization failure: a row has changed since the transaction's snapshot."""
 
 
 @dataclass(slots=True)
@@ -88,10 +93,14 @@ class OpenTransaction:
     wait: RowWait | None = None
     # Whether it outlives its session: its PREPARE has begun, or it is another deployment's vote.
     is_detached: bool = False
+    # At SERIALIZABLE, the server's `version` when the transaction began.
+    snapshot: float = math.inf
 
     def lock(self, row: str) -> int:
         """Return a row's value, as SELECT FOR UPDATE does. Every row exists, and begins as 0."""
         holder, value = self.server.holder_of(row), self.server.contents.rows.get(row, 0)
+        if holder is None and self.server.versions.get(row, 0) > self.snapshot:
+            raise Outdated
         if holder is None:
             self.savepoints[-1].locked[row] = value
         elif holder is not self:
@@ -118,6 +127,7 @@ class Server:
     """One service's database.
 
     Attributes:
+        versions: for each row, the `version` of its latest change.
         era: the number of times that the deployment's log has been restored.
         lost: the votes and commits that restores of this database have discarded.
         settled: the votes that an operator has finished.
@@ -128,15 +138,21 @@ class Server:
     def __init__(self, name: str, soon: Callable[[Callable[[], None]], None]) -> None:
         self.name, self.contents, self._soon = name, Contents(), soon
         self.open: list[OpenTransaction] = []
-        self.down_until_ms = self.era = 0
+        self.down_until_ms = self.era = self.version = 0
+        self.versions: dict[str, int] = {}
         self.lost: set[Vote] = set()
         self.settled: set[Vote] = set()
         self.ever_committed: dict[Vote, int] = {}
         self.observers: list[Callable[[Server, str, Prepared], None]] = []
 
-    def begin(self, name: int | str) -> OpenTransaction:
-        self.open.append(OpenTransaction(self, name))
+    def begin(self, name: int | str, *, is_serializable: bool = False) -> OpenTransaction:
+        snapshot = self.version if is_serializable else math.inf
+        self.open.append(OpenTransaction(self, name, snapshot=snapshot))
         return self.open[-1]
+
+    def note_change(self, rows: Iterable[str]) -> None:
+        self.version += 1
+        self.versions |= dict.fromkeys(rows, self.version)
 
     def end(self, transaction: OpenTransaction | None) -> None:
         if transaction in self.open:
@@ -160,6 +176,7 @@ class Server:
         if commits:
             for savepoint in prepared.savepoints:
                 contents.rows |= savepoint.writes
+                self.note_change(savepoint.writes)
             contents.receipts[prepared.receipt.identity] = prepared.receipt
             contents.commits.append(prepared)
             self.ever_committed[vote] = prepared.receipt.number

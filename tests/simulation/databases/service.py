@@ -75,7 +75,7 @@ class SimulatedDatabaseService(SimulatedService):
         _watchdog: object,
         _failed: object,
     ) -> Database:
-        self.database = SimulatedDatabase(self, operations, service.lock_timeout_ms)
+        self.database = SimulatedDatabase(self, operations, service)
         return self.database
 
     def log_losses(self, _spec: ParticipantSpec) -> list[Loss]:

@@ -43,7 +43,7 @@ class SimulatedWorker(SimulatedProcess, ServiceProcess):
         _watchdog: object,
         _failed: object,
     ) -> jobs.Database:
-        self.database = _CheckedLanes(self, operations, service.lock_timeout_ms)
+        self.database = _CheckedLanes(self, operations, service)
         return self.database
 
     def died(self) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NamedTuple
 
 from raytx.actors.runtime.handlers.operation import Call
 from raytx.orchestrator.wire.messages import Kind
-from raytx.testing.simulation.operations.orders import purchase_of
+from raytx.testing.simulation.cluster import SimulatedCluster
+from raytx.testing.simulation.operations.orders import lineage_of, purchase_of
 
 KEYS_KEPT_MS = 24 * 3_600_000
 
@@ -15,12 +17,14 @@ class ProviderRequest(NamedTuple):
     """A request that a provider has accepted.
 
     `order` names the customer's order. Unlike the call's keys, raytx has no part in that name.
+    `body` is known only for a prepare.
     """
 
     wall_ms: int
     kind: Kind
     call: Call
     order: str
+    body: bytes = b""
 
     @property
     def work(self) -> str:
@@ -29,8 +33,21 @@ class ProviderRequest(NamedTuple):
         return f"{self.order} {step if self.kind is Kind.PERFORM else purchase_of(step)}"
 
 
+def request_of(cluster: SimulatedCluster, kind: Kind, call: Call) -> ProviderRequest:
+    """Describe a request that arrives at its provider now."""
+    step = call.transaction, call.step
+    bodies = (body for effect, body in cluster.outside.effects.items() if effect[1:] == step)
+    body = next(bodies, b"") if kind is Kind.PREPARE else b""
+    return ProviderRequest(cluster.wall_ms, kind, call, lineage_of(cluster, call.transaction), body)
+
+
 class Payments:
-    """The effects of `async def` handlers: a prepare authorizes, and a commit captures."""
+    """The effects of `async def` handlers: a prepare authorizes, and a commit captures.
+
+    Attributes:
+        charges: the prepares for each piece of work. Many providers charge at once for each of
+            them, and refund it on its rollback.
+    """
 
     def __init__(self, before_restore: list[ProviderRequest]) -> None:
         # Whether the latest authorization of each `Call.key` is captured.
@@ -39,6 +56,8 @@ class Payments:
         self._served: dict[str, ProviderRequest] = {}
         self._voided: set[str] = set()
         self._keys: set[str] = set()
+        self._bodies: dict[str, bytes] = {}
+        self.charges = Counter[str]()
         # Only these keys expire. The clock also skips days between two attempts of one call.
         self._old_keys_ms: dict[str, int] = {}
         for request in before_restore:
@@ -68,13 +87,17 @@ class Payments:
         is_repeat = call.request_key in self._keys or self.recognizes(request)
         self._keys.add(call.request_key)
         if is_repeat:
-            return ""
+            is_same = request.body == self._bodies[call.request_key]
+            is_paid = self._is_captured.get(call.key)
+            return "" if is_same or not is_paid else f"{work} is booked with another request"
+        self._bodies[call.request_key] = request.body
         if kind is Kind.ROLLBACK:
             self._voided.update({call.key} & self._is_captured.keys())
             is_captured = self._is_captured.pop(call.key, False)
             return f"the captured payment for {work} is voided" if is_captured else ""
         if kind is Kind.PREPARE:
             self._is_captured[call.key] = False
+            self.charges[work] += 1
             return ""
         if kind is Kind.COMMIT:
             if self._is_captured.get(call.key) is not False:

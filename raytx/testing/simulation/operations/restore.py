@@ -29,7 +29,7 @@ from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.database_model import Moment
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.operations.orders import key_of, lineage_of
-from raytx.testing.simulation.operations.payments import Payments, ProviderRequest
+from raytx.testing.simulation.operations.payments import Payments, ProviderRequest, request_of
 from raytx.testing.simulation.operations.releases import with_flaw
 from raytx.testing.simulation.operator import WHO, WHY
 from raytx.testing.simulation.place import SimulatedPlace
@@ -118,7 +118,7 @@ class BackupAndRestore:
         )
 
     def _note_request(self, kind: Kind, call: Call) -> None:
-        self._requests.append(_request(self._lost, kind, call))
+        self._requests.append(request_of(self._lost, kind, call))
 
     @contextmanager
     def _restored(self, backup: _Backup, wall_ms: int) -> Iterator[_RestoredCluster]:
@@ -211,7 +211,7 @@ class _Reconciler:
             cluster.after(LOOK_EVERY_MS, None, self._end_pauses)
 
     def _check_request(self, kind: Kind, call: Call) -> None:
-        request = _request(self._cluster, kind, call)
+        request = request_of(self._cluster, kind, call)
         if self._payments.recognizes(request):
             self._cluster.reach(Situation.KEY_RECOGNIZED)
         if harm := self._payments.apply(request):
@@ -346,7 +346,3 @@ def _cancel_some(cluster: _RestoredCluster) -> None:
         if stored.decided is None and cluster.rng.between("cancels", 0, 1) == 0:
             delay_ms = cluster.rng.pick("cancels after", (0, 0, 500, 2_000))
             cluster.plan(delay_ms, partial(cluster.cancel, stored.begun.key))
-
-
-def _request(cluster: SimulatedCluster, kind: Kind, call: Call) -> ProviderRequest:
-    return ProviderRequest(cluster.wall_ms, kind, call, lineage_of(cluster, call.transaction))
