@@ -322,13 +322,13 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
         "a request differs from the one that was already sent, and cannot replace it. The code is "
-        "not deterministic, a flow has replaced its calls too often, or the earlier steps of a "
-        "declared Saga ran again and read other values",
-        "build requests only from the input and the results of steps; if those results can change, "
-        "write the transaction as a flow",
-        parked_remedy="a request has changed since it was sent: fix any code that the message "
-        "blames, and run `raytx retry ID`. For a declared Saga, restore the values that it has "
-        "read before you retry, or give the work up with `raytx cancel ID`",
+        "not deterministic, the calls have been replaced too often, or the earlier steps of a "
+        "declared Saga with a caller ran again and read other values",
+        "build requests only from the input and the results of steps. After serialization "
+        "failures, lock the contended rows before the call, or leave generated ids out of its "
+        "request. Write a Saga whose results can change as a flow",
+        parked_remedy="a request has changed since it was sent: fix any cause that the message "
+        "names, and run `raytx retry ID`, which allows one more replacement",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
         "a message contradicts the service's record of the step, so nothing was changed and the "

@@ -153,6 +153,8 @@ class Logged(msgspec.Struct, gc=False):
     flow: FlowFacts | None = None
     # Whether the transaction sleeps before its first step, which a saga can do too.
     is_delayed: bool = False
+    # When a saga replaced each of these steps.
+    replaced_ms: dict[str, int] = {}
 
     @property
     def committed(self) -> bool:
@@ -163,15 +165,16 @@ class Logged(msgspec.Struct, gc=False):
         return self.decision is Decision.ABORT
 
     def abandoned_ms(self, step: str) -> int:
-        """Return when a flow abandoned the step, or 0 if it did not.
+        """Return when the step was abandoned, or 0 if it was not.
 
         From that time on, the step may be rolled back without a decision.
         """
-        return self.flow.abandoned_ms.get(step, 0) if self.flow else 0
+        return (self.flow.abandoned_ms if self.flow else self.replaced_ms).get(step, 0)
 
     def commits(self, step: str) -> bool:
-        """Return whether the step must take effect; a flow commits without its abandoned steps."""
-        return self.committed and (self.flow is None or step in self.flow.commits)
+        """Return whether the step must take effect; an abandoned step must not."""
+        is_kept = step in self.flow.commits if self.flow else step not in self.replaced_ms
+        return self.committed and is_kept
 
     def __str__(self) -> str:
         if self.decision is None:
@@ -315,6 +318,9 @@ class _Reading:
 
     def _flow_record(self, known: Logged, record: Staged | Woken | Signalled) -> str:
         """Apply a flow's record; return the reason if the record is illegal."""
+        if known.flow is None and isinstance(record, Staged) and record.replaces:
+            known.replaced_ms |= dict.fromkeys(record.abandoned, record.at_ms)
+            return "" if known.decision is None else f"its transaction is already {known}"
         if known.flow is None:
             is_delay = known.is_delayed and not isinstance(record, Signalled)
             return "" if is_delay else "its transaction is not a flow"

@@ -15,7 +15,8 @@ from raytx.actors.runtime.batches.ledger import Row
 from raytx.actors.runtime.stored_state.store import decode_lock
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Step
+from raytx.orchestrator.definitions.replaced_steps import abandoned_steps, as_replaced
+from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, StepState
 from raytx.orchestrator.storage.vote_rows import StoredVotes
@@ -261,7 +262,7 @@ def plan_of(
     )
     if stored.flow is None:
         is_defined = saga is not None and not isinstance(saga, Flow)
-        return ExpectedRows(begun.saga, saga.steps, serializable) if saga and is_defined else None
+        return _saga_plan(saga, stored, serializable) if saga and is_defined else None
     steps = _flow_steps(stored, stored.flow, voted or stored.flow)
     deployed = (
         {step.name: _planned(step) for step in saga.steps} if isinstance(saga, Flow) else None
@@ -273,6 +274,17 @@ def plan_of(
             name, planned if is_certain else planned._replace(role=Role.MAYBE_AFTER_ABORT)
         )
     return ExpectedRows(begun.saga, steps, serializable)
+
+
+def _saga_plan(
+    saga: Saga, stored: StoredTransaction, serializable: Collection[str]
+) -> ExpectedRows:
+    plan = ExpectedRows(saga.name, as_replaced(saga, stored.replacements).steps, serializable)
+    plan.steps = {**plan.steps} | {
+        step.name: Planned(step.service, step.operation, Role.ABANDONED_EARLY)
+        for step in abandoned_steps(saga, stored.replacements)
+    }
+    return plan
 
 
 def is_named(found: Found, plan: ExpectedRows | None) -> bool:

@@ -11,7 +11,8 @@ import msgspec
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.loss_rules import KEYS_KEPT_MS
-from raytx.orchestrator.wire.records import WHOLE_TRANSACTION
+from raytx.orchestrator.core.served_requests import with_confirmation
+from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, StoredTransaction
 
 RESOLVE_OTHER_STEPS: Final = (
     "resolve each other step of this transaction that was served, because a retry sends them all"
@@ -89,6 +90,16 @@ def if_steps_known(work: Exposure) -> AdvisedCommand | None:
     """Return the retry that an operator can complete with the served steps, if one is safe."""
     is_open = work.step == WHOLE_TRANSACTION and work.steps is None and not work.was_retried
     return _served_retry(work, ["STEP"]) if is_open and work.is_recognised else None
+
+
+def if_same_request(work: Exposure, stored: StoredTransaction) -> AdvisedCommand | None:
+    """Return the retry that confirms the request with which a served step is parked, if any."""
+    message = next((one.message for one in stored.parked if one.step == WHOLE_TRANSACTION), "")
+    steps = with_confirmation(stored.served or (), message)
+    if not (steps and work.is_recognised):
+        return None
+    first = f"compare the provider's record with the request in `raytx show {work.transaction}`"
+    return replace(_served_retry(work, steps), first=first)
 
 
 def if_not_served(work: Exposure) -> AdvisedCommand:

@@ -12,6 +12,7 @@ from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.forget import all_matches
 from raytx.orchestrator.admin.loss_advice import AdvisedCommand, Exposure, OpenCall
 from raytx.orchestrator.admin.number_text import plural
+from raytx.orchestrator.core.executions import lock_plan
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.deploy.own_databases import ServiceDatabases
 from raytx.orchestrator.errors import ErrorCode
@@ -49,6 +50,8 @@ class DoubtfulWork(msgspec.Struct, frozen=True):
     otherwise: AdvisedCommand
     committed_in: list[str] = []
     if_steps_known: AdvisedCommand | None = None
+    # Set if a served step was not sent, because its request may have changed.
+    if_same_request: AdvisedCommand | None = None
 
 
 class Reconciliation(msgspec.Struct, frozen=True):
@@ -136,8 +139,12 @@ class _Providers:
         self.after_abort: dict[tuple[str, int], list[str]] = {}
         # An `ask_x` gets no `Call`, so its keys may be made from the transaction's id.
         self.with_own_keys: set[tuple[str, int]] = set()
+        # A rerun of these sagas may replace a step, and so pay under another name.
+        self.gated: set[tuple[str, int]] = set()
         for saga in sagas:
             key, used = (saga.name, saga.version), saga.operations()
+            if app and lock_plan(saga, app.serializable).gated:
+                self.gated.add(key)
             names = {
                 operation[0]
                 for operation, performs in used.items()
@@ -249,12 +256,14 @@ class _Finder:
             loss_advice.if_cancelled(exposure),
             loss_advice.if_not_served(exposure),
             if_steps_known=loss_advice.if_steps_known(exposure),
+            if_same_request=loss_advice.if_same_request(exposure, stored),
         )
 
     def _steps_of(self, stored: StoredTransaction) -> list[str] | None:
         """Name the steps that providers may have served, which only a declared saga has fixed."""
         begun = stored.begun
-        if begun.is_flow:
+        may_replace = begun.has_no_caller and (begun.saga, begun.version) in self._providers.gated
+        if begun.is_flow or may_replace:
             return None
         # A parked saga commits all its steps or none, even if its retry names no step.
         unnamed: list[str] | None = None if stored.sleeper else []

@@ -403,10 +403,10 @@ def _flow_event(record: Staged | Signalled | Woken) -> str:
     text = "; ".join(verb + ", ".join(names) for verb, names in lists.items() if names)
     wait = f"wait for {awaited(record.wait)}" if record.wait else ""
     actions = "; ".join(filter(None, (clipped(text, _NAMES_CHARS_MAX), wait)))
-    if record.replaces is not None:
-        cause = (
-            f"a rerun got other results, and replaces stage {record.replaces.first_stage} onwards"
-        )
+    if (replaces := record.replaces) is not None:
+        cause = f"a rerun got other results, and replaces stage {replaces.first_stage} onwards"
+        if replaces.stale_at:
+            cause = f"after a serialization failure at {replaces.stale_at}, {cause}"
         actions = "; ".join(filter(None, (cause, actions)))
     return f"stage {record.number}: {actions or 'end a part'}"
 

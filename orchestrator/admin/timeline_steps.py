@@ -30,6 +30,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
+from raytx.orchestrator.wire.replacements import plain_name, unused_name
 from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
 
 LOCKS_SHOWN_MAX = 20
@@ -121,18 +122,22 @@ def step_views(
 ) -> list[StepView]:
     """Return the known steps in order, followed by steps that appear only in the ledgers."""
     begun = stored.begun
+    abandoned = [name for stage in stored.replacements for name in stage.abandoned]
     defined = [
         StepView(
-            step.name,
+            name,
             step.service,
             step.operation,
-            after=list(step.after),
+            after=[unused_name(earlier, abandoned) for earlier in step.after],
             after_commit=step.after_commit,
             after_abort=step.after_abort,
+            abandoned=name in abandoned,
         )
         for saga in app.sagas
         if (saga.name, saga.version) == (begun.saga, begun.version)
         for step in saga.steps
+        for name in (*abandoned, unused_name(step.name, abandoned))
+        if plain_name(name) == step.name
     ]
     logged = _flow_steps(stored.begun, stored.flow, stored.decided) if stored.flow else []
     databases = {*app.databases, *(stored.decided.sealed if stored.decided else ())}

@@ -765,7 +765,7 @@ class Coordinator:
         if result.status is not _STORED:
             self._on_decided(record, result)
         elif record.wait is None:
-            self._flows.on_staged(txn, record)
+            txn.driver.on_staged(txn, record)
         else:
             self._sleepers.on_asleep(txn, record, record.wait)
             self._signals.release(txn.id)

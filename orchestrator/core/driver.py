@@ -14,7 +14,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.messages import OutcomeMessage
-from raytx.orchestrator.wire.records import Begun, Decided, FlowEnd, StoredTransaction
+from raytx.orchestrator.wire.records import Begun, Decided, FlowEnd, Staged, StoredTransaction
 
 # This is always `Transaction`, which itself refers to its driver.
 Txn = TypeVar("Txn")
@@ -87,6 +87,11 @@ class Driver(ABC, Generic[Txn]):
     def on_failure(self, txn: Txn, progress: StepProgress, code: str, message: str) -> None:
         """Handle a step that was refused or has timed out."""
 
+    @abstractmethod
+    def on_staged(self, txn: Txn, record: Staged) -> None:
+        """Continue once a stage without a wait is durable."""
+
+    @abstractmethod
     def on_rollback_reply(self, txn: Txn, progress: StepProgress, code: str) -> None:
         """Handle a reply to the rollback of an abandoned step before the decision."""
 
@@ -94,9 +99,9 @@ class Driver(ABC, Generic[Txn]):
         """Return when to call `on_due`."""
         return NEVER_MS
 
-    def retry_pause_ms(self, _txn: Txn) -> int:
+    @abstractmethod
+    def retry_pause_ms(self, txn: Txn) -> int:
         """Return the shortest pause before the shard retries a parked or blocked transaction."""
-        return 0
 
     def lost_calls(self, _txn: Txn, _service: str) -> int:
         """Return how often a serialization failure at a service has made a rerun replace calls."""

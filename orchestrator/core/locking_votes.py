@@ -90,7 +90,7 @@ class LockingVotes:
     ) -> bool:
         """Run a flow again if a database has lost its open transaction; return True if so."""
         if reply.has_committed:
-            txn.forbid_abort()
+            txn.note_receipt(progress.step.service)
         if reply.status is Status.WORKING and not reply.ticket:
             execution.end_waits(reply.step)
         known = execution.tickets.get(progress.step.service, reply.ticket)

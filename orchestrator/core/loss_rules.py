@@ -91,6 +91,11 @@ def is_confirmed_by_retry(sleeper: StoredTransaction) -> bool:
     return sleeper.predates_loss and (not sleeper.checked_loss_ms or sleeper.served == ())
 
 
+def served_step(found: str) -> str:
+    """Return the step's name from a finding, which may be `STEP@DIGEST`; see `served_requests`."""
+    return found.partition("@")[0]
+
+
 def left_out(served: Collection[str], commit: Decided) -> list[str]:
     """Return the served steps that a commit lacks. A declared saga commits all its steps."""
     if commit.commits is None:

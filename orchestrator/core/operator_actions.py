@@ -56,7 +56,7 @@ WHO_CHARS_MAX = 256
 # A step name has up to 64 characters, plus the numbers of a repeated name and of a replacement.
 STEP_CHARS_MAX = 64 + len(f".{FLOW_STEPS_MAX}.r99")
 REASON_CHARS_MAX = 1_000
-_STEP = re.compile(r"[\w.]+")
+_SERVED_STEP = re.compile(rf"[\w.]{{1,{STEP_CHARS_MAX}}}(@[0-9a-f]{{8}})?")
 _UNDECIDED = "the transaction is not decided yet, so no step can be resolved: cancel it, or wait"
 _NEEDS_STEP = (
     "only an undecided transaction that is parked with E_FAILOVER can be resolved as a whole: "
@@ -225,7 +225,7 @@ class OperatorActions:
                 self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
             else:
                 self._append(caller, _record_of(request))
-        elif request.served in (None, txn.served):
+        elif request.served in (None, txn.finding):
             # The finding is in force already, perhaps because the client has sent it twice.
             self._append(caller, replace(_record_of(request), served=None))
         else:
@@ -371,7 +371,7 @@ def check_served(served: object) -> str | None:
     if not isinstance(served, list | tuple) or len(served) > FLOW_STEPS_MAX:
         return f"served: must be a list of at most {FLOW_STEPS_MAX:,} step names"
     for step in served:
-        if not (isinstance(step, str) and len(step) <= STEP_CHARS_MAX and _STEP.fullmatch(step)):
+        if not (isinstance(step, str) and _SERVED_STEP.fullmatch(step)):
             return (
                 f"served: {step!r:.100} is not a step name; give only the STEP of the provider's "
                 "key, which has the form ID-STEP or ID-STEP-commit"

@@ -87,26 +87,33 @@ class Parking:
     _executions: Executions
 
     def park(
-        self, txn: Transaction, code: str, message: str, progress: StepProgress | None = None
+        self,
+        txn: Transaction,
+        code: str,
+        message: str,
+        progress: StepProgress | None = None,
+        private: str = "",
     ) -> None:
-        """Stop an undecided transaction; `progress` is the step that is to blame, if one is."""
+        """Stop an undecided transaction; `progress` is the step that is to blame, if one is.
+
+        `private` ends the stored message, but is left out of the log line.
+        """
         ends = ENDS.get(code, _BUG)
         assert End.RETRY in ends, code
         assert not txn.driver.awaits_stage(txn), "the stage may turn the locks into holds"
         txn.park()
         self._executions.release_idle(txn)
         self._attempts.review_waits(txn)
-        self.record(txn, code, clipped(message), progress.step.service if progress else "")
+        self.record(txn, code, clipped(message), progress.step.service if progress else "", private)
         if End.CANCEL in ends:
             txn.note_fault()
         if End.TIMER in ends and txn.fault is not None and progress is not None:
             self._retry_later(txn, txn.fault, progress)
 
-    def park_lost_decision(self, txn: Transaction, detail: str = "") -> None:
+    def park_lost_decision(self, txn: Transaction, detail: str = "", private: str = "") -> None:
         lost = "a failover or restore of the database may have lost its decision"
-        self.park(
-            txn, ErrorCode.FAILOVER, f"{lost}, and other systems may have acted on it{detail}"
-        )
+        message = f"{lost}, and other systems may have acted on it{detail}"
+        self.park(txn, ErrorCode.FAILOVER, message, private=private)
 
     def park_performs_of_backup(self, txn: Transaction) -> None:
         """Park the steps after a decision that predates a restore, except starts and signals."""
@@ -186,9 +193,11 @@ class Parking:
             txn.clear_fault()
             self.clear_record(txn)
 
-    def record(self, txn: Transaction, code: str, message: str, service: str = "") -> None:
+    def record(
+        self, txn: Transaction, code: str, message: str, service: str = "", private: str = ""
+    ) -> None:
         """Record the whole transaction as parked, without stopping it."""
-        self._append(txn, WHOLE_TRANSACTION, code, message, service)
+        self._append(txn, WHOLE_TRANSACTION, code, message + private, service)
         self._delivery.log(txn, "parked", "ERROR", service=service, code=code, message=message)
 
     def clear_record(self, txn: Transaction) -> None:

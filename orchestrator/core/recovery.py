@@ -28,7 +28,13 @@ from raytx.orchestrator.core.deferrals import with_results
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.driver import Drivers
 from raytx.orchestrator.core.effects import CoreCall, Subscriber
-from raytx.orchestrator.core.loss_rules import Evidence, Permission, evidence_of, permits
+from raytx.orchestrator.core.loss_rules import (
+    Evidence,
+    Permission,
+    evidence_of,
+    permits,
+    served_step,
+)
 from raytx.orchestrator.core.not_yet import restore_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import parked_code, restore_parking
@@ -51,6 +57,7 @@ from raytx.orchestrator.wire.records import (
     StoredTransaction,
     TransactionState,
 )
+from raytx.orchestrator.wire.replacements import plain_name
 
 # One batch is resumed per interval, which gives 6,400 transactions per second.
 INTERVAL_MS = 20
@@ -282,8 +289,9 @@ class Recovery:
         """Return an error message if a declared saga lacks a served step, and otherwise ""."""
         is_declared = not self._drivers.of(begun).logs_steps
         saga = self._sagas.get((begun.saga, begun.version)) if is_declared else None
-        known = [step.name for step in saga.commit_steps] if saga else served
-        if unknown := set(served).difference(known):
+        named = {plain_name(served_step(step)) for step in served}
+        known = [step.name for step in saga.commit_steps] if saga else named
+        if unknown := named.difference(known):
             return (
                 f"served: saga {begun.saga!r} commits no step {min(unknown)!r}, but only "
                 f"{', '.join(known)}; correct the name, or resolve the transaction"

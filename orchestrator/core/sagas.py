@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from functools import partial
+from itertools import takewhile
 from typing import NamedTuple
 
 from pydantic import BaseModel
@@ -20,12 +21,16 @@ from pydantic import BaseModel
 from raytx.orchestrator.core.chains import conclude
 from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.executions import LockPlan, execution_of, lock_plan
+from raytx.orchestrator.core.flows.replacements import retry_pause_ms
 from raytx.orchestrator.core.requests import MisledError, build_request
+from raytx.orchestrator.core.saga_replacements import SagaReplacements
+from raytx.orchestrator.core.served_requests import may_send_declared
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.saga import BuilderError, RollbackOrder, Saga, Step, steps_of
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.wire.messages import Caution, OutcomeMessage, OutcomeStatus, StepResult
 from raytx.orchestrator.wire.records import (
@@ -33,10 +38,12 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     FlowEnd,
+    Staged,
     StepAnswer,
     StoredTransaction,
     TransactionState,
 )
+from raytx.orchestrator.wire.replacements import plain_name
 
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _WAITING, _YES, _DONE = Phase.WAITING, Phase.YES, Phase.DONE
@@ -51,6 +58,7 @@ class SagaDriver(Driver[Transaction]):
         self._call, self._delivery = protocol.call, protocol.delivery
         self._prepares, self._decisions = protocol.prepares, protocol.decisions
         self._executions, self._services = protocol.executions, services
+        self._parking, self._replacements = protocol.parking, SagaReplacements(protocol)
         self._plans: dict[Saga, LockPlan] = {}
 
     def open(
@@ -59,11 +67,16 @@ class SagaDriver(Driver[Transaction]):
         txn = Transaction(
             begun, saga, epoch, self, begun.duration_ms, stored.woken_ms if stored else 0
         )
+        # An ended transaction is opened only for its results, or for steps that were resolved.
+        if stored and stored.replacements and (stored.resolved or not stored.ended_ms):
+            txn.replacements().stages.extend(stored.replacements)
         self.reset_steps(txn)
         return txn
 
     def reset_steps(self, txn: Transaction) -> None:
-        if txn.saga is not None:
+        if txn.saga is not None and txn.replaced is not None:
+            self._replacements.add_abandoned(txn)
+        elif txn.saga is not None:
             txn.add_definition(txn.saga)
 
     def definition_of(self, stored: StoredTransaction, deployed: Saga | None) -> Saga | None:
@@ -77,6 +90,10 @@ class SagaDriver(Driver[Transaction]):
         return Saga(name=stored.begun.saga, input=_NoInput, steps=steps) if steps else None
 
     def start(self, txn: Transaction) -> None:
+        if txn.served and (gone := set(txn.served).difference(_saga_of(txn).by_name)):
+            detail = f"; the retry would have sent another step in place of {min(gone)!r}"
+            self._parking.park_lost_decision(txn, detail)
+            return
         self._prepare_ready(txn, _saga_of(txn).roots)
         # Arm the deadline after sending the prepares. Their timers are usually due earlier, in
         # which case the deadline needs no timer of its own yet.
@@ -126,7 +143,24 @@ class SagaDriver(Driver[Transaction]):
             self.proceed(txn)
 
     def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        is_stale = code == ErrorCode.FINGERPRINT and txn.outlasts_trouble
+        if is_stale and progress.step.name in self._plan_of(_saga_of(txn)).gated:
+            if self._replacements.propose(txn, progress):
+                return
+            message = f"its steps have been replaced too often: {message}"
         self._decisions.decide_abort(txn, code, message, progress)
+
+    def on_staged(self, txn: Transaction, record: Staged) -> None:
+        self._replacements.on_staged(txn, record)
+        if txn.is_undecided and txn.may_prepare:
+            self.start(txn)
+
+    def on_rollback_reply(self, txn: Transaction, progress: StepProgress, code: str) -> None:
+        if self._replacements.note_reply(txn, progress, code) and txn.may_prepare:
+            self.start(txn)
+
+    def retry_pause_ms(self, txn: Transaction) -> int:
+        return retry_pause_ms(txn.replaced.stages) if txn.replaced else 0
 
     def will_freeze(self, txn: Transaction) -> bool:
         return bool(self._plan_of(_saga_of(txn)).gated)
@@ -146,14 +180,18 @@ class SagaDriver(Driver[Transaction]):
         return FinishPlan(order=_DependentsFirst(bool(self._executions.serializable)))
 
     def invariants(self, txn: Transaction) -> Iterator[tuple[bool, str]]:
-        yield not txn.finishing_steps(), "no step of a saga finishes before the decision"
+        is_abandoned = txn.finishing_steps().isdisjoint(txn.saga.by_name if txn.saga else ())
+        yield is_abandoned, "only replaced steps of a saga finish before the decision"
 
     def committed(self, txn: Transaction, decided: Decided, number: int) -> OutcomeMessage:
         if decided.flow is not None:
-            logged = [StepResult(answer.step, answer.result) for answer in decided.flow.answers]
+            logged = [
+                StepResult(plain_name(answer.step), answer.result)
+                for answer in decided.flow.answers
+            ]
             return OutcomeMessage(number, txn.id, _COMMITTED, logged, applied=txn.is_applied)
         results = [
-            StepResult(name, progress.result)
+            StepResult(plain_name(name) if decided.commits else name, progress.result)
             for name, progress in txn.steps.items()
             if progress.result and not progress.step.after_commit
         ]
@@ -165,6 +203,8 @@ class SagaDriver(Driver[Transaction]):
         )
 
     def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
+        if txn.replaced is not None and self._replacements.must_wait(txn):
+            return
         execution, by_name = txn.execution, txn.steps
         for step in steps:
             # A builder may have failed, or made the transaction start over.
@@ -179,7 +219,8 @@ class SagaDriver(Driver[Transaction]):
                 if by_name[name].phase is not _YES:
                     break
             else:
-                self._prepares.send(txn, progress)
+                if not txn.served or may_send_declared(self._parking, self._call, txn, step):
+                    self._prepares.send(txn, progress)
 
     def _unblocked(self, txn: Transaction) -> Iterator[Step]:
         """Return the unsent steps that are not waiting for the locking steps.
@@ -205,17 +246,24 @@ class SagaDriver(Driver[Transaction]):
     def _plan_of(self, saga: Saga) -> LockPlan:
         plan = self._plans.get(saga)
         if plan is None:
-            plan = self._plans[saga] = lock_plan(saga, self._executions.serializable)
+            plan = lock_plan(saga, self._executions.serializable)
+            # Replacements make any number of further definitions.
+            if "." not in saga.outline:
+                self._plans[saga] = plan
         return plan
 
     def _commit(self, txn: Transaction) -> None:
         assert txn.saga is not None
+        for step in txn.saga.performs if txn.served else ():
+            if not may_send_declared(self._parking, self._call, txn, step):
+                return
         decided = Decided(
             txn.id,
             _COMMIT,
             self._call.wall_ms,
             outline=txn.saga.outline,
             execution=txn.execution_number,
+            commits=[step.name for step in txn.saga.commit_steps] if txn.replaced else None,
             flow=_results_to_log(txn) if txn.begun.start_ms else None,
         )
         self._decisions.decide(txn, decided)
@@ -226,6 +274,9 @@ class _DependentsFirst(NamedTuple):
 
     def must_wait(self, txn: Transaction, step: AnyStep) -> bool:
         saga = _saga_of(txn)
+        for name in takewhile(step.name.__ne__, txn.replaced.delaying) if txn.replaced else ():
+            if txn.steps[name].phase is not _DONE and not txn.steps[name].parked:
+                return True
         # A direct successor waits for its own successors, unless it is parked or a locking step.
         may_be_skipped = txn.may_be_parked or self.has_locking_steps
         for later in saga.prepares if may_be_skipped else saga.dependents[step.name]:

@@ -16,7 +16,7 @@ from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
 from raytx.orchestrator.core.execution import Execution
 from raytx.orchestrator.core.flows.progress import FlowProgress
-from raytx.orchestrator.core.loss_rules import Evidence, Permission, permits
+from raytx.orchestrator.core.loss_rules import Evidence, Permission, permits, served_step
 from raytx.orchestrator.core.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
@@ -39,6 +39,7 @@ from raytx.orchestrator.wire.records import (
     Decided,
     Decision,
     Part,
+    Staged,
     StoredTransaction,
     TransactionState,
 )
@@ -93,6 +94,8 @@ class Transaction(msgspec.Struct, eq=False):
     wakes: int = 0
     # The state of a flow, which belongs to its driver.
     flow: FlowProgress | None = None
+    # None unless a saga has replaced steps.
+    replaced: Replaced | None = None
     # None until the transaction is involved with locks.
     execution: Execution | None = None
     # The latest part that the log has stored, or `NO_PART` if the flow holds nothing.
@@ -111,10 +114,15 @@ class Transaction(msgspec.Struct, eq=False):
     # operator may abort the transaction. An abort from any other source stays in `deciding` without
     # being sent to the log, and the transaction is parked.
     decision_may_be_lost: bool = False
-    # While that is so: the steps that an operator has named as served, and the steps that were
-    # logged before the current retry.
+    # While that is so: the operator's list of served steps, the names in it, and the steps that
+    # were logged before the current retry.
+    finding: tuple[str, ...] = ()
     served: tuple[str, ...] = ()
     earlier_steps: frozenset[str] = frozenset()
+    # See `StoredTransaction.loss_ms`.
+    loss_ms: int = 0
+    # The services whose databases answer its steps from the receipt of a lost run.
+    replaying: frozenset[str] = frozenset()
     # Whether the operator's latest action said that no provider has served the order.
     may_call_again: bool = False
     decided: Decided | None = None
@@ -225,9 +233,14 @@ class Transaction(msgspec.Struct, eq=False):
 
     def add_definition(self, saga: Saga) -> None:
         """Add all steps that a saga has if it commits, to a transaction that has none yet."""
+        self.saga = saga
         self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
         prepares = len(saga.prepares)
         self.counts = StepCounts(prepares, len(saga.performs), len(saga.commit_steps), prepares)
+
+    def replacements(self) -> Replaced:
+        self.replaced = self.replaced or Replaced()
+        return self.replaced
 
     def finishing_steps(self) -> set[str]:
         return {name for name, progress in self.steps.items() if progress.phase >= _FINISHING}
@@ -244,8 +257,9 @@ class Transaction(msgspec.Struct, eq=False):
     def restore(self, stored: StoredTransaction, deadline_ms: int, *, may_be_lost: bool) -> None:
         """Queue a transaction from the log, with the steps that are finished or resolved."""
         self.move_run(RunEvent.QUEUE)
+        self.note_served(stored.served or ())
         self.deadline_ms, self.decision_may_be_lost = deadline_ms, may_be_lost
-        self.served = stored.served or ()
+        self.loss_ms = stored.loss_ms
         if stored.decided is not None:
             self._plan_finish(stored.decided)
             self._skip_done_steps(stored)
@@ -297,9 +311,14 @@ class Transaction(msgspec.Struct, eq=False):
     def allow_abort(self) -> None:
         self.note_served(())
 
-    def note_served(self, steps: tuple[str, ...]) -> None:
+    def note_served(self, finding: tuple[str, ...]) -> None:
         """Take an operator's word on what providers served in the lost run."""
-        self.served, self.decision_may_be_lost = steps, bool(steps)
+        self.finding, self.decision_may_be_lost = finding, bool(finding)
+        self.served = tuple(map(served_step, finding))
+
+    def note_receipt(self, service: str) -> None:
+        self.replaying |= {service}
+        self.forbid_abort()
 
     def set_may_call_again(self, *, is_allowed: bool) -> None:
         self.may_call_again = is_allowed
@@ -410,12 +429,16 @@ class Transaction(msgspec.Struct, eq=False):
     def start_over(self) -> None:
         """Unpark the transaction, and forget all its votes and attempts, as a restart does."""
         self.move_run(RunEvent.UNPARK)
-        for progress in self.steps.values():
-            progress.stop_awaiting()
-        self.deciding, self.results, self.steps, self.counts = None, {}, {}, StepCounts()
-        self.driver.reset_steps(self)
+        self.deciding = None
+        self.forget_steps()
         if self.fault is not None:
             self.fault.retry_ms = NEVER_MS
+
+    def forget_steps(self) -> None:
+        for progress in self.steps.values():
+            progress.stop_awaiting()
+        self.results, self.steps, self.counts = {}, {}, StepCounts()
+        self.driver.reset_steps(self)
 
     def check(self) -> None:
         """Raise `InvariantViolation` unless the counters and states agree with the steps.
@@ -688,6 +711,18 @@ class Transaction(msgspec.Struct, eq=False):
         step = plain_name(decided.step)
         why = decided.code, decided.message, decided.service, step, decided.attempts
         return OutcomeMessage(number, self.id, _ABORTED, [], *why, applied=self.is_applied)
+
+
+class Replaced(msgspec.Struct, eq=False):
+    """The replacements of a saga's steps; only `saga_replacements` changes them."""
+
+    stages: list[Staged] = []
+    # Whether a further stage is on its way to the log.
+    awaits_stage: bool = False
+    # The abandoned steps whose rollbacks the saga is waiting for, in the order of those rollbacks.
+    delaying: list[str] = []
+    # Whether the saga was parked instead of replacing its steps once more.
+    has_reached_limit: bool = False
 
 
 class Fault(msgspec.Struct, eq=False):

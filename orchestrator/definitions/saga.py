@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import Enum
@@ -42,6 +43,7 @@ from raytx.orchestrator.values.plain import as_text, decode_plain, encode_plain
 from raytx.orchestrator.values.readers import describe, input_reader, misfit
 from raytx.orchestrator.values.schemas import why_unreadable
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
+from raytx.orchestrator.wire.replacements import plain_name
 
 __all__ = [
     "DEADLINE_MS_DEFAULT",
@@ -204,6 +206,13 @@ class Step:
                 f"step {self.name!r} is after_abort, so it runs after the rollbacks and cannot "
                 "read results: remove its after= argument"
             )
+
+    def renamed(self, name: str, **changes: Any) -> Step:
+        """Return a copy under the name of a replacement, which a user could not give to a step."""
+        step = copy(self)
+        for field_name, value in {"name": name, **changes}.items():
+            object.__setattr__(step, field_name, value)
+        return step
 
     def build(self, context: Context, new_context: ContextMaker = fresh_context) -> bytes:
         """Call the request builder; returns the encoded request.
@@ -552,7 +561,7 @@ def in_ms(duration: int | timedelta) -> int:
 def steps_of(outline: str) -> list[Step]:
     """Build steps from a `Saga.outline`. They can be committed again, but not prepared."""
     return [
-        Step(name=name, service=service, request=lambda _: None)
+        Step(name=plain_name(name), service=service, request=lambda _: None).renamed(name)
         for name, _, service in (item.partition("@") for item in outline.split())
     ]
 

@@ -10,8 +10,21 @@ from raytx.orchestrator.storage.tables import LAST_VERSION
 # The releases that stored no version all had this one.
 UNSTORED_VERSION: Final = "0.1.0"
 # The formats in docs/reference/storage.md, by the schema of the log.
-DIRECTORY_FORMATS: Final = {1: 1, 2: 1, 3: 2, 4: 4, 5: 6, 6: 8, 7: 10, 8: 12, 9: 14, 10: 16, 11: 18}
-POSTGRES_FORMATS: Final = {1: 3, 2: 5, 3: 7, 4: 9, 5: 11, 6: 13, 7: 15, 8: 17, 9: 19}
+DIRECTORY_FORMATS: Final = {
+    1: 1,
+    2: 1,
+    3: 2,
+    4: 4,
+    5: 6,
+    6: 8,
+    7: 10,
+    8: 12,
+    9: 14,
+    10: 16,
+    11: 18,
+    12: 20,
+}
+POSTGRES_FORMATS: Final = {1: 3, 2: 5, 3: 7, 4: 9, 5: 11, 6: 13, 7: 15, 8: 17, 9: 19, 10: 21}
 
 
 class DataVersion(NamedTuple):

@@ -146,7 +146,7 @@ def load_stored(
 ) -> list[StoredTransaction]:
     """Return the stored transactions with these ids, in no particular order."""
     rows = [(_begun(begun), *rest) for begun, *rest in sql.rows_in(_STORED, transactions)]
-    flows = flow_records(sql, [begun.transaction for begun, *_ in rows if begun.may_sleep])
+    flows = flow_records(sql, [begun.transaction for begun, *_ in rows if begun.may_have_stages])
     for txn, wake_ms in sql.rows_in("SELECT txn, wake_ms FROM sleepers WHERE txn IN", list(flows)):
         flows[txn] = msgspec.structs.replace(flows[txn], wake_ms=wake_ms)
     unended = [begun.transaction for begun, ended_ms, *_ in rows if not ended_ms]
@@ -175,7 +175,8 @@ def load_stored(
         for record in history:
             if isinstance(record, Act):
                 stored = with_act(stored, record)
-        found.append(stored.with_records(flows[begun.transaction]) if begun.may_sleep else stored)
+        records = flows.get(begun.transaction)
+        found.append(stored if records is None else stored.with_records(records))
     return found
 
 

@@ -431,6 +431,7 @@ class OpenTransaction(msgspec.Struct, eq=False):
             found.sent = {sent.step for sent in stored.flow.sent} or None
         elif stored.woken_ms:
             found.stages, found.has_slept = 1, True
+        found.stages += len(stored.replacements)
         return found
 
     @property

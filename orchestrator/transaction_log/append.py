@@ -176,7 +176,7 @@ class AppendBatch:
         for txn, stored in self._stored.items():
             if stored.woken_ms:
                 self._flows[txn] = FlowRecords(
-                    [stored.begun.delay()], [Woken(txn, 0, stored.woken_ms)]
+                    [stored.begun.delay(), *stored.replacements], [Woken(txn, 0, stored.woken_ms)]
                 )
         # Until `finish`, a sleeper is treated like any open transaction.
         for txn, flow in self._flows.items():

@@ -24,6 +24,7 @@ from raytx.orchestrator.transaction_log.positions import FeedPosition, Positions
 from raytx.orchestrator.wire.erasure import ERASED
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, FlowRecords, Staged
+from raytx.orchestrator.wire.replacements import plain_name
 
 RECORDS_MAX: Final = 4_096
 # The size limit for the records of one page, and for its results; a larger commit is read alone.
@@ -160,7 +161,9 @@ def _add_results(place: Place, commits: list[FeedCommit]) -> None:
             commit.results = _logged_results(commit)
             continue
         steps = _steps_of(decided.outline)
-        commit.results = {step: stored[txn, step] for step in steps if (txn, step) in stored}
+        commit.results = {
+            plain_name(step): stored[txn, step] for step in steps if (txn, step) in stored
+        }
         # The first releases did not log the steps.
         commit.results_missing = not steps or len(commit.results) < len(steps)
 
@@ -169,7 +172,7 @@ def _logged_results(commit: FeedCommit) -> dict[str, bytes]:
     decided = commit.decided
     assert decided.flow is not None
     if not commit.begun.is_flow:
-        return {answer.step: answer.result for answer in decided.flow.answers}
+        return {plain_name(answer.step): answer.result for answer in decided.flow.answers}
     outcome = FlowProgress(FlowRecords(list(commit.stages))).committed(decided, 0, applied=True)
     return {result.step: result.result for result in outcome.results}
 

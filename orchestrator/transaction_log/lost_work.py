@@ -71,6 +71,7 @@ class LastLoss(NamedTuple):
         return replace(
             stored,
             predates_loss=needs_check,
+            loss_ms=min((loss.at_ms for loss in self.losses), default=self.at_ms),
             retried_after_loss=stored.predates_loss or self.may_have_run(stored),
             may_be_performed=self.may_have_performed(stored),
             # More steps may have been served before a later loss.

@@ -116,6 +116,10 @@ class Begun(Wire, frozen=True, tag="begun"):
         return self.is_flow or self.start_ms > 0
 
     @property
+    def may_have_stages(self) -> bool:
+        return self.is_flow or self.has_no_caller
+
+    @property
     def has_no_caller(self) -> bool:
         """Whether nobody would submit the transaction again: it is started, a tick, or delayed."""
         return self.origin is not None or self.start_ms > 0
@@ -295,7 +299,8 @@ class Decided(Wire, frozen=True, tag="decided"):
     outline: str = ""
     # The execution whose lock rows commit, or whose votes led to the abort; otherwise 0.
     execution: int = 0
-    # For a flow, the steps that commit, including locking steps. All other steps are rolled back.
+    # The steps that commit, including locking steps; all other steps are rolled back. It is None if
+    # a saga commits all its steps.
     commits: list[str] | None = None
     # For the COMMIT of a delayed saga, only `answers` is set.
     flow: FlowEnd | None = None
@@ -614,6 +619,10 @@ class StoredTransaction(Wire, frozen=True):
     checked_loss_ms: int = 0
     # The `Act.served` that is in force for an open transaction.
     served: tuple[str, ...] | None = None
+    # The stages with which a saga without a caller has replaced steps. A flow's are in `flow`.
+    replacements: list[Staged] = []  # noqa: RUF012
+    # Set in the log's replies: when the earliest loss that is still open was noticed, in Unix ms.
+    loss_ms: int = 0
 
     @property
     def sleeper(self) -> FlowRecords | None:
@@ -635,14 +644,15 @@ class StoredTransaction(Wire, frozen=True):
         return [sent.step for sent in self.flow.sent] if self.flow else []
 
     def with_records(self, records: FlowRecords) -> StoredTransaction:
-        """Return a copy with these records. A saga that has woken keeps only its wake time."""
+        """Return a copy with these records. A saga that is awake keeps only a summary of them."""
         if self.deferral is not None:
             # The row in the table of sleepers is not that of a wait.
             records = msgspec.structs.replace(records, wake_ms=None)
         if self.begun.is_flow or records.wake_ms is not None:
             return msgspec.structs.replace(self, flow=records)
         woken_ms = records.wakes[-1].at_ms if records.wakes else 0
-        return msgspec.structs.replace(self, flow=None, woken_ms=woken_ms)
+        stages = [stage for stage in records.stages if stage.replaces]
+        return msgspec.structs.replace(self, flow=None, woken_ms=woken_ms, replacements=stages)
 
 
 def encode(value: Wire) -> bytes:

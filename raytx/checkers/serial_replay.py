@@ -37,6 +37,7 @@ from raytx.orchestrator.core.flows.replay import wait_identity
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.replaced_steps import as_replaced
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -429,7 +430,7 @@ class _Attempt:
             if isinstance(saga, Flow):
                 self._run_flow(saga, data)
             else:
-                self._run_saga(saga, data)
+                self._run_saga(as_replaced(saga, self._flow_records.stages), data)
         except _EndError as end:
             self.problem = clipped(str(end))
         except _StopError:

@@ -26,16 +26,16 @@ _SLEEPERS_SHOWN = 20
 _ADVICE = """\
 1. Get each provider's records for the lost window, and compare them first, by customer and amount
    as well as by key.
-2. For each item, run the first command that applies. Work is served if the provider has captured or
+2. Match the requests that belong to no item to your callers' keys. Before you retry anything, enter
+   the orders that `raytx list --key KEY` does not find by hand, so that other work cannot take
+   their numbers or stock. Submitting one again would call its providers twice, under new keys.
+3. For each item, run the first command that applies. Work is served if the provider has captured or
    delivered anything for it. Other work is cancelled if somebody cancelled it in the lost window,
    or if the provider has voided any of its calls.
-3. In a key, the name of the step follows the prefix that is shown. Repeat --served for every step.
+4. In a key, the name of the step follows the prefix that is shown. Repeat --served for every step.
    If an item was served under other keys, or was served and also has a voided call, do not retry
    it. Run `raytx resolve ID --reason served`, and enter its other effects by hand.
-4. Run `raytx reconcile` again, because a retried transaction may start others that are parked.
-5. Match the provider's other requests to your callers' keys. Enter the orders that
-   `raytx list --key KEY` does not find by hand.
-   Submitting one again would call its providers twice, because it gets new keys.
+5. Run `raytx reconcile` again, because a retried transaction may be parked, or start others.
 6. When every request in the providers' records is accounted for, run `raytx reconcile --close`."""
 
 
@@ -134,6 +134,7 @@ def _item(work: DoubtfulWork) -> Text:
     if work.committed_in:
         lines.append(f"    committed in {', '.join(work.committed_in)}, so it cannot be cancelled")
     cases = {
+        "if the request is the same": work.if_same_request,
         "if you know the served steps": work.if_steps_known,
         "if served": work.if_served,
         "if cancelled": work.if_cancelled,

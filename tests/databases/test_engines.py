@@ -193,7 +193,7 @@ def test_wrapped_errors_are_recognized_and_show_no_values(url, steps_of, driver,
     assert failing("INSERT INTO notes VALUES (NULL, :secret)").cause is FailureCause.CONSTRAINT
     assert failing(raising("disk_full"), ShopError).cause is FailureCause.RAISED
     for kind in (RuntimeError, ShopError, None):
-        assert failing(raising("serialization_failure"), kind).cause is FailureCause.CONFLICT
+        assert failing(raising("serialization_failure"), kind).cause is FailureCause.STALE
     assert "hunter2" not in caplog.text
 
 

@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 from databases.banks import SCHEMA, Bank, Cards, Points, Script, new_database, sql, transfer
 from databases.stacks import DRIVERS, new_engine
 from raytx import App, DatabaseService, DefiniteError, Flow, Refused, StepError
+from raytx.orchestrator.core.flows.replacements import CURES
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.testing.contract import flows
 from raytx.testing.contract.check import check_app
@@ -57,6 +58,18 @@ def test_a_sound_flow_passes_and_the_other_flows_are_simulated(check):
     results = check(NEW_ID, parts=("contract", "simulator"))
     assert results.ok, [str(one) for one in results.contracts]
     assert (results.unsimulated, list(results.explored)) == (["order"], ["earn"])
+
+
+@pytest.mark.parametrize(
+    ("level", "statement", "is_noted"),
+    [("SERIALIZABLE", NEW_ID, True), ("SERIALIZABLE", "SELECT 1", False), ("", NEW_ID, False)],
+)
+def test_a_call_that_conflicts_would_replace_is_noted(
+    check, monkeypatch, level, statement, is_noted
+):
+    monkeypatch.setattr(Bank, "isolation_level", lambda _: level.lower())
+    notes = [note for one in check(statement, parts=("contract",)).contracts for note in one.notes]
+    assert any("cards.charge" in note and CURES in note for note in notes) == is_noted
 
 
 @pytest.mark.parametrize(

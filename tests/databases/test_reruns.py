@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
 import psycopg
 import pytest
@@ -40,7 +39,7 @@ def test_each_order_commits_with_one_capture_and_no_authorisation_stays_open(ser
 
 
 @pytest.mark.parametrize("key", ["order", "child"])
-def test_a_row_that_another_program_has_locked_does_not_use_up_the_replacements(rig, key):
+def test_a_row_that_another_program_has_locked_costs_no_further_call(rig, key):
     async def order(tx):
         number = await tx.step("east.run", ["INSERT INTO entries DEFAULT VALUES RETURNING id"])
         await tx.step("cards.charge", number)
@@ -49,14 +48,46 @@ def test_a_row_that_another_program_has_locked_does_not_use_up_the_replacements(
     async def parent(tx):
         tx.start("run", Script(name="order"), key="child")
 
-    times = []
+    def wait_began():
+        waiting = "SELECT max(query_start) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+        waits.add(sql(rig.urls[0], waiting))
+        return len(waits - {None}) > 3
+
+    waits = set()
     rig.functions["order"], rig.east.lock_timeout_ms = order, 400
-    rig.cards.during = lambda: times.append(time.monotonic())
     with psycopg.connect(rig.urls[0]) as other:
         other.execute("SELECT FROM accounts WHERE id = 0 FOR UPDATE")
         rig.submit(order if key == "order" else parent, key="order")
-        until(lambda: times[10:] or (times[2:] and times[-1] - times[-2] >= 2))
-        assert len(times) <= 10
+        until(wait_began)
     assert rig.client.lookup(key=key).applied().answer(PATIENCE_S).committed
+    assert sorted(call.split()[0] for call in set(rig.cards.calls)) == ["commit", "prepare"]
+
+
+@pytest.mark.parametrize("locks_first", [False, True])
+def test_another_writer_causes_at_most_five_charges_and_the_outcome_names_the_cures(
+    rig, locks_first
+):
+    async def order(tx):
+        if locks_first:
+            await tx.step("east.add", (0, 1))
+        number = await tx.step("east.run", ["INSERT INTO entries DEFAULT VALUES RETURNING id"])
+        await tx.step("cards.charge", number)
+        await tx.step("east.add", (0, 5))
+
+    rig.east.transaction_isolation = "SERIALIZABLE"
+    unlocked = "SELECT id FROM accounts WHERE id = 0 FOR UPDATE SKIP LOCKED"
+    rig.cards.during = lambda: sql(
+        rig.urls[0], f"UPDATE accounts SET id = id WHERE id IN ({unlocked})"
+    )
+    outcome = rig.submit(order).applied().answer(PATIENCE_S)
     calls = [call.split()[0] for call in set(rig.cards.calls)]
-    assert (calls.count("commit"), calls.count("prepare") - calls.count("rollback")) == (1, 1)
+    if locks_first:
+        assert (outcome.committed, calls.count("prepare")) == (True, 1)
+    else:
+        assert (outcome.code, calls.count("prepare"), calls.count("rollback")) == (
+            "E_FINGERPRINT",
+            5,
+            5,
+        )
+        assert "'east'" in outcome.message
+        assert "lock those rows before the call, or leave generated ids out" in outcome.message

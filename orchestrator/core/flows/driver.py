@@ -36,7 +36,9 @@ from raytx.orchestrator.core.flows.replacements import (
     stale_databases,
 )
 from raytx.orchestrator.core.flows.run import FlowRun
+from raytx.orchestrator.core.flows.what_if import is_certain
 from raytx.orchestrator.core.parking import STEP_TIMEOUTS
+from raytx.orchestrator.core.served_requests import may_send
 from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
@@ -495,6 +497,8 @@ class FlowDriver(Driver[Transaction]):
         flow = _flow_of(txn)
         if txn.decision_may_be_lost and (detail := self._harm_of(txn, following)):
             self._protocol.parking.park_lost_decision(txn, detail)
+        elif txn.served and not self._may_repeat(txn, following):
+            return
         elif isinstance(following, Commit):
             self._commit(txn, following)
         elif isinstance(following, Fail):
@@ -521,6 +525,19 @@ class FlowDriver(Driver[Transaction]):
                 hint = f" before it reached the served step {min(unseen)!r}" if unseen else ""
                 return f"; the retry would have rolled back step {step.name!r}{hint}"
         return ""
+
+    def _may_repeat(self, txn: Transaction, following: Next) -> bool:
+        """Park the flow, and return False, if a served step might get another request."""
+        run, steps = _flow_of(txn).run, []
+        if isinstance(following, Commit) and run is not None:
+            steps = run.performs
+        elif isinstance(following, Send) and following.record is not None:
+            steps = following.steps
+        for step in steps:
+            check = partial(is_certain, txn, step, self._call, self._newest)
+            if not may_send(self._protocol.parking, txn, step.name, step.request, check):
+                return False
+        return True
 
     def _sleep(self, txn: Transaction, record: Staged) -> None:
         flow = _flow_of(txn)

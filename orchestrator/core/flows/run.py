@@ -143,6 +143,16 @@ class FlowRun(ReplayCursor):
         """The coroutines of the function and of the branches of its gathers."""
         return [self._function, *self._asked.branches]
 
+    @property
+    def answers(self) -> dict[str, StepAnswer]:
+        """The answers that the function has got, by step."""
+        return {step.name: step.answer for step in self._asked.steps if step.answer}
+
+    @property
+    def performs(self) -> list[FlowStep]:
+        """The steps that would follow a commit."""
+        return [step for step in self._asked.performs if not step.abandoned]
+
     def start(self, wall_ms: int) -> Next:
         """Run the function from its first line, through the logged stages."""
         self._asked = Asked(
@@ -290,7 +300,10 @@ class FlowRun(ReplayCursor):
     async def _call(self) -> Any:
         if self._input is None:
             self._input = self._flow.decode_input(self._begun.input)
-        return await self._flow.run(Tx(self._begun.transaction, self._asked), self._input)
+        return await self._flow.run(self._new_tx(), self._input)
+
+    def _new_tx(self) -> Tx:
+        return Tx(self._begun.transaction, self._asked)
 
     def _requests(self) -> list[bytes]:
         return [fingerprint_of(step.operation, step.request) for step in self._asked.steps]
@@ -688,7 +701,7 @@ class FlowRun(ReplayCursor):
         ]
         if parts.last_stage >= 0 or asked.undone or self._flow.databases:
             commits += [step.name for step in parts.steps if step.operation in BUILT_IN]
-        performs = [_performed(step) for step in asked.performs if not step.abandoned]
+        performs = [_performed(step) for step in self.performs]
         # These requests all go into the decision record, and a huge record would delay other
         # appends.
         if (size := sum(len(step.request) for step in performs)) > FLOW_BYTES_MAX:

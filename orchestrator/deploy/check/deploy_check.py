@@ -29,6 +29,7 @@ import msgspec
 
 from raytx.actors.runtime.stored_state.store import decode_lock, intact_locks, row_of
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.replaced_steps import as_replaced
 from raytx.orchestrator.deploy.check.app_definitions import (
     is_unchanged,
     stored_definitions,
@@ -319,7 +320,8 @@ def _replays(
                     old = before.sagas.get(version_key(saga.name, saga.version)) if before else None
                     starting(begun.transaction)
                     replay = FlowReplay if begun.is_flow else Replay
-                    yield replay(app, saga, stored, rows[begun.transaction].current(stored), old)
+                    current = rows[begun.transaction].current(stored)
+                    yield replay(app, as_replaced(saga, stored.replacements), stored, current, old)
             starting("")
 
 

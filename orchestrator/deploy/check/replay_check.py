@@ -18,6 +18,7 @@ from raytx.orchestrator.core.flows.moves import Fail, Next, Send
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.replaced_steps import abandoned_steps
 from raytx.orchestrator.definitions.saga import AbortReason, BuilderError, Context, Saga, Step
 from raytx.orchestrator.deploy.check.app_definitions import (
     handler_kind,
@@ -250,8 +251,10 @@ class Replay:
         return len(context.results) == len(self._saga.ancestors[step.name])
 
     def _check_steps(self) -> None:
+        abandoned = abandoned_steps(self._saga, self._stored.replacements)
+        steps = {step.name: step for step in (*self._saga.steps, *abandoned)}
         for service, row in self._service_rows:
-            step = self._saga.by_name.get(row.step)
+            step = steps.get(row.step)
             if step is None:
                 raise self._refusal(f"step {row.step!r} was removed or renamed")
             if (step.service, step.operation) != (service, row.operation):
@@ -261,7 +264,7 @@ class Replay:
                 )
         if self._is_defined:
             return
-        voted = {name for step in self._rows for name in self._saga.ancestors[step]}
+        voted = {name for step in self._rows for name in self._saga.ancestors.get(step, ())}
         for step in self._saga.prepares:
             has_voted = self._decision is Decision.COMMIT or step.name in voted
             if has_voted and step.name not in self._rows and step.name not in self._parked:

@@ -28,6 +28,7 @@ from raytx.orchestrator.wire.records import (
     Act,
     FlowRecords,
     Parked,
+    Staged,
     StoredTransaction,
     TransactionState,
 )
@@ -170,6 +171,8 @@ class LogContents(Contents):
         for txn, sequence, _ in changes.flow_records:
             if flow := self.transactions[txn].flow:
                 self._update(txn, flow=flow.extended([records[sequence]]))
+            elif type(stage := records[sequence]) is Staged and txn in self.transactions:
+                self._update(txn, replacements=[*self.transactions[txn].replacements, stage])
         for (txn,) in changes.woken:
             self.sleepers.pop(txn, None)
         for row in changes.slept:

@@ -35,6 +35,7 @@ from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Staged, StepAnswer, Woken
 from raytx.testing.contract.events import HOW_TO_GIVE_EXAMPLES, bodies_of, sample_item
 from raytx.testing.contract.except_clauses import passed_clause
+from raytx.testing.contract.generated_ids import changing_calls
 from raytx.testing.contract.harness import BEGAN_MS
 from raytx.testing.contract.repeated_calls import RepeatedCalls
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts, short
@@ -149,7 +150,7 @@ class FlowCheck:
         """
         waiting: deque[tuple[int, ...]] = deque([()])
         tried: set[Hashable] = set()
-        self._repeats = RepeatedCalls()
+        self._repeats, first = RepeatedCalls(), len(self._paths)
         for _ in range(PATHS_MAX):
             choices, endless = _Choices(waiting.popleft()), len(self._endless)
             self._run(payload, choices, keep=False)
@@ -164,6 +165,10 @@ class FlowCheck:
                 break
         self._notes |= dict.fromkeys(self._repeats.notes())
         self.transact(payload)
+        one, again = self._paths[first], self._paths[-1]
+        if not self._verdicts.found:
+            notes = changing_calls(self._app, self._flow, one.begun, one.records, again.answers)
+            self._notes |= dict.fromkeys(notes)
 
     def report(self, app: App) -> ContractReport:
         """Return the report. If the flow passed so far, first replay it in other processes."""

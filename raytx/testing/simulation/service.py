@@ -32,7 +32,13 @@ from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.vote_rows import read_votes
 from raytx.orchestrator.wire.ids import began_ms_of, partition_of
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Command, Inquiry, Kind, Reply, Status
-from raytx.orchestrator.wire.records import Decided, Decision, Staged, StoredTransaction
+from raytx.orchestrator.wire.records import (
+    Decided,
+    Decision,
+    FlowRecords,
+    Staged,
+    StoredTransaction,
+)
 from raytx.testing.simulation.call_rates import CallRates
 from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.guarantees import Guarantee
@@ -739,5 +745,5 @@ def _after_abort(app: App) -> set[tuple[str, str]]:
 
 
 def _is_abandoned(stored: StoredTransaction | None, step: str) -> bool:
-    """Return whether a durable stage of a flow has abandoned this step."""
-    return bool(stored and stored.flow and step in stored.flow.abandoned())
+    """Return whether a durable stage has abandoned this step."""
+    return bool(stored and step in (stored.flow or FlowRecords(stored.replacements)).abandoned())

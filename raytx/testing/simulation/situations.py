@@ -104,6 +104,7 @@ class Situation(StrEnum):
     MIGRATION_FIXED = "a deploy that fixes a failed migration"
     SERVED_RETRIED = "served work that is retried after a restore"
     SERVED_RESOLVED = "served work that is resolved after a restore"
+    REQUEST_CONFIRMED = "a served step whose request an operator has had to compare"
     KEY_RECOGNIZED = "a call that repeats its key from before a restore"
 
 

@@ -6,6 +6,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from raytx.actors.runtime.handlers.operation import Call
+from raytx.orchestrator.core.served_requests import confirmation
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.operations.orders import lineage_of, purchase_of
@@ -64,6 +65,7 @@ class Payments:
             self.apply(request)
         self._keys.clear()
         self.served_before = list(self._served.values())
+        self._prepares_before = [request for request in before_restore if request.body]
         self._voided_before = set(self._voided)
         self._old_keys_ms = {
             request.call.request_key: request.wall_ms for request in reversed(before_restore)
@@ -72,6 +74,11 @@ class Payments:
     def served_steps(self, key_prefix: str) -> list[str]:
         calls = (request.call for request in self._served.values())
         return [call.step for call in calls if call.request_key.startswith(key_prefix)]
+
+    def confirmations(self, key_prefix: str) -> set[str]:
+        """Return the findings that an operator may give after comparing the served requests."""
+        prepares = (one for one in self._prepares_before if one.call.key.startswith(key_prefix))
+        return {confirmation(one.call.step, one.body) for one in prepares}
 
     def has_voided(self, key_prefix: str) -> bool:
         return any(key.startswith(key_prefix) for key in self._voided_before)

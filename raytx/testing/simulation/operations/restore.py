@@ -276,7 +276,12 @@ class _Reconciler:
             has_failed = self._retries[work.transaction] > RETRIES_MAX
             is_served = self._payments.served_steps(lost)
             return work.if_served if is_served or has_failed else work.otherwise
-        steps = self._served_steps(work)
+        steps, same = self._served_steps(work), work.if_same_request
+        if same and same.command.split()[-1] in self._payments.confirmations(
+            work.provider_key or ""
+        ):
+            self._cluster.reach(Situation.REQUEST_CONFIRMED)
+            return same
         is_voided = not work.step and self._payments.has_voided(work.provider_key or "?")
         if steps or self._is_in_tables(work):
             advice, named = work.if_served, work.if_steps_known

@@ -53,7 +53,9 @@ def _check_events(effects: Effects) -> None:
         assert event.event in EVENTS[event.level]
         assert all(getattr(event, name) for name in EVENT_FIELDS[event.event].split()), event
     parks = [one for one in effects.records if isinstance(one, Parked)]
-    recorded = [(one.transaction, one.service, one.code, one.message) for one in parks]
+    # A request is stored for the operator, but never written to a log line.
+    public = [(one, one.message.partition(". The request is now ")[0]) for one in parks]
+    recorded = [(one.transaction, one.service, one.code, message) for one, message in public]
     for event in (one for one in effects.log_events if one.event == "parked"):
         assert (event.transaction, event.service, event.code, event.message) in recorded
     for record in effects.records:

@@ -9,12 +9,11 @@ from raytx import Abort, StepError
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.core.loss_rules import PERMITTED, Evidence, Permission
 from raytx.orchestrator.shard.relay import _request_of
-from raytx.orchestrator.storage.memory.journal import Journal
-from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.messages import ActKind, Kind
 from raytx.orchestrator.wire.records import Act
 from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench, Number, approval, stock, take
+from unit.orchestrator.core.lost_commits import lose_commits
 
 PARKED = [("", "E_FAILOVER")]
 # `test_receipt_checks` tries the last row on databases.
@@ -26,17 +25,6 @@ TABLE = {
     Evidence.SERVED: "run drop_call drop_new_refusal",
     Evidence.COMMITTED: "run drop_call drop_new_refusal",
 }
-
-
-def lose_commits(bench: FlowBench, days_ago: int = 0) -> FlowBench:
-    bench.now_ms += 1_000
-    tables = MemoryLogTables(Journal("log", bench.log.tables._journal.entries), "run")
-    tables.loss_epoch, tables.loss_ms = max(bench.core.epochs.values()) + 1, bench.now_ms
-    bench.now_ms += days_ago * DAY_MS
-    bench.log = LogStore(tables, "run", 7 * DAY_MS)
-    bench.sent.clear()
-    bench.restart()
-    return bench
 
 
 def restored(flow, *silent: str) -> FlowBench:

@@ -1,0 +1,147 @@
+"""Finds out whether a flow's request rests on anything that a lost run may have seen differently.
+
+The function runs again without the results and times that the surviving log lacks, and must make
+the same request without using them. It then runs once for each lost answer, with a refusal in place
+of a result or the reverse. It must again make the same request, or end without that step. See
+`served_requests`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from datetime import datetime
+from functools import partial
+from typing import Any, Final
+
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.flows.moves import Fail, Send
+from raytx.orchestrator.core.flows.progress import logged_answers
+from raytx.orchestrator.core.flows.run import FlowRun
+from raytx.orchestrator.core.served_requests import Withheld, is_compared_by_identity
+from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.definitions.asked import FlowStep, Target
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.tx import ENDINGS, StepError, Tx
+from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS
+from raytx.orchestrator.wire.records import FlowRecords, StepAnswer
+
+# Each lost answer costs one replay, during which the shard does nothing else.
+LOST_ANSWERS_MAX: Final = 32
+
+
+def is_certain(txn: Transaction, step: FlowStep, call: CoreCall, sagas: Mapping[str, Saga]) -> bool:
+    """Whether a lost run that made this step must have made it with the same request."""
+    assert txn.flow is not None
+    assert txn.flow.run is not None
+    answers = txn.flow.run.answers
+    stages = [stage for stage in txn.flow.records.stages if stage.at_ms < txn.loss_ms]
+    kept = {answer.step for answer in logged_answers(FlowRecords(stages))}
+    kept.update(name for name, other in txn.steps.items() if other.step.service in txn.replaying)
+    lost = answers.keys() - kept - set(txn.served)
+    if len(lost) > LOST_ANSWERS_MAX:
+        return False
+    run = partial(_WhatIf(txn, call, sagas, lost).request_of, step.name, answers)
+    # Only None in place of the results can reveal a test such as `is None`.
+    if not step.request == run() == run(withholds=False):
+        return False
+    others = [request for name in lost if (request := run(flipped=name)) is not None]
+    # If the function survives several such changes, it might react to their combination.
+    return others in ([], [step.request])
+
+
+class _WhatIf(FlowRun):
+    """A run whose `lost` steps return a stand-in, and whose `flipped` step ends the other way."""
+
+    def __init__(
+        self, txn: Transaction, call: CoreCall, sagas: Mapping[str, Saga], lost: Collection[str]
+    ) -> None:
+        assert isinstance(txn.saga, Flow)
+        assert txn.flow is not None
+        self._records, self._wall_ms = txn.flow.ordered_records(), call.wall_ms
+        limits: Any = {"limit": call.limit, "new_context": call.new_context}
+        super().__init__(txn.saga, txn.begun, None, self._records, sagas, **limits)
+        self.txn, self.lost, self.flipped, self.withholds = txn, lost, "", True
+        self._has_used = self._has_ended = False
+
+    def request_of(
+        self,
+        name: str,
+        answers: Mapping[str, StepAnswer],
+        *,
+        flipped: str = "",
+        withholds: bool = True,
+    ) -> bytes | None:
+        """Return a step's request; None if the function ends without it, and b"" if in doubt."""
+        self.flipped, self.withholds = flipped, withholds
+        self._has_used = self._has_ended = False
+        self.forget_unlogged(len(self._records.stages))
+        self._answers.pop(len(self.stages) - 1, None)
+        move = self.restart(self._wall_ms)
+        while isinstance(move, Send) and all(
+            step.name in answers or step.operation in BUILT_IN for step in move.steps
+        ):
+            given = [answers.get(s.name) or StepAnswer(s.name, NO_FIELDS) for s in move.steps]
+            move = self.answer(given, self._wall_ms)
+        self.close()
+        requests = {step.name: step.request for step in (*self._asked.steps, *self.performs)}
+        return b"" if self._has_used else requests.get(name, None if self._has_ended else b"")
+
+    def note_use(self) -> None:
+        self._has_used |= self._asked.is_running
+
+    def _new_tx(self) -> Tx:
+        return _WatchedTx(self)
+
+    def _failure(self, error: BaseException) -> Fail:
+        self._has_ended, self._asked.is_running = isinstance(error, ENDINGS), False
+        return super()._failure(error)
+
+    def _returned(self, _wall_ms: int) -> Fail:
+        """Ignore the function's value, which may contain withheld results."""
+        self._has_ended = True
+        return Fail("", "")
+
+
+class _WatchedTx(Tx):
+    def __init__(self, run: _WhatIf) -> None:
+        self._run, self._asked = run, run._asked  # noqa: SLF001
+
+    @property
+    def transaction(self) -> str:  # type: ignore[override]
+        # Work that begins again has a new id.
+        if self._run.txn.begun.due_ms:
+            self._run.note_use()
+        return self._run.txn.id
+
+    @property
+    def now(self) -> datetime:
+        if self._asked.now_ms >= self._run.txn.loss_ms:
+            self._run.note_use()
+        return super().now
+
+    async def _run_step(self, step: FlowStep, target: Target) -> Any:
+        run = self._run
+        if step.name not in run.lost:
+            return await super()._run_step(step, target)
+        try:
+            if is_compared_by_identity(await super()._run_step(step, target)):
+                run.note_use()
+            is_refused = step.name == run.flipped
+        except StepError:
+            is_refused = step.name != run.flipped
+        if is_refused:
+            error = self._error_of(step, "REFUSED", "")
+            error.__class__ = _watched(type(error), run.note_use)
+            raise error
+        return Withheld(run.note_use) if run.withholds else None
+
+
+def _watched(error: type[BaseException], note_use: Callable[[], None]) -> type[Any]:
+    """Return a subclass that notices if the function asks why a step has failed."""
+
+    def read(_: object) -> str:
+        note_use()
+        return "REFUSED"
+
+    return type(error.__name__, (error,), {"code": property(read), "message": property(read)})

@@ -1,0 +1,17 @@
+"""Makes the log of a `FlowBench` believe that it has been restored from a backup."""
+
+from raytx.orchestrator.storage.memory.journal import Journal
+from raytx.orchestrator.storage.memory.log_tables import MemoryLogTables
+from raytx.orchestrator.transaction_log.store import LogStore
+from unit.orchestrator.core.flows.flow_bench import DAY_MS, FlowBench
+
+
+def lose_commits(bench: FlowBench, days_ago: int = 0) -> FlowBench:
+    bench.now_ms += 1_000
+    tables = MemoryLogTables(Journal("log", bench.log.tables._journal.entries), "run")
+    tables.loss_epoch, tables.loss_ms = max(bench.core.epochs.values()) + 1, bench.now_ms
+    bench.now_ms += days_ago * DAY_MS
+    bench.log = LogStore(tables, "run", 7 * DAY_MS)
+    bench.sent.clear()
+    bench.restart()
+    return bench
