@@ -1,0 +1,36 @@
+"""Without each rule that protects a provider's customers, the aimed workloads must fail."""
+
+from unittest.mock import patch
+
+import pytest
+
+from raytx.orchestrator.core.flows import driver
+from raytx.orchestrator.core.saga_replacements import SagaReplacements
+from simulation import invoices, popular_rows, purchases
+
+SEEDS_MAX = 400
+_NEVER_ALONE = patch.object(driver.FlowDriver, "lost_calls", lambda *_: 0)
+# Each bug's first seed only shortens the search.
+BUGS = {
+    "serialization failures alone": (
+        popular_rows,
+        patch.object(driver, "stale_databases", lambda _: []),
+        7,
+    ),
+    "keep changing while it calls": (popular_rows, _NEVER_ALONE, 7),
+    "not at rest": (invoices, patch.object(SagaReplacements, "propose", lambda *_: False), 0),
+    "booked with another request": (
+        purchases,
+        patch.object(driver, "is_certain", lambda *_: True),
+        36,
+    ),
+}
+
+
+@pytest.mark.parametrize("sign", BUGS)
+def test_a_missing_rule_is_found(sign) -> None:
+    workload, bug, first_seed = BUGS[sign]
+    with bug:
+        runs = (workload.simulator().vary(seed, "") for seed in range(first_seed, SEEDS_MAX))
+        run = next(run for run in runs if run.violation and sign in run.violation[1])
+    assert workload.simulator().vary(run.seed, "").violation is None
