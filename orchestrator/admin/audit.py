@@ -447,6 +447,8 @@ class _Audit:
                 rows.extend(ledger.take(summary.transaction))
         if (votes := self._votes.get(summary.transaction)) is not None:
             rows = with_votes(rows, votes)
+        if stored is None and _may_have_replaced(state, rows):
+            stored = self._later.stored(summary.transaction)
         plan = self._plan(summary, stored)
         if self._removed:
             rows = [
@@ -518,7 +520,7 @@ class _Audit:
         self, summary: TransactionSummary, stored: StoredTransaction | None
     ) -> ExpectedRows | None:
         plan = self._plans.get((summary.saga, summary.version))
-        if stored is not None and stored.flow is not None:
+        if stored is not None and (stored.flow is not None or stored.replacements):
             plan = plan_of(self._app, stored, self._earlier_records(stored))
         if plan is None:
             self._undefined[summary.saga, summary.version] += 1
@@ -571,3 +573,9 @@ class _Audit:
                 continue
             for violation in violations:
                 self.report.add(violation)
+
+
+def _may_have_replaced(state: TransactionState, rows: list[Found]) -> bool:
+    """Whether the rows of a saga need its records to explain them. Few do, and loading is slow."""
+    is_preparing = state is TransactionState.PREPARING
+    return any("." in row.step or (is_preparing and row.state == "ROLLED_BACK") for _, row in rows)
