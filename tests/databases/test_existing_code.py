@@ -78,7 +78,64 @@ def cancel_a_statement(engine):
     add(engine, "a")
 
 
+def write_without_a_transaction_of_asyncpg(engine):
+    with engine.connect() as reader, engine.connect() as raw:
+        reader.execute(sa.select(Note))
+        await_only(raw.connection.driver_connection.execute("INSERT INTO notes VALUES ('a')"))
+
+
+def lock_rows_through_a_cursor(engine):
+    add(engine, "a")
+    with Session(engine) as session, session.begin():
+        for note in session.scalars(
+            sa.select(Note).with_for_update().execution_options(yield_per=1)
+        ):
+            note.name *= 2
+
+
+def try_to_write_in_read_only_mode(engine):
+    with suppress(sa.exc.DBAPIError):
+        add(engine.execution_options(postgresql_readonly=True), "lost")
+    add(engine, "a")
+
+
+def drop_a_session_and_keep_its_object(engine):
+    (session := Session(engine)).add(note := Note(name="a"))
+    session.commit()
+    (session := Session(engine)).add(note)
+    note.name = "b"
+    session.commit()
+
+
+def catch_a_deferred_key_inside_another_transaction(engine):
+    with Session(engine) as outer, outer.begin():
+        outer.execute(sa.insert(Note).values(name="a"))
+        with suppress(sa.exc.IntegrityError), engine.begin() as inner:
+            inner.execute(sa.insert(Note).values(name="lost", parent="nobody"))
+        outer.execute(sa.insert(Note).values(name="b", parent="d"))
+        add(engine, "c")
+        outer.add(Note(name="d"))
+
+
+def keep_a_setting_of_the_session(engine):
+    insert = sa.text(
+        "INSERT INTO notes VALUES (concat(:n ::text, current_setting('my.shop', true)))"
+    )
+    with engine.connect() as first, engine.connect() as second:
+        first.execute(sa.text("SET my.shop = 'x'"))
+        first.commit()
+        for number, connection in enumerate((second, first)):
+            connection.execute(insert, {"n": str(number)})
+            connection.commit()
+
+
 HABITS = {
+    write_without_a_transaction_of_asyncpg: ["asyncpg"],
+    lock_rows_through_a_cursor: DRIVERS,
+    try_to_write_in_read_only_mode: DRIVERS,
+    drop_a_session_and_keep_its_object: ["psycopg"],
+    catch_a_deferred_key_inside_another_transaction: DRIVERS[1::2],
+    keep_a_setting_of_the_session: ["psycopg2"],
     record_an_error_before_the_rollback: DRIVERS,
     write_while_streaming: DRIVERS,
     reflect_and_invalidate: DRIVERS,
@@ -101,11 +158,14 @@ def test_the_same_rows_remain(url, steps_of, habit, driver):
         assert end() == expected
 
 
-def test_a_reader_never_takes_a_raw_write_with_it_in_silence(url, steps_of):
+def test_a_rollback_never_takes_a_raw_write_with_it_in_silence(url, steps_of):
+    async def insert(db):
+        await (await db.prepare("INSERT INTO notes VALUES ('a')")).fetch()
+
     def work(_):
-        with engine.connect() as reader:
-            reader.execute(sa.select(Note))
-            use_asyncpg_itself(engine)
+        with engine.connect() as writer, engine.connect() as raw:
+            writer.execute(sa.insert(Note).values(name="lost"))
+            await_only(insert(raw.connection.driver_connection))
 
     steps = steps_of(service_on(engine := new_engine(url, "asyncpg")))
     assert "would also undo" in steps.attempt(work).message

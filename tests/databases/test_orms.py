@@ -151,7 +151,7 @@ def swallow_error():
     ("misuse", "words"),
     [
         (lambda: accounts("west").update(balance=0), "only the database alias 'east'"),
-        (lambda: transaction.atomic("east", durable=True).__enter__(), "durable"),
+        (transaction.atomic("east")(transaction.atomic("east", durable=True)(list)), "durable"),
         (lambda: transaction.commit("east"), "forbidden"),
         (lambda: transaction.set_rollback(True, "east"), "return Refused"),
         (swallow_error, "caught a database error"),

@@ -1,9 +1,14 @@
 """Random calls of a session leave the same rows in a step as without raytx, and none on abort."""
 
+import asyncio
 import os
 import random
-from contextlib import closing, contextmanager, nullcontext, suppress
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager, nullcontext, suppress
+from contextvars import copy_context
 from functools import partial
+from inspect import isawaitable
+from typing import NamedTuple
 
 import flask
 import psycopg
@@ -14,7 +19,9 @@ from django.db import IntegrityError, connections, transaction
 from flask_sqlalchemy import SQLAlchemy
 from psycopg.conninfo import conninfo_to_dict
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.util import await_only, greenlet_spawn
 
+from databases.banks import sql
 from databases.stacks import (
     DRIVERS,
     AsyncOrm,
@@ -87,9 +94,9 @@ def use_blocks(db, block, calls, *, may_end: bool) -> list:
     return seen
 
 
-def compare(steps, outside, inside) -> None:
+def compare(steps, outside, inside, calls_of=calls_of, seeds=SEEDS) -> None:
     kept = 0
-    for seed in SEEDS:
+    for seed in seeds:
         calls = calls_of(seed)
         seen, rows = outside(calls), steps.take_notes()
         for end, expected in ((steps.commit, rows), (steps.abort, [])):
@@ -167,6 +174,152 @@ def test_django(url, steps_of):
     set_up_django()
     connections.settings["east"]["OPTIONS"] = conninfo_to_dict(url)
     compare(steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})()), use, use)
+
+
+def test_a_session_that_is_bound_to_the_handlers_connection(url, steps_of):
+    class Core(Plain):
+        def transact_work(self, db: sa.Connection, request: int) -> None:
+            db.execute(sa.select(Note))
+            self.found = self.work(db)
+
+    def use(calls, bind):
+        # As in plain SQLAlchemy, its close keeps its writes, and its commit checks no key.
+        own = [call for call in calls if call[0] not in ("close", "orphan")]
+        return use_session(Session(bind), [*own, ("read", ""), ("rollback", "")])
+
+    compare(steps_of(Core(url)), partial(use, bind=new_engine(url, "psycopg")), use)
+
+
+WAYS = ("session", "session", "bound", "driver", "read only")
+SETTERS = (
+    "SET LOCAL my.tenant = '{}'",
+    "SELECT set_config('my.tenant', '{}', true)",
+    "SELECT choose('{}')",
+)
+PURSES = """CREATE TABLE purses (owner text PRIMARY KEY, balance int);
+INSERT INTO purses VALUES ('all', 0), ('1', 0), ('2', 0);
+CREATE FUNCTION choose(text) RETURNS text RETURN set_config('my.tenant', $1, true)"""
+NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))"
+
+
+class Unit(NamedTuple):
+    """A transaction. `inner` runs in its middle: each list after the other, in tasks of its own."""
+
+    name: str
+    way: str
+    setter: str
+    writes: bool
+    commits: bool
+    inner: list[list["Unit"]]
+
+
+def units_of(seed: int) -> list[list[Unit]]:
+    def unit(name):
+        inner = groups(name) if len(name) < 3 and chance.random() < 0.35 else []
+        way, commits = chance.choice(WAYS), chance.random() < 0.7
+        # A rollback of writes around another transaction's commit is refused.
+        writes = way != "read only" and (commits or not inner)
+        return Unit(name, way, chance.choice(("", *SETTERS)), writes, commits, inner)
+
+    def groups(prefix):
+        names = iter("abcdef")
+        sizes = [chance.choice((1, 3)) for _ in range(2 - bool(prefix))]
+        return [[unit(prefix + next(names)) for _ in range(size)] for size in sizes]
+
+    chance = random.Random(seed)
+    return groups("")
+
+
+class Program:
+    """Runs units whose result does not depend on the order of their tasks."""
+
+    def __init__(self, engine, groups, db=None) -> None:
+        self.engine, self.bind = engine, db.connection() if db else engine
+        self.run_all(groups)
+        with Session(engine) as session, session.begin():
+            self.balance = session.scalar(sa.text("SELECT sum(balance) FROM purses"))
+            session.execute(sa.text("UPDATE purses SET balance = 0"))
+
+    def run_all(self, groups) -> None:
+        for units in groups:
+            if len(units) == 1:
+                self.run(units[0])
+            elif self.engine.dialect.is_async:
+                await_only(asyncio.gather(*(greenlet_spawn(self.run, unit) for unit in units)))
+            elif len(units[0].name) == 1:
+                with ThreadPoolExecutor() as pool:
+                    list(pool.map(lambda one, own: own.run(self.run, one), units, contexts()))
+            else:
+                list(map(self.run, units))
+
+    def run(self, unit: Unit) -> None:
+        with suppress(KeyError), self.transaction(unit.way) as execute:
+            execute(unit.setter.format(unit.name.upper()) or "SELECT 1")
+            if unit.inner and unit.way != "read only":
+                execute(f"SELECT 1 FROM purses WHERE owner = '{len(unit.name)}' FOR UPDATE")
+            elif unit.writes:
+                balance = execute("SELECT balance FROM purses WHERE owner = 'all' FOR UPDATE")
+                execute(f"UPDATE purses SET balance = {balance + 1} WHERE owner = 'all'")
+            self.run_all(unit.inner)
+            if unit.writes:
+                execute(NOTE.format(unit.name))
+            if not unit.commits:
+                raise KeyError
+
+    @contextmanager
+    def transaction(self, way: str):
+        if way == "driver":
+            with closing(self.engine.raw_connection()) as raw, driver_block(raw) as execute:
+                yield execute
+            return
+
+        def execute(statement):
+            result = session.execute(sa.text(statement))
+            return result.scalar() if result.returns_rows else None
+
+        with Session(self.bind if way == "bound" else self.engine) as session, session.begin():
+            if way == "read only":
+                execute("SET TRANSACTION READ ONLY")
+            yield execute
+
+
+def contexts():
+    return iter(copy_context, None)
+
+
+@contextmanager
+def driver_block(raw):
+    """Yield a function that runs statements in the driver's own kind of transaction."""
+
+    def done(result):
+        return await_only(result) if isawaitable(result) else result
+
+    def execute(statement):
+        if hasattr(db, "fetchval"):
+            return done(db.fetchval(statement))
+        done((cursor := db.cursor()).execute(statement))
+        return done(cursor.fetchone())[0] if cursor.description else None
+
+    db = raw.driver_connection
+    block = db.transaction() if hasattr(db, "transaction") else db
+    with ExitStack() as stack:
+        if hasattr(block, "__aenter__") and not isinstance(db, psycopg.Connection):
+            done(block.__aenter__())
+            stack.push(lambda *details: done(block.__aexit__(*details)))
+        else:
+            stack.enter_context(block)
+        yield execute
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_tasks_row_locks_local_settings_and_the_drivers_own_blocks(url, steps_of, driver):
+    def run(groups, db=None):
+        return Program(engine, groups, db).balance
+
+    sql(url, PURSES)
+    steps = steps_of(service_on(engine := new_engine(url, driver)))
+    seeds = SEEDS[DRIVERS.index(driver) :: len(DRIVERS)]
+    compare(steps, lambda groups: without_raytx(partial(run, groups)), run, units_of, seeds)
 
 
 def test_the_comparison_notices_a_session_that_does_not_join(url, steps_of):

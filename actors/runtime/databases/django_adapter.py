@@ -1,5 +1,6 @@
 """Lends a step's connection to Django, which then behaves as it does inside `atomic()`."""
 
+import traceback
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -15,13 +16,16 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.signals import connection_created
+from django.db.backends.utils import CursorWrapper
 from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError, atomic
 from psycopg.adapt import AdaptersMap
 
 from raytx.actors.runtime.databases.connection import LIBPQ_OPTIONS
+from raytx.actors.runtime.databases.django_blocks import OutermostBlocks
 from raytx.actors.runtime.databases.loan import LOAN, Loan, watched
-from raytx.actors.runtime.databases.session_state import statement_for, without_own
+from raytx.actors.runtime.databases.session_state import only_reads, statement_for, without_own
+from raytx.actors.runtime.databases.statements import Effect, text_of
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.sql.sql_methods import (
@@ -30,9 +34,19 @@ from raytx.actors.runtime.sql.sql_methods import (
     methods_with_connection,
 )
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
 
 _LAZY: Final = (QuerySet, RawQuerySet, Iterator)
 _IS_LENT: Final = ContextVar("raytx_django", default=False)
+_CAUGHT: Final = (
+    "the handler caught a database error and continued, or called set_rollback: put the "
+    "statement that may fail in `with transaction.atomic():`, or return Refused"
+)
+_ELSEWHERE: Final = (
+    "Django uses another connection than the step's, in a thread or through its asynchronous ORM, "
+    "so it would {}: call asynchronous code with asgiref's async_to_sync, and use the ORM only in "
+    "the handler's thread"
+)
 
 
 @contextmanager
@@ -49,7 +63,8 @@ def django_on(db: psycopg.Connection[Any], alias: str = "default") -> Iterator[N
     """
     with _attached(alias, db) as wrapper:
         yield
-        _check_no_rollback(wrapper)
+        if wrapper.needs_rollback:
+            raise TransactionManagementError(_CAUGHT)
         if wrapper.run_on_commit:
             raise TransactionManagementError(
                 "a step of a SqlService cannot use on_commit: use an after-commit step instead"
@@ -57,6 +72,7 @@ def django_on(db: psycopg.Connection[Any], alias: str = "default") -> Iterator[N
 
 
 def adapt_to_django(service: Any) -> None:
+    _watch_other_connections()
     for name, method in methods_with_connection(service):
         kind = class_of_connection(method)
         # Each ORM would undo the savepoints of the other, and Django changes how JSON is read.
@@ -67,7 +83,10 @@ def adapt_to_django(service: Any) -> None:
             )
             raise definition_error(type(service), name, problem)
         if name.startswith("transact_") and is_async(type(service), name):
-            problem = "is `async def`, but Django has no asynchronous transactions: write `def`"
+            problem = (
+                "is `async def`, but Django has no asynchronous transactions: write `def`, and "
+                "call asynchronous code with asgiref's async_to_sync"
+            )
             raise definition_error(type(service), name, problem)
         vars(service)[name] = MethodType(_with_django(method), service)
 
@@ -105,11 +124,12 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
             _attached(service.alias, db) as wrapper,
         ):
             callbacks = _Callbacks(service, wrapper, loan) if loan else None
-            result = _evaluated(method(service, db, *arguments, **options))
-            if not isinstance(result, Refused):
-                _check_no_rollback(wrapper)
-                if callbacks:
-                    callbacks.keep()
+            with _with_permanent_misuse(wrapper, loan):
+                result = _evaluated(method(service, db, *arguments, **options))
+                if wrapper.needs_rollback and not isinstance(result, Refused):
+                    raise TransactionManagementError(_CAUGHT)
+            if callbacks and not isinstance(result, Refused):
+                callbacks.keep()
             return result
 
     return call
@@ -132,12 +152,45 @@ def _evaluated(result: Any) -> Any:
     return result
 
 
-def _check_no_rollback(wrapper: Any) -> None:
-    if wrapper.needs_rollback:
-        raise TransactionManagementError(
-            "the handler caught a database error and continued, or called set_rollback: put the "
-            "statement that may fail in `with transaction.atomic():`, or return Refused"
-        )
+@contextmanager
+def _with_permanent_misuse(wrapper: Any, loan: Loan | None) -> Iterator[None]:
+    try:
+        yield
+    except TransactionManagementError as error:
+        if loan and wrapper.needs_rollback:
+            loan.fail_after_error(_CAUGHT)
+        elif loan and not loan.failure:
+            stack = traceback.extract_tb(error.__traceback__)
+            loan.failure = UnsupportedCodeError(str(error), stack)
+        raise
+
+
+@cache
+def _watch_other_connections() -> None:
+    """Check Django's other connections in the threads that have a copy of a handler's context."""
+    own = CursorWrapper._execute_with_wrappers  # noqa: SLF001 - `execute_wrapper` is per thread
+
+    @wraps(own)
+    def execute(cursor: Any, sql: object, *values: Any, **options: Any) -> Any:
+        loan = LOAN.get()
+        if loan and _IS_LENT.get() and cursor.db.connection is not loan.link.driver:
+            _check_elsewhere(loan, text_of(sql))
+        return own(cursor, sql, *values, **options)
+
+    CursorWrapper._execute_with_wrappers = execute  # noqa: SLF001
+
+
+def _check_elsewhere(loan: Loan, text: str) -> None:
+    """Allow only a query that gives the same rows as in the step."""
+    if loan.has_ended:
+        return
+    effects = loan.effects_of(text)
+    with loan.link.turn():
+        writes = Effect.WRITES in effects and Effect.NESTS not in effects
+        if writes or Effect.LOCKS in effects or not only_reads(loan.link, {text}):
+            loan.refuse(_ELSEWHERE.format("write or lock outside the flow"))
+        if loan.link.rows("SELECT txid_current_if_assigned() IS NULL") != [["t"]]:
+            loan.refuse(_ELSEWHERE.format("miss the flow's writes"))
 
 
 class _Callbacks:
@@ -148,8 +201,8 @@ class _Callbacks:
         # A rollback rebuilds the entries of `run_on_commit`, but each keeps its set of savepoints.
         # The id of that set is the key, and stays unique while the entry is kept here.
         self._due: dict[int, tuple[object, Callable[[], None]]] = {}
-        for name in ("on_commit", "savepoint_commit"):
-            setattr(wrapper, name, partial(self._watch, getattr(wrapper, name)))
+        self._blocks = OutermostBlocks(wrapper, loan, self._note)
+        wrapper.on_commit = partial(self._on_commit, wrapper.on_commit)
 
     def keep(self) -> None:
         self._note()
@@ -157,16 +210,27 @@ class _Callbacks:
         entries = self._wrapper.run_on_commit
         self._loan.callbacks.extend(self._due[id(entry[0])][1] for entry in entries)
 
-    def _watch(self, method: Callable[..., None], /, *values: Any, **options: Any) -> None:
+    def _on_commit(self, method: Callable[..., None], /, *values: Any, **options: Any) -> None:
         method(*values, **options)
-        wrapper = self._wrapper
-        if not (self._loan.has_ended or wrapper.needs_rollback or any(wrapper.savepoint_ids)):
+        if self._blocks.is_outside and not (self._loan.has_ended or self._wrapper.needs_rollback):
             self._note()
 
     def _note(self) -> None:
-        if new := [entry for entry in self._wrapper.run_on_commit if id(entry[0]) not in self._due]:
-            call_back = _caller_as_of_now(self._service, self._wrapper, self._loan)
-            self._due.update({id(entry[0]): (entry, partial(call_back, entry[1])) for entry in new})
+        """Note the callbacks of one of the app's transactions."""
+        new = [entry for entry in self._wrapper.run_on_commit if id(entry[0]) not in self._due]
+        if not new:
+            return
+        call_back, is_stopped = _caller_as_of_now(self._service, self._wrapper, self._loan), False
+
+        def run(callback: Callable[[], object], *, is_robust: bool) -> None:
+            nonlocal is_stopped
+            if not is_stopped:
+                is_stopped = not is_robust
+                call_back(callback)
+                is_stopped = False
+
+        for entry in new:
+            self._due[id(entry[0])] = entry, partial(run, entry[1], is_robust=entry[2])
 
 
 @cache
@@ -181,6 +245,8 @@ def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., N
     assert loan.mentions is not None
     # Behind a pooler, settings last only for a transaction.
     is_local = loan.is_pooled
+    if loan.unmanaged:
+        loan.use(loan.unmanaged, Effect.NONE)
     settings = statement_for(without_own(loan.mentions.settings_of(loan.link)), is_local=is_local)
 
     def open_connection(**given: Any) -> psycopg.Connection[Any]:
@@ -253,14 +319,23 @@ def _attached(alias: str, db: psycopg.Connection[Any]) -> Iterator[Any]:
             wrapper.init_connection_state()
             connection_created.send(type(wrapper), connection=wrapper)
         wrapper.autocommit = False
+        wrapper.create_cursor = partial(_without_hold, wrapper.create_cursor)
         with atomic(alias, savepoint=False):
             yield wrapper
     finally:
         connections[alias], wrapper.connection = before, None
-        for name in disabled:
-            delattr(wrapper, name)
+        for name in (*disabled, "create_cursor", "close_if_unusable_or_obsolete"):
+            vars(wrapper).pop(name, None)
         # The backend forgets what it has set on the connection.
         wrapper.close()
+
+
+def _without_hold(create_cursor: Callable[..., Any], name: str | None = None) -> Any:
+    """Django sees autocommit mode and asks for a cursor WITH HOLD, which cannot lock rows."""
+    cursor = create_cursor(name)
+    if name:
+        cursor._withhold = False  # noqa: SLF001 - only Django can pass the argument
+    return cursor
 
 
 def _connect_with(wrapper: Any, connect: Callable[..., psycopg.Connection[Any]]) -> None:

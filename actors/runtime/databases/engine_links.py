@@ -20,12 +20,8 @@ from sqlalchemy.util import await_only
 from raytx.actors.runtime.databases.errors import ReadOnlySessionError, database_error
 from raytx.actors.runtime.databases.handler_loop import call_on_loop, is_on_loop
 from raytx.actors.runtime.databases.loan import LOAN
-from raytx.actors.runtime.sql.sqlalchemy_connection import (
-    CursorProxy,
-    LentConnection,
-    Proxy,
-    let_psycopg2_take_proxies,
-)
+from raytx.actors.runtime.sql.proxies import CursorProxy, Proxy, let_psycopg2_take_proxies
+from raytx.actors.runtime.sql.sqlalchemy_connection import LentConnection
 from raytx.orchestrator.app_code.user_code import describe_failure
 from raytx.orchestrator.storage.postgres.link import Link, Note, PsycopgLink, split_statements
 
@@ -140,7 +136,7 @@ class EngineLink(Link):
         loan = LOAN.get()
         assert loan is not None
         if self.is_async and not is_on_loop():
-            raise RuntimeError("an AsyncEngine needs an `async def` handler that awaits its code")
+            loan.refuse("an AsyncEngine needs an `async def` handler that awaits its code")
         return LentConnection(loan, self.real, autocommit=self._autocommits)
 
     def _check_out(self, lent: Any, record: Any, proxy: Any) -> None:
@@ -194,7 +190,14 @@ class _Psycopg2Link(EngineLink):
 
 class _AsyncpgLink(EngineLink):
     def _adopt(self) -> int:
-        self.pid = self._native.get_server_pid()
+        native, self.pid = self._native, self._native.get_server_pid()
+        # Behind a pooler, a prepared statement may be gone after any transaction.
+        caches, native._stmt_cache_enabled = native._stmt_cache_enabled, False
+        native._stmt_cache.clear()
+        if self.rows("SELECT pg_backend_pid()") == [[str(self.pid)]]:
+            native._stmt_cache_enabled = caches
+        else:
+            self.real._prepared_statement_cache = None
         return int(self._native._transport.get_extra_info("socket").fileno())
 
     def set_up(self, note: Note, /) -> str:

@@ -13,6 +13,12 @@ from raytx.orchestrator.storage.postgres.connection import may_pass
 RERUN_STATES: Final = ("40001", "40P01")
 _OTHER_DRIVERS: Final = {"psycopg2", "asyncpg"}
 _ORMS: Final = {"sqlalchemy", "django"}
+_CONSTRAINT_CLASSES: Final = ("Violation)", "ViolationError)", "IntegrityError)")
+# Without a SQLSTATE, these errors are about the call, and all others about the connection.
+_OF_THE_CALL: Final = {
+    kind.__name__: kind
+    for kind in (psycopg.DataError, psycopg.ProgrammingError, psycopg.NotSupportedError)
+}
 # An earlier error has failed the transaction, or a migration may be about to create the object.
 _CURABLE: Final = ("25", "26", "3F000", "42P01", "42703", "42704", "42883", "XX")
 
@@ -55,7 +61,19 @@ def is_permanent(error: psycopg.Error) -> bool:
     """Whether the same statement would fail again, however long it is retried."""
     if error.sqlstate is None:
         return isinstance(error, psycopg.DataError)
+    # The statement, such as VACUUM or a change of the isolation level, cannot run in a step.
+    if isinstance(error, psycopg.errors.ActiveSqlTransaction):
+        return True
     return not (may_pass(error) or error.sqlstate.startswith(_CURABLE))
+
+
+def is_nowait(error: psycopg.Error) -> bool:
+    """Whether the app has chosen not to wait for a lock.
+
+    A lock timeout has the same SQLSTATE, but comes from another of the server's functions.
+    """
+    is_timeout = _source_of(error) == "ProcessInterrupts"
+    return isinstance(error, psycopg.errors.LockNotAvailable) and not is_timeout
 
 
 @contextmanager
@@ -81,19 +99,27 @@ def _strip(error: Any) -> None:
         error.args = (app.text_of(original),)
     elif error.args and " Original exception was: " in str(error.args[0]):
         own, _, copied = error.args[0].partition(" Original exception was: ")
-        # The first line of a constraint's error quotes no values.
         line = copied.partition("\n")[0]
-        error.args = (f"{own} {line if ' violates ' in line else line.partition(' ')[0]}",)
+        # The first line of a constraint's error quotes no values. It begins with the error's class.
+        kind = line.partition(" ")[0]
+        error.args = (f"{own} {line if kind.endswith(_CONSTRAINT_CLASSES) else kind}",)
+
+
+def _source_of(error: Any) -> str | None:
+    source: str | None = getattr(error, "server_source_function", None)
+    return source or getattr(getattr(error, "diag", None), "source_function", None)
 
 
 def _translated(error: BaseException) -> psycopg.Error:
     state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    kind: type[psycopg.Error] = _OF_THE_CALL.get(type(error).__name__, psycopg.OperationalError)
     try:
-        kind = psycopg.errors.lookup(state) if state else psycopg.OperationalError
+        kind = psycopg.errors.lookup(state) if state else kind
     except KeyError:
         kind = psycopg.DatabaseError
     found = kind(str(error).strip().partition("\n")[0])
     found.sqlstate = state
+    vars(found)["server_source_function"] = _source_of(error)
     found.args = (app.text_of(found),)
     return found
 

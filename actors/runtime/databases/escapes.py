@@ -2,7 +2,6 @@
 
 import re
 import sys
-import traceback
 from contextlib import closing, suppress
 from functools import cache
 from typing import Any, Final
@@ -10,6 +9,7 @@ from weakref import WeakSet
 
 from raytx.actors.runtime.databases.loan import LOAN, Loan
 from raytx.orchestrator.app_code.user_code import app_line
+from raytx.orchestrator.storage.postgres.app_errors import whole_stack
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
 _WRITE: Final = re.compile(
@@ -82,7 +82,7 @@ def _has_written(connection: Any) -> bool:
 
 def _report(loan: Loan, connection: Any) -> None:
     what = "a handler commits a write outside its step, which an abort would not undo"
-    what += app_line(_stack())
+    what += app_line(whole_stack())
     if getattr(loan.link, "is_named", False):
         # SQLAlchemy rolls back after a failed prepare, but not after a failed commit.
         with suppress(connection.dialect.dbapi.ProgrammingError):
@@ -93,11 +93,3 @@ def _report(loan: Loan, connection: Any) -> None:
         raise loan.failure
     assert loan.warn is not None
     loan.warn(f"{what}: name the engine in the attribute `engine` of a DatabaseService")
-
-
-def _stack() -> traceback.StackSummary:
-    """Return the stack, including the coroutines that wait for SQLAlchemy's greenlet."""
-    frames = traceback.extract_stack()
-    if (greenlet := sys.modules.get("greenlet")) and (parent := greenlet.getcurrent().parent):
-        frames[:0] = traceback.extract_stack(parent.gr_frame)
-    return frames

@@ -16,6 +16,7 @@ from sqlalchemy.util import greenlet_spawn
 
 from raytx.orchestrator.app_code import cpu_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
+from raytx.orchestrator.storage.postgres.app_tasks import new_task
 
 T = TypeVar("T")
 
@@ -78,5 +79,6 @@ def _interruptible(steps: Generator[Any, Any, T], seconds: float) -> Generator[A
 @cache
 def _loop_of(_process: int) -> asyncio.AbstractEventLoop:
     loop = asyncio.SelectorEventLoop()
+    loop.set_task_factory(new_task)
     threading.Thread(target=loop.run_forever, name=_NAME, daemon=True).start()
     return loop

@@ -18,7 +18,13 @@ from raytx.actors.runtime.databases.attributes import ignored_attributes, isolat
 from raytx.actors.runtime.databases.connection import DatabaseConnection
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.constraints import Deferrables
-from raytx.actors.runtime.databases.errors import database_error, is_permanent, unwrapped
+from raytx.actors.runtime.databases.errors import (
+    chain_of,
+    database_error,
+    is_nowait,
+    is_permanent,
+    unwrapped,
+)
 from raytx.actors.runtime.databases.escapes import EscapedWriteError
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.databases.requirements import without_votes
@@ -30,10 +36,17 @@ from raytx.actors.runtime.handlers.invocation import (
     read_request,
 )
 from raytx.actors.runtime.handlers.operation import Operation, Refused
-from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, traceback_end
+from raytx.orchestrator.app_code.user_code import (
+    app_line,
+    describe_failure,
+    fresh_context,
+    location_of,
+    traceback_end,
+)
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres import app_transaction as app
+from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
 from raytx.orchestrator.storage.postgres.connection import describe, may_pass
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.values.redaction import redact
@@ -247,19 +260,22 @@ class PostgresLane:
     def _refusal_for(self, error: BaseException) -> Refused | None:
         """An outage or a conflict is no answer, even if the app wraps it in a listed class."""
         cause = database_error(error)
-        is_passing = cause and may_pass(cause) and not _is_nowait(cause)
-        if is_passing or isinstance(error, RefusedRequest | EscapedWriteError):
+        is_passing = cause and may_pass(cause) and not is_nowait(cause)
+        if (
+            is_passing
+            or _unsupported(error)
+            or isinstance(error, RefusedRequest | EscapedWriteError)
+        ):
             return None
         return refusal_for(self._service, error)
 
     def _failure_of(self, command: Command, error: BaseException) -> Failure:
         if isinstance(error, RefusedRequest):
             return Failure(FailureCause.MISFIT, *error.args)
+        if message := self._misfit(command, error):
+            return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(message))
         if isinstance(error, RaytxError):
             return Failure(FailureCause.RAISED, error.code, clipped(redact(error.message)))
-        if isinstance(error, EscapedWriteError):
-            self._shared.warn(str(error))
-            return Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(str(error)))
         if (original := database_error(error)) and app.is_conflict(original):
             return _conflict(original)
         if isinstance(original, psycopg.errors.QueryCanceled):
@@ -271,6 +287,16 @@ class PostgresLane:
         return Failure(
             cause, ErrorCode.SERVICE_ERROR, log_failure(self._service.name, command, error)
         )
+
+    def _misfit(self, command: Command, error: BaseException) -> str:
+        """Describe an error that says that the app's code cannot run in a step, if it does."""
+        if isinstance(error, EscapedWriteError):
+            self._shared.warn(str(error))
+            return str(error)
+        if (found := _unsupported(error)) is None:
+            return ""
+        handler = self._shared.operations[command.operation].run
+        return str(redact(f"{found}{app_line(found.stack) or location_of(handler)}"))
 
     def _seal(self, seal: jobs.Seal) -> Failure | None:
         receipt = seal.receipt
@@ -396,15 +422,14 @@ class PostgresLane:
             raise _UnreachableError(f"cannot reach {shared.name}: {describe(error)}") from None
 
 
+def _unsupported(raised: BaseException) -> UnsupportedCodeError | None:
+    return next((one for one in chain_of(raised) if isinstance(one, UnsupportedCodeError)), None)
+
+
 def _conflict(error: psycopg.Error) -> Failure:
     cause = FailureCause.CONFLICT
     if isinstance(error, psycopg.errors.SerializationFailure):
         cause = FailureCause.STALE
-    elif isinstance(error, psycopg.errors.LockNotAvailable) and not _is_nowait(error):
+    elif isinstance(error, psycopg.errors.LockNotAvailable) and not is_nowait(error):
         cause = FailureCause.LOCKED
     return Failure(cause, "", clipped(app.text_of(error)))
-
-
-def _is_nowait(error: psycopg.Error) -> bool:
-    """Whether the app has chosen not to wait. A lock timeout has the same SQLSTATE."""
-    return isinstance(error, psycopg.errors.LockNotAvailable) and "timeout" not in str(error)

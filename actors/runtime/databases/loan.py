@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import psycopg
+from psycopg.pq import TransactionStatus
 from psycopg.sql import Identifier
 
 from raytx.actors.runtime.databases.constraints import Deferrables
-from raytx.actors.runtime.databases.errors import RERUN_STATES, database_error
-from raytx.actors.runtime.databases.session_state import KEEP_LOCKS, Mentions
+from raytx.actors.runtime.databases.errors import (
+    RERUN_STATES,
+    database_error,
+    is_permanent,
+    unwrapped,
+)
+from raytx.actors.runtime.databases.session_state import KEEP_LOCKS, Mentions, only_reads
+from raytx.actors.runtime.databases.shared_settings import SharedSettings
+from raytx.actors.runtime.databases.statements import Effect, effects_of, text_of
+from raytx.orchestrator.app_code.user_code import app_line
+from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError, whole_stack
 from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
 from raytx.orchestrator.storage.postgres.app_transaction import MUST_NOT_END, guarded
 from raytx.orchestrator.storage.postgres.link import Link
@@ -25,6 +37,17 @@ LOAN: Final[ContextVar[Loan | None]] = ContextVar("raytx_loan", default=None)
 HAS_RETURNED: Final = (
     "the handler that received this connection has returned: do not keep a session, a connection "
     "or their engine, and await the tasks that use them"
+)
+_QUERIES_MAX: Final = 1_000
+# The end of a savepoint also ends the read-only mode that was set in it.
+_READ_ONLY: Final = "SAVEPOINT raytx_read_only; SET TRANSACTION READ ONLY"
+_CAUGHT: Final = (
+    "the handler caught a database error and continued: put the statement that may fail in a "
+    "nested transaction, such as `with db.transaction():` or `with db.begin_nested():`"
+)
+_LATE_LOCK: Final = (
+    "LOCK TABLE cannot protect a step at {}, because raytx's own queries have already fixed the "
+    'snapshot: set transaction_isolation = "READ COMMITTED" on the service, or lock a row instead'
 )
 
 
@@ -40,6 +63,11 @@ class Loan:
         failure: an error that fails the step, even if the handler has caught it.
         postponed: the borrower whose `copy` or `stream` has not sent its statement yet.
         orm: the handler's `StepSessions`, once it has used SQLAlchemy.
+        turns: the handler's `TransactionTurns`, once it has used SQLAlchemy.
+        settings: None for a `SqlService`.
+        unmanaged: stands for the transaction of an ORM that sets its own savepoints.
+        closed: the borrowers that have been closed since the last statement.
+        last_error: the error of the latest statement that has failed, and its stack.
     """
 
     link: Link
@@ -57,6 +85,17 @@ class Loan:
     is_query: bool = False
     has_ended: bool = False
     is_sending: bool = False
+    turns: Any = None
+    settings: SharedSettings | None = None
+    unmanaged: Borrower | None = None
+    closed: list[Borrower] = field(default_factory=list)
+    last_error: tuple[psycopg.Error, traceback.StackSummary] | None = None
+    thread: threading.Thread = field(default_factory=threading.current_thread)
+
+    def __post_init__(self) -> None:
+        if self.mentions:
+            self.settings = SharedSettings(self.link, self.savepoints, self.mentions)
+            self.savepoints.only_reads = partial(only_reads, self.link)
 
     def run(self, handler: Callable[[], T], keeps: Callable[[T], bool]) -> T:
         """Call the handler. Afterwards, the caller must keep or undo the step."""
@@ -65,7 +104,12 @@ class Loan:
             result = handler()
             if self.orm and not self.failure and keeps(result):
                 self.link.call(partial(self.orm.finish, result))
-        except Exception:
+            if self.mentions and not self.failure and keeps(result) and self._has_failed():
+                self.fail_after_error(_CAUGHT)
+        except Exception as error:
+            is_caught = isinstance(unwrapped(error), psycopg.errors.InFailedSqlTransaction)
+            if is_caught and self.mentions and not self.failure:
+                self.fail_after_error(_CAUGHT)
             if self.failure is None:
                 raise
         finally:
@@ -80,48 +124,89 @@ class Loan:
 
     def current(self) -> SharedSavepoints:
         if self.has_ended:
+            self._warn(HAS_RETURNED)
             raise RuntimeError(HAS_RETURNED)
         return self.savepoints
+
+    def refuse(self, message: str) -> NoReturn:
+        """Fail the step for good, even if the app's code catches the error."""
+        error = UnsupportedCodeError(message)
+        self.failure = self.failure or error
+        raise error
+
+    def fail_after_error(self, message: str) -> None:
+        """Fail a step that has gone on after an error: for good, unless that error may pass."""
+        error, stack = self.last_error or (None, None)
+        is_passing = error and error.sqlstate and not is_permanent(error)
+        self.failure = self.failure or (
+            error if is_passing else UnsupportedCodeError(message, stack)
+        )
+
+    def add_db(self, borrower: Borrower) -> Borrower:
+        """Note that a borrower is behind the handler's `db`."""
+        if self.settings:
+            self.settings.of_step.append(borrower)
+        return borrower
+
+    def effects_of(self, text: str) -> Effect:
+        return (self.mentions.effects_of if self.mentions else effects_of)(text)
+
+    def use(self, borrower: Borrower, effects: Effect = Effect.QUERIES) -> None:
+        """Give the connection to a borrower, for statements with these effects."""
+        savepoints, settings = self.current(), self.settings
+        while self.closed:
+            if (closed := self.closed.pop(0)) and settings:
+                settings.close(closed)
+        if borrower is not self.unmanaged:
+            savepoints.use(
+                borrower, partial(settings.enter, borrower, effects) if settings else None
+            )
+        elif settings:
+            settings.enter(borrower, effects)
 
     def send(
         self, borrower: Borrower | None, method: Callable[..., T], /, *values: Any, **options: Any
     ) -> T:
         """Call a cursor's method that sends one of the app's statements."""
-        if borrower is not None:
-            self.current().use(borrower)
+        statement = values[0] if values else options.get("query")
+        text, parameters = text_of(statement), values[1:]
+        effects = self.mentions.note(statement, parameters) if self.mentions else effects_of(text)
+        sender = borrower or self.unmanaged or Borrower()
+        if borrower or self.unmanaged:
+            self.use(sender, effects)
+            self._note(sender, effects, text)
         self.postponed = borrower if getattr(method, "__name__", "") in ("copy", "stream") else None
-        locks = self.mentions and values and self.mentions.note(*values[:2])
-        self.is_sending = True
-        try:
-            result = method(*values, **options)
-        except BaseException as error:
-            self.link.may_have_failed = True
-            # The app's own retry would stay in the same transaction, where it cannot succeed.
-            if self.mentions and (cause := database_error(error)):
-                self.failure = cause if cause.sqlstate in RERUN_STATES else self.failure
-            raise
-        finally:
-            self.is_sending = False
-        if locks:
+        is_read_only = sender.is_read_only and values and not self.postponed
+        with self._read_only() if is_read_only and Effect.NESTS not in effects else nullcontext():
+            result = self._call(partial(method, *values, **options))
+        if self.mentions and Effect.LOCKS_ADVISORY in effects and not self.postponed:
             self.link.rows(KEEP_LOCKS)
+        if self.settings and (borrower or self.unmanaged) and not self.postponed:
+            self.settings.note(sender, effects, text, parameters)
         return result
 
     def commit(self, borrower: Borrower, execute: Callable[[str], object]) -> None:
         """End a borrower's transaction. As at a real commit, a violated key rolls it back."""
         savepoints = self.current()
-        if self.mentions and savepoints.is_only_user(borrower):
-            is_changed = self.mentions.sets_constraints
-            self.is_sending = True
+        if self.mentions and savepoints.can_check_keys(borrower):
             try:
-                for check in self.deferrables.key_checks(self.link, is_timing_changed=is_changed):
-                    execute(check)
+                self.check_keys(execute)
             except Exception:
-                self.link.may_have_failed = True
-                savepoints.rollback(borrower)
+                self.rollback(borrower)
                 raise
-            finally:
-                self.is_sending = False
         savepoints.commit(borrower)
+        if self.settings:
+            self.settings.commit(borrower)
+
+    def rollback(self, borrower: Borrower, name: str | None = None) -> None:
+        """End a borrower's transaction, or the nested one with this name."""
+        if self.settings:
+            self.settings.rollback(borrower, borrower.nested[name] if name else 0)
+        self.savepoints.rollback(borrower, name)
+
+    def check_keys(self, execute: Callable[[str], object]) -> None:
+        for check in self._key_checks():
+            self._call(partial(execute, check))
 
     @contextmanager
     def for_orm(self) -> Iterator[None]:
@@ -131,6 +216,76 @@ class Loan:
             yield
         finally:
             self.plain = plain
+
+    def _note(self, borrower: Borrower, effects: Effect, text: str) -> None:
+        """Record a statement that is about to be sent, or refuse it."""
+        comes_first = Effect.LOCKS_OUT_WRITERS in effects and not borrower.has_snapshot
+        if comes_first and not (self.is_query or self.isolation.startswith("read ")):
+            self.refuse(_LATE_LOCK.format(self.isolation.upper()))
+        borrower.is_open = True
+        borrower.has_snapshot |= Effect.QUERIES in effects
+        borrower.is_read_only |= Effect.SETS_READ_ONLY in effects
+        is_first_write = Effect.WRITES in effects and borrower.queries is not None
+        if is_first_write and self.mentions and self.savepoints.has_other_writers(borrower):
+            borrower.has_sound_keys = not self._has_failed() and self._has_sound_keys()
+        if Effect.WRITES in effects or len(borrower.queries or ()) >= _QUERIES_MAX:
+            borrower.queries = None
+        elif borrower.queries is not None:
+            borrower.queries.add(text)
+        is_checked = self.settings and not (borrower.is_bound or effects & Effect.SETS)
+        if is_checked and self.settings and (names := self.settings.borrowed_names(borrower)):
+            self._warn(
+                f"a session runs with the {', '.join(names)} of the handler's `db`, which it would "
+                "not have outside a step: set what the session needs in the session itself"
+            )
+
+    def _key_checks(self) -> list[str]:
+        is_changed = bool(self.mentions and self.mentions.sets_constraints)
+        return self.deferrables.key_checks(self.link, is_timing_changed=is_changed)
+
+    def _has_sound_keys(self) -> bool:
+        if not (checks := self._key_checks()):
+            return True
+        try:
+            self.link.rows("; ".join(["SAVEPOINT raytx_keys", *checks]))
+        except psycopg.IntegrityError:
+            return False
+        finally:
+            self.link.rows("ROLLBACK TO raytx_keys; RELEASE raytx_keys")
+        return True
+
+    def _call(self, send: Callable[[], T]) -> T:
+        self.is_sending = True
+        try:
+            return send()
+        except BaseException as error:
+            self.link.may_have_failed = True
+            if self.mentions and (cause := database_error(error)):
+                if not isinstance(cause, psycopg.errors.InFailedSqlTransaction):
+                    self.last_error = cause, whole_stack()
+                # The app's own retry would stay in the same transaction, where it cannot succeed.
+                self.failure = cause if cause.sqlstate in RERUN_STATES else self.failure
+            raise
+        finally:
+            self.is_sending = False
+
+    @contextmanager
+    def _read_only(self) -> Iterator[None]:
+        if not self._has_failed():
+            self.link.rows(_READ_ONLY)
+        try:
+            yield
+        finally:
+            # After an error, the borrower's rollback removes the savepoint.
+            if self.link.status() is TransactionStatus.INTRANS:
+                self.link.rows("RELEASE raytx_read_only")
+
+    def _has_failed(self) -> bool:
+        return self.link.status() is TransactionStatus.INERROR
+
+    def _warn(self, text: str) -> None:
+        if self.warn:
+            self.warn(text + app_line(whole_stack()))
 
 
 class PlainConnection:
@@ -142,7 +297,7 @@ class PlainConnection:
         self._is_idle, self._blocks = True, 0
 
     def lend(self, handler: Callable[[Any], T]) -> T:
-        self._loan.plain = Borrower()
+        self._loan.plain = self._loan.add_db(Borrower())
         with guarded(self._driver) as driver:
             vars(driver).update(
                 commit=self.commit,
@@ -174,7 +329,8 @@ class PlainConnection:
             self._end(partial(loan.commit, execute=loan.link.rows))
 
     def rollback(self) -> None:
-        self._end(self._loan.current().rollback)
+        self._loan.current()
+        self._end(self._loan.rollback)
 
     @contextmanager
     def transaction(self, *values: Any, **options: Any) -> Iterator[psycopg.Transaction]:
@@ -190,6 +346,8 @@ class PlainConnection:
         finally:
             self._blocks -= 1
             self._is_idle = commits
+            if self._loan.settings and self._loan.plain and not self._loan.has_ended:
+                self._loan.settings.note_undo(self._loan.plain)
         if commits:
             self.commit()
 
@@ -198,13 +356,14 @@ class PlainConnection:
         loan, driver = self._loan, self._driver
         if loan.plain and not (loan.is_sending or loan.has_ended or driver.pgconn.pipeline_status):
             borrower, loan.postponed = loan.postponed or loan.plain, None
-            loan.savepoints.use(borrower)
+            borrower.queries = None
+            loan.use(borrower)
         return type(driver)._start_query(driver)  # noqa: SLF001 - psycopg has no public hook
 
     def _end(self, end: Callable[[Borrower], None]) -> None:
         loan = self._loan
         if loan.plain is None or self._blocks:
-            raise psycopg.ProgrammingError(f"an atomic block {MUST_NOT_END}")
+            raise UnsupportedCodeError(f"an atomic block {MUST_NOT_END}")
         with loan.link.turn():
             loan.current().claim_step(loan.plain)
             try:
@@ -212,7 +371,7 @@ class PlainConnection:
             finally:
                 self._is_idle = True
                 # The next statement may come from a cursor that is not watched.
-                loan.savepoints.use(loan.plain)
+                loan.use(loan.plain, Effect.NONE)
 
 
 @cache

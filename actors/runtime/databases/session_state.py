@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from raytx.actors.runtime.databases.connection import literal
+from raytx.actors.runtime.databases.statements import Effect, calls_in, effects_of, text_of
 from raytx.orchestrator.storage.postgres.link import Link
 
 Settings = Mapping[str, str]
@@ -26,7 +27,8 @@ _READS_SETTING: Final = "::text ~ ':funcid (2077|3294) '"
 _STORED_CODE: Final = f"""SELECT lower(proname), source FROM pg_proc,
     LATERAL (SELECT CASE prosrc WHEN '' THEN pg_get_functiondef(oid) ELSE prosrc END) body(source)
 WHERE oid >= 16384 AND proname <> 'raytx_marks'
-    AND source ~* 'set_config|current_setting|advisory|constraints'
+    AND (source ~* 'set_config|current_setting|advisory|constraints'
+    OR source ~* '(^|;|begin|then|else|loop)\\s*(set|reset|lock)\\s|for\\s+(no|key|update|share)')
 UNION SELECT '', pg_get_expr(rule, polrelid)
 FROM pg_policy, LATERAL (VALUES (polqual), (polwithcheck)) rules(rule) WHERE rule{_READS_SETTING}
 UNION SELECT '', pg_get_expr(adbin, 0) FROM pg_attrdef WHERE adbin{_READS_SETTING}
@@ -39,6 +41,11 @@ WHERE source = 'session' AND name !~ 'transaction_(isolation|read_only|deferrabl
 UNION ALL SELECT name, current_setting(name, true) FROM unnest(ARRAY[{names}]::text[]) name
 WHERE current_setting(name, true) <> ''
 UNION ALL SELECT 'role', current_setting('role') WHERE current_setting('role') <> 'none'"""
+_MAY_WRITE: Final = """
+SELECT 1 FROM pg_proc WHERE lower(proname) = ANY(ARRAY[{names}]::text[]) AND provolatile = 'v'
+AND (oid >= 16384 OR proname ~ '^lo_|^lowrite|^pg_notify') LIMIT 1"""
+# What a call of a stored function may do to its caller's transaction.
+_OF_FUNCTIONS: Final = Effect.LOCKS | Effect.LOCKS_ADVISORY | Effect.SETS
 _OWN_SETTINGS: Final = frozenset(
     {"application_name", "lock_timeout", "statement_timeout", "idle_in_transaction_session_timeout"}
 )
@@ -61,30 +68,44 @@ class Mentions:
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
         self.has_locks = self.sets_constraints = False
-        # PostgreSQL's own functions for advisory locks, and the stored functions that call them.
-        self._lockers = re.compile("_advisory_")
+        # The effects of the stored functions that have any.
+        self._functions: dict[str, Effect] = {}
 
-    def note(self, statement: object, parameters: object = None) -> bool:
-        """Look at a statement, and return whether it may take an advisory lock."""
+    def effects_of(self, text: str, parameters: object = None) -> Effect:
+        """Return what a statement, and the stored functions that it calls, may do."""
+        effects = effects_of(text, parameters)
+        for name in calls_in(text) & self._functions.keys() if self._functions else ():
+            effects |= self._functions[name]
+        return effects
+
+    def note(self, statement: object, parameters: object = None) -> Effect:
         text = (statement if isinstance(statement, str) else repr(statement)).lower()
         if "set" in text:
             self.sets_constraints |= bool(_SET_CONSTRAINTS.search(text))
             if _SETTING.search(text) or not isinstance(statement, str):
                 self.names |= set(_CUSTOM_NAME.findall(f"{text} {parameters!r}".lower()))
-        locks = bool(self._lockers.search(text))
-        self.has_locks |= locks
-        return locks
+        effects = self.effects_of(text_of(statement), parameters)
+        self.has_locks |= Effect.LOCKS_ADVISORY in effects
+        return effects
 
     def note_schema(self, link: Link) -> None:
         """Look at the stored functions, policies, defaults and views."""
-        names = {name for name, source in link.rows(_STORED_CODE) if self.note(source) and name}
-        calls = (rf'\b{re.escape(name)}"?\s*\(' for name in names)
-        self._lockers = re.compile("|".join([self._lockers.pattern, *calls]))
+        found: dict[str, Effect] = {}
+        for name, source in link.rows(_STORED_CODE):
+            if (effects := self.note(source) & _OF_FUNCTIONS) and name:
+                found[name] = found.get(name, Effect.NONE) | effects
+        self._functions = found
 
     def settings_of(self, link: Link) -> Settings:
         """Return the settings that have been changed since the session began."""
         rows = link.rows(_SETTINGS.format(names=", ".join(map(literal, sorted(self.names)))))
         return {row[0]: row[1] for row in rows}
+
+
+def only_reads(link: Link, queries: set[str]) -> bool:
+    """Whether these queries call no function that can write."""
+    names = ", ".join(literal(name) for query in queries for name in calls_in(query))
+    return not link.rows(_MAY_WRITE.format(names=names))
 
 
 def without_own(settings: Settings) -> Settings:

@@ -6,13 +6,12 @@ service's engine gets `LentConnection`s instead. A service that names no engine 
 
 import sys
 import threading
-import traceback
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
 from functools import cache, partial, wraps
 from inspect import isawaitable
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 import psycopg
 from psycopg.types import TypeInfo
@@ -28,8 +27,10 @@ from raytx.actors.runtime.databases.errors import unwrapped, without_values
 from raytx.actors.runtime.databases.handler_loop import with_time_limit
 from raytx.actors.runtime.databases.loan import HAS_RETURNED, LOAN, Loan
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
-from raytx.actors.runtime.sql.sqlalchemy_connection import LentConnection
+from raytx.actors.runtime.sql.dropped_writes import report_dropped_writes
+from raytx.actors.runtime.sql.sqlalchemy_connection import LentConnection, turns_of
 from raytx.orchestrator.app_code.user_code import app_line
+from raytx.orchestrator.storage.postgres.app_errors import whole_stack
 from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
 from raytx.orchestrator.storage.postgres.link import PsycopgLink
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -67,25 +68,45 @@ class StepSessions:
         self._loan = loan
         # Those that raytx has passed to the handler, and those that the app has opened.
         self._given: list[Session | Connection] = []
-        self._joined: dict[Session, Borrower | None] = {}
+        self._joined: WeakSet[Session] = WeakSet()
+        # A session that the app drops must go away, unless it still has a transaction.
+        self._busy: dict[Session, Borrower | None] = {}
 
     def call(self, kind: type, handler: Callable[[Any], Any]) -> Any:
         link = self._loan.link
         engine = link.engine if isinstance(link, EngineLink) else _engine_for(link.driver)
         db, own = self._open(kind, engine)
-        if isawaitable(result := handler(db)):
+        if is_async := isawaitable(result := handler(db)):
             result = await_only(with_time_limit(result) if self._loan.is_query else result)
-        if not _is_kept(result) or (isinstance(own, Connection) and own.closed):
+        if not _is_kept(result):
             return result
-        if isinstance(own, Session) and next(_objects_in(result, set()), None) is not None:
-            own.expire_on_commit = False
-        # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
-        own.commit()
-        _load(result)
+        if not (isinstance(own, Connection) and own.closed):
+            self._commit(own, result)
+        if is_async and not self._loan.is_query:
+            turns_of(self._loan).await_stragglers()
         return result
 
     def join(self, session: Session, borrower: Borrower | None = None) -> None:
-        self._joined[session] = borrower or self._joined.get(session)
+        self._joined.add(session)
+        self._busy[session] = borrower or self._busy.get(session)
+        if borrower and "close" in vars(session):
+            borrower.is_bound = True
+
+    def leave(self, session: Session) -> None:
+        self._busy.pop(session, None)
+
+    def note_commit(self, session: Session) -> None:
+        """Keep a session with `bind=db` from rolling back what it has committed.
+
+        SQLAlchemy leaves the commit to the connection's own transaction, but not the rollback.
+        """
+        db = session.bind
+        if not isinstance(db, Connection) or db not in self._given or self._loan.has_ended:
+            return
+        is_nested = db.in_nested_transaction() or session.in_nested_transaction()
+        if db.in_transaction() and not is_nested:
+            lent: Any = db.connection.dbapi_connection
+            lent.note_commit(lambda: any(busy.bind is db for busy in self._busy))
 
     def separate(self, session: Session) -> None:
         """Give a session with `bind=db.connection()` a transaction of its own, as on an engine."""
@@ -98,7 +119,7 @@ class StepSessions:
                 # A session that a flush listener opens is meant to be a part of that flush.
                 if isinstance(db, Session) and db.bind is bind and not db._flushing:  # noqa: SLF001
                     session.bind = bind.engine
-                    vars(session)["close"] = partial(self._close_bound, session)
+                    vars(session)["close"] = partial(self._close_bound, ref(session))
 
     def finish(self, result: object) -> None:
         loan = self._loan
@@ -122,22 +143,36 @@ class StepSessions:
         for db in used:
             db.close()
 
-    def _close_bound(self, session: Session) -> None:
+    def _commit(self, db: Session | Connection, result: object) -> None:
+        if isinstance(db, Session) and next(_objects_in(result, set()), None) is not None:
+            db.expire_on_commit = False
+        if self._loan.settings:
+            self._loan.settings.prolong()
+        # Unlike a flush, a commit fails if an earlier flush has discarded the writes.
+        db.commit()
+        _load(result)
+
+    def _close_bound(self, weak: "ref[Session]") -> None:
         """Warn of discarded writes, because the code may expect `db` to commit them."""
-        loan, borrower = self._loan, self._joined.get(session)
+        if (session := weak()) is None:
+            return
+        loan, borrower = self._loan, self._busy.get(session)
         if borrower and not (loan.has_ended or sys.exception()):
             with loan.link.turn():
                 if loan.savepoints.has_written(borrower):
-                    (loan.warn or _warn_once)(
+                    text = (
                         "a session with bind=db.connection() was closed without a commit, so its "
-                        f"writes were undone{app_line(traceback.extract_stack())}: call its "
-                        "commit() or rollback()"
+                        f"writes were undone{app_line(whole_stack())}: call its commit() or "
+                        "rollback()"
                     )
+                    if not report_dropped_writes(text):
+                        (loan.warn or _warn_once)(text)
         type(session).close(session)
 
     def _open(self, kind: type[Any], engine: Engine) -> tuple[Any, Session | Connection]:
         """Return the handler's `db`, and its synchronous form."""
         self._given.append(connection := engine.connect())
+        self._loan.add_db(connection.connection.borrower)
         if issubclass(kind, Connection):
             return connection, connection
         if issubclass(kind, Session):
@@ -178,6 +213,8 @@ def _install_hooks() -> None:
     Session.__init__ = initialize  # type: ignore[method-assign,assignment]
     event.listen(Session, "after_transaction_create", _on_transaction)
     event.listen(Session, "after_begin", _on_connection)
+    event.listen(Session, "after_commit", _on_commit)
+    event.listen(Session, "after_transaction_end", _on_end)
 
 
 def _on_transaction(session: Session, _transaction: SessionTransaction) -> None:
@@ -192,6 +229,16 @@ def _on_transaction(session: Session, _transaction: SessionTransaction) -> None:
 def _on_connection(session: Session, _transaction: SessionTransaction, used: Connection) -> None:
     if (loan := LOAN.get()) and hasattr(used.connection, "borrower"):
         _sessions_of(loan).join(session, used.connection.borrower)
+
+
+def _on_commit(session: Session) -> None:
+    if (loan := LOAN.get()) and loan.orm:
+        loan.orm.note_commit(session)
+
+
+def _on_end(session: Session, transaction: SessionTransaction) -> None:
+    if (loan := LOAN.get()) and loan.orm and transaction.parent is None:
+        loan.orm.leave(session)
 
 
 def _sessions_of(loan: Loan) -> StepSessions:

@@ -1,110 +1,32 @@
 """What SQLAlchemy gets in a step when it asks for a new connection of its driver."""
 
 import re
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing
-from functools import cache, wraps
-from pkgutil import resolve_name
+from contextlib import closing, contextmanager
+from functools import partial
 from typing import Any, Final, Self
 
-import psycopg
 from psycopg.pq import TransactionStatus
 
 from raytx.actors.runtime.databases.attributes import ISOLATION_LEVELS
 from raytx.actors.runtime.databases.loan import Loan
+from raytx.actors.runtime.databases.statements import Effect, effects_of, text_of
+from raytx.actors.runtime.databases.turns import TransactionTurns
+from raytx.actors.runtime.sql.driver_calls import AsyncDriver, DriverBlock
+from raytx.actors.runtime.sql.proxies import CursorProxy, Proxy
 from raytx.orchestrator.storage.postgres.app_savepoints import Borrower
 from raytx.orchestrator.storage.postgres.app_transaction import (
     MUST_NOT_END,
     TransactionMisusedError,
 )
 
-_SENDERS: Final = frozenset(
-    {"execute", "executemany", "callproc", "copy", "stream", "copy_from", "copy_to", "copy_expert"}
-)
 # The properties of a transaction, which the drivers set by an attribute or by a `set_` method.
 _PROPERTIES: Final = ("autocommit", "isolation_level", "read_only", "readonly", "deferrable")
 _PSYCOPG2_LEVELS: Final = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
 _NESTING: Final = re.compile(r"(RELEASE |ROLLBACK TO |)SAVEPOINT (sa_savepoint_\d+)")
-# These functions hand a connection or a cursor to compiled code, which rejects a proxy.
-_COMPILED: Final = (
-    ("psycopg2.extensions", "quote_ident"),
-    ("psycopg2.extensions", "register_type"),
-    ("psycopg2._json", "register_type"),
-    ("psycopg2._range", "register_type"),
-    ("psycopg2.sql:Literal", "as_string"),
-)
-
-
-@cache
-def let_psycopg2_take_proxies() -> None:
-    def real(value: Any) -> Any:
-        return vars(value)["_real"] if isinstance(value, Proxy) else value
-
-    def unwrapping(function: Callable[..., Any]) -> Callable[..., Any]:
-        return wraps(function)(lambda *values, **options: function(*map(real, values), **options))
-
-    for path, name in _COMPILED:
-        setattr(owner := resolve_name(path), name, unwrapping(getattr(owner, name)))
-
-
-class Proxy:
-    """Passes on all attributes but those that a subclass defines or puts into `vars`."""
-
-    _real: Any
-
-    def __init__(self, real: Any, **own: Any) -> None:
-        vars(self).update(own, _real=real)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._real, name)
-
-    def __setattr__(self, name: str, value: object) -> None:
-        setattr(self._real, name, value)
-
-    @property  # type: ignore[misc]
-    def __class__(self) -> type:
-        """Pass the type checks of libraries that register their adapters on a connection."""
-        return type(self._real)
-
-
-class CursorProxy(Proxy):
-    """A cursor that calls `send(method, ...)` for each statement, and belongs to `connection`."""
-
-    def __getattr__(self, name: str) -> Any:
-        found = getattr(self._real, name)
-        if name not in _SENDERS:
-            return found
-
-        def method(*values: Any, **options: Any) -> Any:
-            result = self.send(found, *values, **options)
-            return self if result is self._real else result
-
-        return method
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self._real)
-
-    def __next__(self) -> Any:
-        return next(self._real)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._real.close()
-
-
-class _AsyncDriver(Proxy):
-    """The `driver_connection` of an asynchronous engine, whose statements SQLAlchemy never sees."""
-
-    def __getattr__(self, name: str) -> Any:
-        self.loan.link.may_have_failed = True
-        # SQLAlchemy itself asks for this after every error.
-        if name != "is_closed":
-            savepoints = self.loan.current()
-            can_send = self.loan.link.driver is not None and not self.loan.is_sending
-            (savepoints.use if can_send else savepoints.bypass)(self.borrower)
-        return getattr(self._real, name)
+_CREATING: Final = threading.Lock()
+_SESSIONS_COMMIT: Final = "commit of a bound session"
 
 
 class LentConnection(Proxy):
@@ -115,18 +37,22 @@ class LentConnection(Proxy):
 
     def __init__(self, loan: Loan, real: Any, *, autocommit: bool = False) -> None:
         loan.current()
-        super().__init__(real, loan=loan, borrower=Borrower(), autocommit=autocommit, _level="")
+        super().__init__(real, loan=loan, borrower=Borrower(), autocommit=autocommit)
+        vars(self).update(_level="", _turns=turns_of(loan), _blocks=0, _is_in_session=bool)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("set_") and name[4:] in _PROPERTIES:
             return lambda value: setattr(self, name[4:], value)
-        if name in ("pipeline", "transaction", "run_async"):
+        found = getattr(self._real, name)
+        if name in ("pipeline", "run_async"):
             self._use()
+        if name == "run_async":
+            return lambda function: found(lambda real: function(AsyncDriver(real, lent=self)))
         if name in ("_connection", "driver_connection"):
-            return _AsyncDriver(getattr(self._real, name), loan=self.loan, borrower=self.borrower)
-        if name == "transaction":
-            return type(self._real).transaction.__get__(self._real)
-        return getattr(self._real, name)
+            return AsyncDriver(found, lent=self)
+        if name == "set_session":
+            return self._set_session
+        return partial(DriverBlock, self) if name == "transaction" else found
 
     def __setattr__(self, name: str, value: Any) -> None:
         if name not in _PROPERTIES:
@@ -145,61 +71,142 @@ class LentConnection(Proxy):
         (self.rollback if error_class else self.commit)()
 
     def cursor(self, *values: Any, **options: Any) -> CursorProxy:
-        self._use()
+        self.loan.current()
         cursor = self._real.cursor(*values, **options)
-        if self.loan.link.driver is None and getattr(cursor, "name", None):
-            # psycopg2 does not know of the transaction, and would refuse a server-side cursor.
-            cursor.withhold = True
-        return CursorProxy(cursor, send=self._send, connection=self)
+        if getattr(cursor, "name", None) or getattr(cursor, "server_side", False):
+            return _ServerCursor(cursor, connection=self)
+        return CursorProxy(cursor, send=self.send, connection=self)
 
     def execute(self, *values: Any, **options: Any) -> CursorProxy:
         (cursor := self.cursor()).execute(*values, **options)
         return cursor
 
     def commit(self) -> None:
-        with self.loan.link.turn():
+        with self._ending():
             self.loan.commit(self.borrower, self._execute)
 
     def rollback(self) -> None:
-        if not self.loan.has_ended:
-            with self.loan.link.turn():
-                self.loan.savepoints.rollback(self.borrower)
+        if self.loan.has_ended:
+            return
+        with self._ending():
+            if _SESSIONS_COMMIT in self.borrower.nested and self._is_in_session():
+                self.loan.rollback(self.borrower, _SESSIONS_COMMIT)
+                self.loan.commit(self.borrower, self._execute)
+            else:
+                self.loan.rollback(self.borrower)
 
     def close(self) -> None:
         """Send nothing, because the garbage collector may call this during another statement."""
         self.loan.savepoints.abandon(self.borrower)
+        self.loan.closed.append(self.borrower)
+        self._turns.forget(self.borrower)
 
     terminate = close
 
-    def _use(self) -> None:
+    def note_commit(self, is_in_session: Callable[[], bool]) -> None:
+        """Keep the writes so far from any rollback that happens while `is_in_session` holds."""
+        vars(self).update(_is_in_session=is_in_session)
         with self.loan.link.turn():
-            self.loan.current().use(self.borrower)
+            self.borrower.nested.pop(_SESSIONS_COMMIT, None)
+            self.loan.current().begin_nested(self.borrower, _SESSIONS_COMMIT)
 
-    def _send(self, method: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+    def send(self, method: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+        commits = self.autocommit and not self._blocks
+        return self._send(commits, method, *values, **options)
+
+    def send_alone(self, method: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+        """Send a statement that commits by itself, unless a transaction is open."""
+        return self._send(not self.borrower.is_open, method, *values, **options)
+
+    def begin_block(
+        self, nested: str | None, *, isolation: str = "", readonly: bool = False, **_: object
+    ) -> None:
+        self._turns.take(self.borrower)
+        with self.loan.link.turn():
+            self._check((isolation or self._level).replace("_", " "))
+            if nested:
+                self.loan.current().begin_nested(self.borrower, nested)
+            else:
+                self.borrower.is_open, self.borrower.is_read_only = True, readonly
+            self.loan.use(self.borrower)
+        vars(self)["_blocks"] += 1
+
+    def end_block(self, nested: str | None, *, keeps: bool) -> None:
+        vars(self)["_blocks"] -= 1
         loan, borrower = self.loan, self.borrower
-        with loan.link.turn():
+        if nested is None:
+            with loan.link.turn():
+                # PostgreSQL's COMMIT rolls a failed transaction back.
+                keeps = keeps and not loan.current().has_failed(borrower)
+            (self.commit if keeps else self.rollback)()
+        elif keeps or not loan.has_ended:
+            with loan.link.turn():
+                (loan.current().commit if keeps else loan.rollback)(borrower, nested)
+
+    def bypass(self) -> None:
+        """Prepare for statements that do not pass through `send`, without waiting."""
+        loan, self.borrower.queries = self.loan, None
+        can_send = loan.link.driver is not None and not loan.is_sending
+        (loan.use if can_send else loan.current().bypass)(self.borrower)
+
+    def _set_session(self, isolation_level: object = None, *values: Any, **options: Any) -> None:
+        given = dict(zip(("readonly", "deferrable", "autocommit"), values, strict=False))
+        for name, value in {"isolation_level": isolation_level, **given, **options}.items():
+            if value is not None:
+                setattr(self, name, value)
+
+    def _use(self) -> None:
+        self._turns.take(self.borrower)
+        with self.loan.link.turn():
+            self.loan.use(self.borrower)
+
+    def _send(
+        self,
+        commits: bool,  # noqa: FBT001 - the keywords belong to the driver
+        method: Callable[..., Any],
+        /,
+        *values: Any,
+        **options: Any,
+    ) -> Any:
+        loan, borrower = self.loan, self.borrower
+        text = text_of(values[0] if values else None)
+        self._turns.take(borrower, locks=Effect.LOCKS in loan.effects_of(text))
+        with self._ending() if commits else loan.link.turn():
             savepoints = loan.current()
-            self._check()
-            if values and isinstance(values[0], str) and (found := _NESTING.fullmatch(values[0])):
-                ends = {"RELEASE ": savepoints.commit, "ROLLBACK TO ": savepoints.rollback}
+            self._check(self._level)
+            if not commits and (vars(self).get("read_only") or vars(self).get("readonly")):
+                borrower.is_read_only = True
+            if found := _NESTING.fullmatch(text):
+                ends = {"RELEASE ": savepoints.commit, "ROLLBACK TO ": loan.rollback}
+                borrower.is_open = True
                 return ends.get(found[1], savepoints.begin_nested)(borrower, found[2])
             try:
                 result = loan.send(borrower, method, *values, **options)
             except Exception:
-                if self.autocommit:
-                    savepoints.rollback(borrower)
+                if commits:
+                    loan.rollback(borrower)
                 raise
-            if self.autocommit:
+            if commits:
                 loan.commit(borrower, self._execute)
             return result
 
-    def _check(self) -> None:
+    @contextmanager
+    def _ending(self) -> Iterator[None]:
+        """Use the connection, and pass the turn on if that has ended the transaction."""
+        with self.loan.link.turn():
+            try:
+                yield
+            finally:
+                if not self.borrower.is_open:
+                    self._turns.end(self.borrower)
+
+    def _check(self, level: str) -> None:
         if self.loan.link.status() is TransactionStatus.IDLE:
             raise TransactionMisusedError(MUST_NOT_END)
         actual = self.loan.isolation
-        if self._level in ISOLATION_LEVELS[ISOLATION_LEVELS.index(actual) + 1 :]:
-            wanted = self._level.upper()
-            raise psycopg.ProgrammingError(
+        if level in ISOLATION_LEVELS[ISOLATION_LEVELS.index(actual) + 1 :]:
+            wanted = level.upper()
+            self.loan.refuse(
                 f"the code asks for {wanted}, but the step's transaction is {actual.upper()}: use "
                 f'a DatabaseService with transaction_isolation = "{wanted}"'
             )
@@ -208,3 +215,36 @@ class LentConnection(Proxy):
         """Run a statement whose error the app may catch, and so must come from its own driver."""
         with closing(self._real.cursor()) as cursor:
             cursor.execute(statement)
+
+
+class _ServerCursor(CursorProxy):
+    """A cursor whose fetches are statements too."""
+
+    def __getattr__(self, name: str) -> Any:
+        found = super().__getattr__(name)
+        return partial(self._fetch, name) if name.startswith("fetch") or name == "close" else found
+
+    def send(self, method: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+        lent, cursor = self.connection, self._real
+        if lent.loan.link.driver is None and getattr(cursor, "name", None):
+            # psycopg2 does not know of the transaction, so it allows only a cursor WITH HOLD. Such
+            # a cursor cannot lock rows.
+            cursor.withhold = True
+            if values and Effect.LOCKS in effects_of(text_of(values[0])):
+                real = vars(self)["_real"] = cursor.connection.cursor(cursor_factory=type(cursor))
+                method = getattr(real, method.__name__)
+        return lent.send(method, *values, **options)
+
+    def _fetch(self, name: str, /, *values: Any, **options: Any) -> Any:
+        loan = self.connection.loan
+        with loan.link.turn():
+            if loan.settings and name != "close" and not loan.has_ended:
+                loan.settings.enter(self.connection.borrower)
+            return getattr(self._real, name)(*values, **options)
+
+
+def turns_of(loan: Loan) -> TransactionTurns:
+    with _CREATING:
+        turns: TransactionTurns = loan.turns or TransactionTurns(loan)
+        loan.turns = turns
+    return turns

@@ -7,7 +7,7 @@ writes fails the handler instead.
 """
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -15,6 +15,7 @@ from typing import Final
 import psycopg
 from psycopg.pq import TransactionStatus
 
+from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
 from raytx.orchestrator.storage.postgres.link import Link
 
 # A transaction or savepoint gets an id when it or a savepoint in it first writes, and locks that id
@@ -37,10 +38,25 @@ class Borrower:
         nested: the borrower's own savepoints by name, oldest first. Each has a number that is
             higher than the numbers of all real savepoints from before it.
         has_failed: whether a statement has failed, and was undone so that others can go on.
+        is_open: whether the app's code has begun a transaction.
+        is_bound: whether it would share the connection of the handler's `db` without raytx.
+        has_snapshot: whether the transaction would have a snapshot without raytx.
+        has_sound_keys: whether no deferred key was violated before the transaction's first write.
+        queries: the transaction's statements, or None if any of them is more than a query.
     """
 
     nested: dict[str, int] = field(default_factory=dict)
     has_failed: bool = False
+    is_open: bool = False
+    is_read_only: bool = False
+    is_bound: bool = False
+    has_snapshot: bool = False
+    has_sound_keys: bool = False
+    queries: set[str] | None = field(default_factory=set)
+
+    def end(self) -> None:
+        self.is_open = self.is_read_only = self.has_snapshot = self.has_sound_keys = False
+        self.queries = set()
 
 
 @dataclass(slots=True)
@@ -62,13 +78,19 @@ class SharedSavepoints:
 
     `levels` counts the database transaction and the savepoints that are open already. `step` may
     name the newest of them, if nothing has happened since it was set.
+
+    Attributes:
+        undos: counts the rollbacks, each of which may have changed the session's settings.
+        only_reads: tells whether some queries are sure to write nothing.
     """
 
     def __init__(self, link: Link, levels: int = 2, step: str = "") -> None:
         self._link, self._levels, self._step = link, levels, step
         self._stack: list[_Savepoint] = []
         self._abandoned: list[Borrower] = []
-        self._has_conflict = False
+        self._conflict: UnsupportedCodeError | None = None
+        self.undos = 0
+        self.only_reads: Callable[[set[str]], bool] = lambda _: False
 
     def claim_step(self, borrower: Borrower) -> None:
         """Give the step's savepoint to the first borrower, which saves two round trips."""
@@ -100,10 +122,15 @@ class SharedSavepoints:
         self._set_failure_aside(borrower)
         return borrower.has_failed or self._has_failed()
 
-    def is_only_user(self, borrower: Borrower) -> bool:
-        """Whether this borrower, and no other one, has an open transaction that can commit."""
-        owners = {savepoint.owner for savepoint in self._stack} - {None}
-        return owners == {borrower} and not self._has_failed()
+    def has_other_writers(self, borrower: Borrower) -> bool:
+        return any(savepoint.owner not in (None, borrower) for savepoint in self._stack)
+
+    def can_check_keys(self, borrower: Borrower) -> bool:
+        """Whether a borrower can commit, and any violated key would be its own fault."""
+        owners = [savepoint.owner for savepoint in self._stack if savepoint.owner]
+        if borrower not in owners or self._has_failed():
+            return False
+        return set(owners[owners.index(borrower) if borrower.has_sound_keys else 0 :]) == {borrower}
 
     def has_written(self, borrower: Borrower) -> bool:
         """Whether a borrower has written or locked rows that it could still commit."""
@@ -113,9 +140,16 @@ class SharedSavepoints:
         depth = self._depth() - len(self._stack[at + 1 :])
         return int(self._link.rows(_LEVELS_WITH_WRITES)[0][0]) >= depth
 
-    def use(self, borrower: Borrower) -> None:
-        """Attribute the statements that follow to a borrower."""
+    def leave_readers(self) -> None:
+        """Prepare for a write of raytx's own, which must not make a reader look like a writer."""
+        self._drop_unwritten(unless_of=None)
+        self._step = ""
+
+    def use(self, borrower: Borrower, prepare: Callable[[], None] | None = None) -> None:
+        """Attribute the statements that follow to a borrower. `prepare` may send some first."""
         self._check_borrower(borrower)
+        if prepare:
+            prepare()
         self.claim_step(borrower)
         if self._has_failed():
             return
@@ -138,6 +172,7 @@ class SharedSavepoints:
         self._check_usable()
         _end_nested(borrower, name)
         if name is None:
+            borrower.end()
             for savepoint in self._stack:
                 if savepoint.owner is borrower:
                     savepoint.owner = None
@@ -147,6 +182,9 @@ class SharedSavepoints:
     def rollback(self, borrower: Borrower, name: str | None = None) -> None:
         """End a borrower's transaction, or the nested one with this name, and undo its writes."""
         since, borrower.has_failed = _end_nested(borrower, name), False
+        queries = borrower.queries
+        if name is None:
+            borrower.end()
         self._set_failure_aside(borrower)
         if any(savepoint.is_mixed for savepoint in self._stack) and not self._has_failed():
             self._drop_unwritten(unless_of=None)
@@ -155,15 +193,21 @@ class SharedSavepoints:
             for savepoint in self._stack
             if savepoint.owner is borrower and savepoint.number > since
         ]
-        if not own or self._has_conflict:
+        if not own or self._conflict:
             return
         if not self._has_failed():
             self._drop_unwritten(unless_of=borrower)
-        if self._stack[-len(own) :] != own or any(savepoint.is_mixed for savepoint in own):
-            # Report this later, because the handler may be about to fail or refuse anyway.
-            self._has_conflict = True
+        if self._stack[-len(own) :] == own and not any(savepoint.is_mixed for savepoint in own):
+            self._undo(len(own))
             return
-        self._undo(len(own))
+        while self._stack[-1] in own and not self._stack[-1].is_mixed:
+            self._undo(1)
+        if queries is None or self._has_failed() or not self.only_reads(queries):
+            self._note_conflict()
+        elif name is None:
+            # It has only locked rows, and may keep them.
+            for savepoint in own:
+                savepoint.owner = None
 
     def discard_open(self) -> bool:
         """Roll back the borrowers that have not committed; return whether any had written."""
@@ -183,7 +227,7 @@ class SharedSavepoints:
         self._check_usable()
         self._drop_unwritten(unless_of=None)
         if any(savepoint.owner for savepoint in self._stack):
-            raise psycopg.ProgrammingError(
+            raise UnsupportedCodeError(
                 "a second session or connection has written or locked rows, but was neither "
                 f"committed nor closed. {_ONE_TRANSACTION}"
             )
@@ -191,7 +235,7 @@ class SharedSavepoints:
     def _undo(self, count: int) -> None:
         first = self._stack[-count]
         self._link.rows(f"ROLLBACK TO {first}; {'' if first.of_step else f'RELEASE {first}'}")
-        self._step = first.of_step
+        self._step, self.undos = first.of_step, self.undos + 1
         del self._stack[-count:]
 
     def _set_failure_aside(self, borrower: Borrower) -> None:
@@ -199,7 +243,8 @@ class SharedSavepoints:
         top = self._stack[-1] if self._stack else None
         if top and top.owner and top.owner is not borrower and self._has_failed():
             top.owner.has_failed = True
-            self._has_conflict |= top.is_mixed
+            if top.is_mixed:
+                self._note_conflict()
             self._undo(1)
 
     def _check_borrower(self, borrower: Borrower) -> None:
@@ -244,11 +289,15 @@ class SharedSavepoints:
     def _check_conflict(self) -> None:
         while self._abandoned:
             self.rollback(self._abandoned.pop())
-        if self._has_conflict:
-            raise psycopg.ProgrammingError(
-                "a session or connection was rolled back or closed, which would also undo the "
-                f"later writes of another one. {_ONE_TRANSACTION}"
-            )
+        if self._conflict:
+            raise self._conflict
+
+    def _note_conflict(self) -> None:
+        """Report this later, because the handler may be about to fail or refuse anyway."""
+        self._conflict = self._conflict or UnsupportedCodeError(
+            "a session or connection was rolled back or closed, which would also undo the "
+            f"later writes of another one. {_ONE_TRANSACTION}"
+        )
 
     def _has_failed(self) -> bool:
         return self._link.status() is TransactionStatus.INERROR

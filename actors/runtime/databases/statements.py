@@ -1,0 +1,123 @@
+"""Tells from the words of a statement what it may do to the transaction in which it runs."""
+
+import re
+from enum import Flag, auto
+from functools import lru_cache
+from typing import Final
+
+
+class Effect(Flag):
+    NONE = 0
+    # The statement is more than a query, a setting or a lock. A query may write in a function.
+    WRITES = auto()
+    # It has a part other than SET and LOCK, and so would fix a transaction's snapshot.
+    QUERIES = auto()
+    LOCKS = auto()
+    LOCKS_ADVISORY = auto()
+    LOCKS_OUT_WRITERS = auto()
+    SETS_LOCAL = auto()
+    SETS_SESSION = auto()
+    SETS_READ_ONLY = auto()
+    NESTS = auto()
+    UNDOES = auto()
+    SETS = SETS_LOCAL | SETS_SESSION
+
+
+_CACHED_CHARS_MAX: Final = 2_000
+_NO_CODE: Final = re.compile(r"""'[^']*'|("[^"]*")|--[^\n]*|/\*.*?\*/""", re.DOTALL)
+_FRAGMENT: Final = re.compile(r"""SQL\((['"])(.*?)\1\)""")
+_CALL: Final = re.compile(r'(\w+)"?\s*\(')
+# A statement begins at one of these places, also in the body of a function.
+_START: Final = r"(?:^|;|\$|\b(?:begin|then|else|loop)\s)\s*"
+_NO_SETTING: Final = r"local\s|transaction\s|constraints\s"
+_PATTERNS: Final = {
+    Effect.WRITES: (
+        r"(?:^|;)(?![\s(]*(?:(?:select|with|table|values|show|set|reset|lock)\b|;|$))"
+        r"|\b(?:into|delete)\b|(?<!for )(?<!key )\bupdate\b"
+    ),
+    Effect.QUERIES: r"(?:^|;)(?!\s*(?:(?:set|reset|show|lock|savepoint|release)\b|;|$))",
+    Effect.LOCKS: rf"\bfor (?:no key |key )?(?:update|share)\b|{_START}lock\s",
+    Effect.LOCKS_OUT_WRITERS: (
+        r"^(?:set\s[^;]*;\s*)*lock\s"
+        r"(?![^;]*\bin (?:access share|row share|row exclusive|share update exclusive) mode)"
+    ),
+    Effect.SETS_LOCAL: rf"{_START}set local\s",
+    Effect.SETS_SESSION: rf"{_START}(?:set (?!{_NO_SETTING})|reset\s)",
+    Effect.SETS_READ_ONLY: (
+        r"(?:^|;)\s*set (?:local |session )?transaction(?:\s[^;]*read only|_read_only (?:=|to) )"
+        r"(?!off|false)"
+    ),
+    Effect.NESTS: r"(?:^|;)\s*(?:savepoint|release|rollback)\s",
+    Effect.UNDOES: r"(?:^|;)\s*rollback\s",
+}
+_TESTS: Final = [(effect, re.compile(pattern).search) for effect, pattern in _PATTERNS.items()]
+_SET_CONFIG: Final = re.compile(r"\bset_config\s*\(")
+_SESSION_NAME: Final = re.compile(rf"{_START}(?:set|reset) (?:session )?(?!{_NO_SETTING})([\w.]+)")
+
+
+def text_of(statement: object) -> str:
+    """Return the SQL of any driver's statement. Anything unknown counts as a write."""
+    if isinstance(statement, str):
+        return statement
+    if isinstance(statement, bytes):
+        return statement.decode(errors="replace")
+    fragments = (found[2] for found in _FRAGMENT.finditer(repr(statement)))
+    return " x ".join(fragments).replace("\\n", " ") or "unknown"
+
+
+def effects_of(text: str, parameters: object = None) -> Effect:
+    effects, scopes = (_cached if len(text) <= _CACHED_CHARS_MAX else _read)(text)
+    for scope in scopes:
+        is_open = not scope.startswith(("true", "false"))
+        is_local = scope.startswith("true") or (is_open and "False" not in repr(parameters))
+        effects |= Effect.SETS_LOCAL if is_local else Effect.SETS_SESSION
+    return effects
+
+
+def calls_in(text: str) -> set[str]:
+    """Return the words that may name the functions which a statement calls."""
+    return set(_CALL.findall(text.lower()))
+
+
+def session_names(text: str) -> set[str]:
+    """Return the settings that a statement changes for longer than its transaction."""
+    calls = re.findall(r"set_config\s*\(\s*'([\w.]+)'[^;()]*false", text.lower())
+    return {*_SESSION_NAME.findall(_code_of(text)), *calls}
+
+
+def _read(text: str) -> tuple[Effect, tuple[str, ...]]:
+    """Return the effects, and the last argument of each `set_config`."""
+    code = _code_of(text)
+    # A lock that is missed would be released too early, so even a quoted name counts.
+    effects = Effect.LOCKS | Effect.LOCKS_ADVISORY if "_advisory_" in text.lower() else Effect.NONE
+    for effect, test in _TESTS:
+        if test(code):
+            effects |= effect
+    return effects, tuple(_last_argument(code, call.end()) for call in _SET_CONFIG.finditer(code))
+
+
+_cached: Final = lru_cache(2_048)(_read)
+
+
+def _code_of(text: str) -> str:
+    """Drop comments and text values, but keep those that stand for a boolean."""
+
+    def replace(found: re.Match[str]) -> str:
+        if found[1]:
+            return re.sub(r"\W", "_", found[1])
+        return {"'f'": "false", "'false'": "false", "'off'": "false"}.get(
+            found[0], "x" if found[0].startswith("'") else " "
+        )
+
+    return " ".join(_NO_CODE.sub(replace, text.lower()).split())
+
+
+def _last_argument(code: str, start: int) -> str:
+    depth = 0
+    for found in re.compile(r"[(),]").finditer(code, start):
+        depth += {"(": 1, ")": -1, ",": 0}[found[0]]
+        if depth < 0:
+            return code[start : found.start()].strip()
+        if found[0] == "," and not depth:
+            start = found.end()
+    return ""

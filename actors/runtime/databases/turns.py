@@ -1,0 +1,160 @@
+"""Lets the transactions of a handler's tasks, or of its threads, run one after another.
+
+They share one database transaction, in which a lock keeps nobody out. A task therefore waits while
+another one has a transaction open, unless that task is waiting for it. Nothing shows whether a task
+waits through a queue or an event. If a turn does not come, the tasks go on side by side, but never
+beside an explicit lock.
+"""
+
+import asyncio
+import threading
+import time
+from dataclasses import dataclass
+from typing import Any, Final
+
+from sqlalchemy.util import await_only
+
+from raytx.actors.runtime.databases.loan import Loan
+from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
+from raytx.orchestrator.storage.postgres.app_savepoints import Borrower
+from raytx.orchestrator.storage.postgres.app_tasks import (
+    Lineage,
+    is_awaiting,
+    lineage,
+    stack_of,
+    unfinished_tasks,
+)
+
+# How long the connection may be idle before a turn is given up, without and with a lock.
+IDLE_S_MAX, LOCKED_IDLE_S_MAX = 1.0, 5.0
+STRAGGLER_S_MAX = 1.0
+_TICK_S: Final = 0.01
+_NO_TURN: Final = (
+    "a task cannot get its turn on the step's connection, because another task holds a lock and "
+    "does not end its transaction: commit before you wait for other tasks, or await them directly"
+)
+_NOT_AWAITED: Final = (
+    "the handler has returned while a task that it started is still using the database: await "
+    "that task"
+)
+
+
+@dataclass(slots=True, eq=False)
+class _Claim:
+    """An open transaction, or one that waits. `line` is that of its latest user."""
+
+    borrower: Borrower
+    line: Lineage
+    locks: bool
+    wake: Any = None
+    is_granted: bool = False
+
+
+class TransactionTurns:
+    def __init__(self, loan: Loan) -> None:
+        self._loan, self._has_tasks = loan, getattr(loan.link, "is_async", False)
+        self._open: dict[Borrower, _Claim] = {}
+        self._waiting: list[_Claim] = []
+        # The tasks that have used the database.
+        self._users: set[Any] = set()
+        # The garbage collector may end a transaction at any moment.
+        self._lock, self._timer = threading.RLock(), False
+        self._idle_s, self._ticked_s, self._is_patient = 0.0, 0.0, True
+
+    def take(self, borrower: Borrower, *, locks: bool = False) -> None:
+        """Wait until a borrower may send a statement. `locks` says that it takes a lock."""
+        if self._loan.is_query:
+            return
+        line = lineage() if self._has_tasks else (threading.current_thread(), self._loan.thread)
+        claim = _Claim(borrower, line, locks)
+        with self._lock:
+            self._users.update(line)
+            if self._grant(claim):
+                return
+            claim.wake = asyncio.Event() if self._has_tasks else threading.Event()
+            if not self._waiting:
+                self._idle_s, self._ticked_s = 0.0, time.monotonic()
+            self._waiting.append(claim)
+        self._wait(claim)
+        self._loan.current()
+        if not claim.is_granted:
+            self._loan.refuse(_NO_TURN)
+
+    def end(self, borrower: Borrower) -> None:
+        with self._lock:
+            if self._open.pop(borrower, None):
+                self._idle_s = 0.0
+                self._admit()
+
+    def forget(self, borrower: Borrower) -> None:
+        """Like `end`, but for any thread. The next tick wakes those who wait."""
+        self._open.pop(borrower, None)
+
+    def await_stragglers(self) -> None:
+        """Give the tasks that the handler has not awaited some time to finish their writes."""
+        if self._has_tasks and (tasks := unfinished_tasks()):
+            await_only(asyncio.wait(tasks, timeout=STRAGGLER_S_MAX))
+            users = self._users.intersection(unfinished_tasks())
+            if task := next(iter(users), None):
+                raise UnsupportedCodeError(_NOT_AWAITED, stack_of(task))
+
+    def _wait(self, claim: _Claim) -> None:
+        try:
+            if self._has_tasks:
+                self._start_timer()
+                await_only(claim.wake.wait())
+            else:
+                while not claim.wake.wait(_TICK_S):
+                    self._tick()
+        finally:
+            with self._lock:
+                if claim in self._waiting:
+                    self._waiting.remove(claim)
+
+    def _start_timer(self) -> None:
+        def tick() -> None:
+            self._timer = False
+            self._tick()
+            self._start_timer()
+
+        if self._waiting and not self._timer:
+            self._timer = True
+            asyncio.get_running_loop().call_later(_TICK_S, tick)
+
+    def _tick(self) -> None:
+        with self._lock:
+            before_s, self._ticked_s = self._ticked_s, time.monotonic()
+            if not self._loan.is_sending:
+                # A busy machine does not use up the time.
+                self._idle_s += min(self._ticked_s - before_s, 2 * _TICK_S)
+            holds_lock = any(claim.locks for claim in list(self._open.values()))
+            if self._idle_s > IDLE_S_MAX and not holds_lock:
+                self._is_patient = False
+            self._admit()
+            if self._idle_s > LOCKED_IDLE_S_MAX or self._loan.has_ended:
+                while self._waiting:
+                    self._waiting.pop().wake.set()
+
+    def _admit(self) -> None:
+        for claim in [claim for claim in self._waiting if self._grant(claim)]:
+            self._waiting.remove(claim)
+            self._idle_s = 0.0
+            claim.wake.set()
+
+    def _grant(self, claim: _Claim) -> bool:
+        if any(self._blocks(held, claim) for held in reversed(list(self._open.values()))):
+            return False
+        if earlier := self._open.get(claim.borrower):
+            claim.locks |= earlier.locks
+        self._open[claim.borrower], claim.is_granted = claim, True
+        return True
+
+    def _blocks(self, held: _Claim, claim: _Claim) -> bool:
+        if held.borrower is claim.borrower or not (held.locks or self._is_patient):
+            return False
+        if not self._has_tasks:
+            # Nothing shows what a thread waits for, but a handler must wait for its threads.
+            return held.line[0] not in claim.line and held.line[0].is_alive()
+        # A task that ends leaves its open transaction to its parent.
+        owner = next((task for task in held.line if not task.done()), claim.line[0])
+        return owner is not claim.line[0] and not is_awaiting(owner, claim.line)

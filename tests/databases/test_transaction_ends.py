@@ -1,0 +1,261 @@
+"""What belongs to one of the app's transactions ends with it, or the step fails for good."""
+
+import asyncio
+from contextlib import closing, suppress
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+from asgiref.sync import async_to_sync, sync_to_async
+from django.db import IntegrityError, connections, transaction
+from psycopg.conninfo import conninfo_to_dict
+from sqlalchemy.orm import Session
+
+from databases.banks import sql
+from databases.stacks import DRIVERS, Note, Plain, new_engine, service_on
+from django_setup import set_up_django
+from postgres.pgbouncer import pgbouncer
+from raytx import DjangoService
+from raytx.actors.runtime.databases.jobs import Answer, FailureCause
+
+NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))".format
+TENANT = "SET LOCAL my.tenant = '{}'".format
+COPIES = """CREATE TABLE orders (id text);
+CREATE FUNCTION copy() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    INSERT INTO notes VALUES (concat(NEW.id, current_setting('my.tenant', true)));
+    RETURN NULL;
+END $$;
+CREATE CONSTRAINT TRIGGER copy AFTER INSERT ON orders INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION copy()"""
+ORDER = "INSERT INTO orders VALUES ('{}')".format
+
+
+def run(db, *statements):
+    for statement in statements:
+        db.execute(sa.text(statement))
+
+
+def assert_refused(failure, words):
+    assert (failure.cause, failure.code) == (FailureCause.MISFIT, "E_SERVICE_DEFINITION")
+    assert words in failure.message
+    assert "test_transaction_ends.py, line" in failure.message
+
+
+def test_the_settings_of_db_apply_to_the_whole_step(url, steps_of):
+    def work(db):
+        run(db, TENANT("X"))
+        with Session(bind=db.connection()) as bound, bound.begin():
+            run(bound, NOTE("a"))
+        with engine.begin() as own:
+            run(own, TENANT("Y"), NOTE("b"))
+        assert not steps.shared.warnings
+        with engine.begin() as other:
+            run(other, NOTE("c"))
+        with db.begin_nested() as nested:
+            run(db, TENANT("Z"))
+            nested.rollback()
+        run(db, NOTE("d"))
+        db.commit()
+        run(db, NOTE("e"))
+
+    (steps := steps_of(service_on(engine := new_engine(url, "psycopg")))).run(work)
+    assert steps.commit() == ["aX", "bY", "cX", "dX", "e"]
+    assert "my.tenant of the handler's `db`" in steps.shared.warnings[0]
+
+
+def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):
+    def work(db):
+        with db.transaction():
+            db.execute(TENANT("X"))
+            with db.transaction(force_rollback=True):
+                db.execute(TENANT("Y"))
+            db.execute(NOTE("a"))
+        db.execute("SET TRANSACTION READ ONLY")
+        db.commit()
+        db.execute(NOTE("b"))
+        db.execute("SELECT set_config(%s, %s, %s)", ["my.tenant", "Z", False])
+        db.commit()
+        db.execute(NOTE("c"))
+        db.commit()
+
+    (steps := steps_of(Plain(url))).run(work)
+    with psycopg.connect(url) as plain:
+        rows = steps.commit()
+        work(plain)
+    assert rows == steps.take_notes() == ["aX", "b", "cZ"]
+
+
+@pytest.mark.parametrize("driver", DRIVERS[::3])
+def test_a_deferred_trigger_gets_the_settings_of_its_own_session(url, steps_of, driver):
+    def work(db):
+        with engine.begin() as own:
+            run(own, ORDER("a"))
+        with engine.begin() as outer:
+            run(outer, TENANT("X"), ORDER("b"))
+            with engine.connect() as undone:
+                run(undone, TENANT("U"), ORDER("lost"))
+            with engine.begin() as inner:
+                run(inner, ORDER("c"), TENANT("Y"))
+            run(outer, ORDER("d"))
+        run(db, TENANT("Z"), ORDER("e"))
+
+    sql(url, COPIES)
+    (steps := steps_of(service_on(engine := new_engine(url, driver)))).run(work)
+    steps.run(lambda db: run(db, TENANT("W"), ORDER("f")))
+    assert steps.commit() == ["a", "bX", "cY", "dX", "eZ", "fW"]
+
+
+@pytest.mark.parametrize("statement", ["INSERT INTO notes VALUES ('a')", "SELECT add_note()"])
+def test_a_rollback_around_a_commit_is_refused_if_it_may_undo_writes(url, steps_of, statement):
+    def work(_):
+        with engine.connect() as outer:
+            run(outer, statement)
+            with engine.begin() as inner:
+                run(inner, NOTE("b"))
+
+    sql(url, "CREATE FUNCTION add_note() RETURNS void AS 'INSERT INTO notes SELECT 1' LANGUAGE sql")
+    steps = steps_of(service_on(engine := new_engine(url, "psycopg2")))
+    assert_refused(steps.attempt(work), "would also undo")
+
+
+@pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_a_table_lock_is_refused_if_it_comes_after_the_snapshot(url, steps_of, level):
+    steps = steps_of(service_on(new_engine(url, "psycopg"), transaction_isolation=level))
+    answer = steps.attempt(lambda db: run(db, TENANT("X"), "/* first */ LOCK notes"))
+    if level == "READ COMMITTED":
+        assert isinstance(answer, Answer)
+    else:
+        assert_refused(answer, "LOCK TABLE cannot protect")
+    # Without raytx, these would not be protected either.
+    steps.run(lambda db: run(db, "SELECT '; lock notes'", "LOCK notes"))
+    steps.run(lambda db: run(db, "LOCK notes IN ACCESS SHARE MODE"))
+
+
+@pytest.mark.parametrize("error", ["division_by_zero", "lock_not_available"])
+def test_going_on_after_an_error_is_retried_only_if_that_error_may_pass(url, steps_of, error):
+    def work(db):
+        with suppress(psycopg.Error):
+            db.execute(f"DO $$ BEGIN RAISE {error}; END $$")
+
+    failure = steps_of(Plain(url)).attempt(work)
+    if error == "division_by_zero":
+        assert_refused(failure, "caught a database error")
+    else:
+        assert failure.code == ""
+
+
+@pytest.mark.parametrize("driver", DRIVERS[:2] + DRIVERS[3:])
+def test_nowait_is_told_from_a_lock_timeout_without_their_texts(url, steps_of, driver):
+    def work(db, option):
+        try:
+            run(db, "SET LOCAL lock_timeout = 1", f'TABLE "timeout" FOR UPDATE {option}')
+        except sa.exc.DBAPIError as error:
+            raise KeyError from error
+
+    sql(url, 'CREATE TABLE "timeout" AS SELECT 1')
+    steps = steps_of(service_on(new_engine(url, driver), refusals={KeyError: "BUSY"}))
+    with psycopg.connect(url) as other:
+        other.execute('TABLE "timeout" FOR UPDATE')
+        assert steps.attempt(lambda db: work(db, "NOWAIT")).code == "BUSY"
+        assert not isinstance(steps.attempt(lambda db: work(db, "")), Answer)
+
+
+def test_asyncpg_keeps_no_prepared_statement_behind_a_pooler(server, url, steps_of):
+    with pgbouncer(server, url, pool_mode="transaction") as pooled:
+        at = conninfo_to_dict(pooled)
+        address = f"postgresql://{at['user']}@/{at['dbname']}?host={at['host']}&port={at['port']}"
+        steps = steps_of(service_on(new_engine(address, "asyncpg")))
+        for _ in range(2):
+            steps.run(lambda db: db.add(Note(name="a")))
+            assert steps.commit() == ["a"]
+            with psycopg.connect(pooled, autocommit=True) as other:
+                other.execute("DEALLOCATE ALL")
+
+
+@pytest.fixture
+def site(url, steps_of, monkeypatch):
+    set_up_django()
+    monkeypatch.setitem(connections.settings["east"], "OPTIONS", conninfo_to_dict(url))
+    return steps_of(type("Site", (Plain, DjangoService), {"alias": "east"})())
+
+
+def django(*statements):
+    for statement in statements:
+        connections["east"].cursor().execute(statement)
+
+
+def test_djangos_outermost_block_is_a_transaction(site):
+    def work(_):
+        for savepoint in (True, False):
+            with transaction.atomic("east", savepoint, durable=True):
+                django(TENANT("X"), NOTE(f"a{savepoint:d}"), "SET TRANSACTION READ ONLY")
+            django(NOTE(f"b{savepoint:d}"))
+        with suppress(IntegrityError), transaction.atomic("east"):
+            django("SET my.tenant = 'U'", "INSERT INTO notes VALUES ('lost', 'nobody')")
+        with transaction.atomic("east"):
+            django(NOTE("c"), "SET my.tenant = 'Y'")
+            with transaction.atomic("east"):
+                django("INSERT INTO notes VALUES ('d', 'eY')")
+            with connections["east"].chunked_cursor() as cursor:
+                cursor.execute("TABLE notes FOR UPDATE")
+            django(NOTE("e"))
+        django(NOTE("f"))
+        connections.close_all()
+
+    work(None)
+    rows = site.take_notes()
+    site.run(work)
+    assert site.commit() == rows == ["a0X", "a1X", "b0", "b1", "c", "d", "eY", "fY"]
+
+
+def test_a_failed_callback_stops_those_of_its_block_unless_it_is_robust(site):
+    def work(_):
+        for name, robust in (("a", False), ("b", True)):
+            with transaction.atomic("east", savepoint=robust):
+                transaction.on_commit(lambda: 1 / 0, "east", robust=robust)
+                transaction.on_commit(lambda name=name: django(NOTE(name)), "east")
+
+    site.run(work)
+    assert site.commit() == ["b"]
+
+
+def swallow_an_error():
+    with suppress(IntegrityError), transaction.atomic("east", savepoint=False):
+        django(NOTE("a"), NOTE("a"))
+
+
+def close_inside_a_block():
+    with transaction.atomic("east"):
+        connections["east"].close()
+
+
+def write_on_a_second_connection():
+    with closing(connections.create_connection("east")) as second:
+        second.cursor().execute(NOTE("a"))
+
+
+async def elsewhere(statement):
+    with suppress(psycopg.Error):
+        await sync_to_async(django)(statement)
+    await sync_to_async(connections.close_all)()
+
+
+@pytest.mark.parametrize(
+    ("misuse", "words"),
+    [
+        (swallow_an_error, "caught a database error"),
+        (lambda: transaction.commit("east"), "forbidden"),
+        (close_inside_a_block, "cannot discard"),
+        (lambda: asyncio.run(elsewhere(NOTE("a"))), "async_to_sync"),
+        (lambda: (django(NOTE("a")), asyncio.run(elsewhere("TABLE notes"))), "miss the flow's"),
+        (write_on_a_second_connection, "outside"),
+    ],
+)
+def test_django_code_that_cannot_join_fails_for_good(site, misuse, words):
+    assert_refused(site.attempt(lambda _: misuse()), words)
+    assert site.abort() == []
+
+
+def test_asynchronous_django_code_joins_through_async_to_sync(site):
+    site.run(lambda _: async_to_sync(elsewhere)(NOTE("a")))
+    assert site.commit() == ["a"]
