@@ -142,6 +142,23 @@ def test_an_escaped_write_is_found_and_misses_the_real_database(check, server, t
     assert sql(real, "SELECT count(*) FROM entries") == 0
 
 
+def test_a_bound_session_that_is_closed_with_writes_is_found(check, server, tmp_path):
+    class Forgetful(Teller):
+        def transact_run(self, db: Session, statements: list[str]) -> None:
+            with Session(bind=db.connection()) as session:
+                session.execute(text(statements[0]))
+
+    (finding,) = report_on(server, tmp_path, Forgetful("postgresql:///unused")).findings
+    assert finding.rule is Rule.ENDS_SESSIONS
+    assert "test_raytx_test.py, line" in finding.told
+
+
+def test_the_search_path_of_the_address_applies(server, tmp_path):
+    (tmp_path / "east.sql").write_text(f"CREATE SCHEMA shop; SET search_path = shop; {SCHEMA}")
+    east = Bank("east", "postgresql:///unused?options=-csearch_path%3Dshop")
+    assert not report_on(server, tmp_path, east).findings
+
+
 def test_the_error_names_what_is_missing(check, postgres):
     with pytest.raises(DefiniteError, match="add --schema FILE"):
         check(NEW_ID, schema=None)

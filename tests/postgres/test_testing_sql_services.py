@@ -87,6 +87,18 @@ def scratch_databases(admin) -> list[str]:
     return [name for (name,) in admin.execute(query, [PREFIX])]
 
 
+def test_a_bound_session_that_is_closed_with_writes_is_found(warehouse) -> None:
+    closes = "with Session(db.connection()) as own: own.execute(text('DELETE FROM stock'))"
+    warehouse.edit(
+        (
+            "from psycopg import",
+            "from sqlalchemy import text\nfrom sqlalchemy.orm import Session\nfrom psycopg import",
+        ),
+        (COMMIT, f"{COMMIT.replace('Connection', 'Session')}        {closes}\n        return\n"),
+    )
+    assert Rule.ENDS_SESSIONS in {finding.rule for finding in warehouse.check().findings}
+
+
 @pytest.mark.slow
 def test_the_manuals_example_passes_every_check(warehouse) -> None:
     result = warehouse.run("--seeds", "20", "--pairs", "4", "--json")

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from raytx.actors.runtime.batches.work import Work
@@ -23,6 +24,7 @@ from raytx.actors.runtime.databases.loan import LOAN
 from raytx.actors.runtime.databases.requirements import check_database
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.service_kinds import queries_of
+from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -58,9 +60,10 @@ class DatabaseHarness:
 
     def __init__(self, service: Any, options: Mapping[str, Any]) -> None:
         self._service, self._verdicts = service, Verdicts(0)
+        options = _with_own_settings(service, options)
         self._options, settings = options, _with_scratch_database(service, options)
         operations = {
-            name: replace(operation, run=partial(self._confined, operation.run))
+            name: replace(operation, run=partial(self._confined, name, operation.run))
             for name, operation in service.bound.items()
         }
         shared = self._shared = Shared(settings, options["dbname"], operations)
@@ -130,7 +133,7 @@ class DatabaseHarness:
     def read(self, timeouts: Any, query: Any, request: Any) -> Any:
         with redirected(self._options):
             lane = self._lanes[jobs.FINISH_LANE]
-            return lane.read(timeouts, partial(self._confined, query), request)
+            return lane.read(timeouts, partial(self._confined, "a query", query), request)
 
     def report(self) -> ContractReport:
         for name, query in queries_of(self._service, self).items():
@@ -158,13 +161,15 @@ class DatabaseHarness:
         for lane in self._lanes.values():
             lane.close()
 
-    def _confined(self, handler: Any, db: Any, request: Any) -> Any:
+    def _confined(self, name: str, handler: Any, db: Any, request: Any) -> Any:
         """Call a handler without the network. Its `on_commit` callbacks would use real systems."""
         loan = LOAN.get()
         assert loan is not None
         loan.callbacks, self._isolation = [], self._isolation or loan.isolation
-        with blocked_in_process():
-            return handler(db, request)
+        with blocked_in_process(), dropped_writes() as dropped:
+            result = handler(db, request)
+        self._verdicts.expect(Rule.ENDS_SESSIONS, not dropped, name, "".join(dropped[:1]))
+        return result
 
     def _check_nothing_committed(self) -> None:
         before = self._digests
@@ -209,6 +214,19 @@ class DatabaseHarness:
             then(result)
         handled, core.reruns = core.take_effects().replies + core.reruns, []
         return [outcome.reply for outcome in handled if outcome.reply]
+
+
+def _with_own_settings(service: Any, options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Add the settings from the service's address, such as a search path, if they work here."""
+    # A function for the URL may fetch a secret.
+    if callable(service.url):
+        return options
+    with suppress(DefiniteError, KeyError, psycopg.OperationalError):
+        own = {**options, "options": service.connection_options()["options"]}
+        with closing(link_to(own)) as link:
+            if link.rows("SELECT current_schema()") != [[""]]:
+                return own
+    return options
 
 
 def _with_scratch_database(service: Any, options: Mapping[str, Any]) -> Any:

@@ -9,6 +9,7 @@ import msgspec
 from pydantic import BaseModel
 
 from raytx.actors.runtime.locking.locks import LockRow
+from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.under_test.local import LocalService
 from raytx.orchestrator.definitions.saga import decode_plain
@@ -109,7 +110,8 @@ class _HandlerChecks:
             )
 
         try:
-            returned = self._nondeterminism.run(run)
+            with dropped_writes() as dropped:
+                returned = self._nondeterminism.run(run)
         finally:
             changed = "" if _encoded(call) == given else f"{handler} changed its request or result"
             expect(Rule.READ_ONLY, changed, decode_plain(given[0]))
@@ -119,6 +121,8 @@ class _HandlerChecks:
             )
             expect(Rule.CODEC, _codec_problem(call.request, f"the request of {handler}"))
             self.check_attributes(handler, call.operation, call.request, sent)
+        for problem in dropped:
+            expect(Rule.ENDS_SESSIONS, problem)
         # A query's answer is never stored and decoded again, so it needs no round-trip check.
         if isinstance(returned, BaseModel) and call.part != "query":
             expect(Rule.CODEC, _codec_problem(returned, f"the result of {handler}"))
