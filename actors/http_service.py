@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import BaseModel, RootModel, ValidationError
 
-from raytx.actors.runtime.handlers.binding import NAME, call_ms_max_of
+from raytx.actors.runtime.handlers.binding import NAME, call_ms_max_of, sets_call_ms_max
 from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.service import Service
@@ -64,7 +64,8 @@ class HttpService(Service):
             service's name in capitals. If neither is set, requests are not signed. Separate two
             keys by a space while you rotate them.
         call_ms_max: how long a request may take, in ms; by default `Service.call_ms_max`. A request
-            must not take effect after this time has passed.
+            must not take effect after this time has passed. Without this argument, a prepare that
+            has used half of its transaction's time is sent again while the first request goes on.
         transport: an httpx2 transport, such as a fake for tests or a transport with a client
             certificate. If a transport is given, the proxy in the environment variable RAYTX_PROXY
             is not used.
@@ -99,11 +100,10 @@ class HttpService(Service):
             raise _argument_error(name, "url", "must begin with https:// or http:// and a host")
         configured_proxy()
         variable = f"RAYTX_{name.upper()}_SECRET"
-        limit_ms = call_ms_max_of(self)
         participant = _Participant(
             signer=_signer(name, secret or os.environ.get(variable, "")),
             variable=variable,
-            connections=Connections(url, limit_ms / 1_000, transport),
+            connections=Connections(url, call_ms_max_of(self) / 1_000, transport),
         )
         prepared, performed = _models(name, operations), _models(name, after_commit)
         if both := prepared.keys() & performed.keys():
@@ -121,7 +121,7 @@ class HttpService(Service):
         self._bound = {
             **self._bound,
             **{
-                operation: _declared(participant, operation, models, limit_ms, prepares=prepares)
+                operation: _declared(participant, operation, models, self, prepares=prepares)
                 for prepares, found in ((True, prepared), (False, performed))
                 for operation, models in found.items()
             },
@@ -270,7 +270,7 @@ class _Participant:
 
 
 def _declared(
-    participant: _Participant, name: str, models: _Models, call_ms_max: int, *, prepares: bool
+    participant: _Participant, name: str, models: _Models, service: Service, *, prepares: bool
 ) -> Operation:
     message = f"{name}.{'prepare' if prepares else 'perform'}"
     request, result = models
@@ -283,7 +283,8 @@ def _declared(
         commit=partial(participant.commit, f"{name}.commit") if prepares else None,
         rollback=partial(participant.roll_back, f"{name}.rollback") if prepares else None,
         is_async=True,
-        call_ms_max=call_ms_max,
+        call_ms_max=call_ms_max_of(service),
+        has_own_call_ms_max=sets_call_ms_max(service),
     )
 
 

@@ -82,7 +82,7 @@ class Service:
     `query_x(state, request)` reads the state, including the changes of undecided prepares.
 
     To stay within a provider's limit, set `rate_limit = RateLimit(calls_per_s=20)`. It applies to
-    the `async def` methods only.
+    the `async def` methods only. A 429 then pauses all of them; otherwise it delays only its step.
 
     To change stored data, append a function `migrate(key, value)` to `state_migrations`. It returns
     the entries that replace the given one, and runs once for every entry at the next deploy.
@@ -97,7 +97,8 @@ class Service:
 
     name: str = ""
     # The timeout of an external call (`ask_x` or an `async def` handler), in ms. raytx also assumes
-    # that an abandoned request reaches the provider within this time or never.
+    # that an abandoned request reaches the provider within this time or never. Unless a service
+    # sets it, a prepare that has used half of its transaction's time gets a second call.
     call_ms_max: int = CALL_MS_MAX
     # Functions that bring stored entries up to date, oldest first. Only append to this list.
     state_migrations: Sequence[StateMigration] = ()

@@ -29,7 +29,8 @@ from raytx.actors.runtime.metrics import ServiceMeter
 from raytx.actors.runtime.migrations.migrator import Migrator, migration_record
 from raytx.actors.runtime.migrations.state_migrations import pending_migrations
 from raytx.actors.runtime.process import ServiceProcess
-from raytx.actors.runtime.providers.async_calls import REPORT_AFTER_MS, AsyncCalls, Report, working
+from raytx.actors.runtime.providers.async_calls import AsyncCalls
+from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, Report, working
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.runtime.queries.query_server import QueryServer, SnapshotAt, refuse_all

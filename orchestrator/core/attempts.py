@@ -26,7 +26,7 @@ class Attempts:
         self._service_limits = delivery.service_limits
 
     def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
-        progress.note_transient()
+        progress.note_transient(is_rejected=reply.is_set_aside)
         if reply.status is Status.NOT_SERVING:
             self._service_limits.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
             return
@@ -39,6 +39,10 @@ class Attempts:
         elif reply.calls and _is_limited_prepare(reply):
             self._extend_deadline(txn, progress, progress.step.prepare_retry.backoff_ms_max)
         self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
+        if reply.is_set_aside:
+            self._set_aside(txn, progress)
+            if reply.kind is Kind.PREPARE:
+                note_turn(txn, progress, self._call.wall_ms)
 
     def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Record that the service is working on the step.
@@ -47,6 +51,8 @@ class Attempts:
         """
         progress.note_working(reply.calls)
         self._service_limits.on_working(progress, self._call.now_ms)
+        if reply.is_set_aside:
+            self._set_aside(txn, progress)
         step = progress.step
         policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
         remind_ms = max(policy.attempt_timeout_ms, REMIND_MS)
@@ -74,6 +80,12 @@ class Attempts:
         where = {"service": progress.step.service, "step": progress.step.name}
         self._delivery.log(txn, "builder_failed", "ERROR", **where, **why)
         return message
+
+    def _set_aside(self, txn: Transaction, progress: StepProgress) -> None:
+        """Free the room of a step whose wait is no reason to refuse new transactions."""
+        progress.stop_awaiting()
+        if txn.decided is not None and not progress.step.after_commit:
+            self._open.note_lagging(txn)
 
     def _extend_deadline(self, txn: Transaction, progress: StepProgress, wait_ms: int) -> None:
         """Let a transaction without a caller wait up to a day for a rate limit."""

@@ -39,9 +39,14 @@ class Capacity:
     def overload_for(self, request: SubmitRequest) -> Overload | None:
         """Return the overload that keeps a submit of the current batch out, if there is one."""
         saga, slots = request.saga, len(self._open)
+        if request.origin is not None and len(self._open.unattended) >= self._waiting_max:
+            return Overload("", "transactions without a caller have filled half of the shard")
         if type(request.origin) is Parent:
             # Parents that wait never keep their children out.
-            overload, slots = self._overload_for_children(saga), slots - self._open.reserved
+            overload = self._overload_of_steps(saga, has_caller=False)
+            slots -= self._open.reserved
+        elif request.origin is not None:
+            overload = self._overload_of(saga, has_caller=False)
         else:
             if saga not in self._overloads:
                 self._overloads[saga] = self._overload_of(saga)
@@ -83,15 +88,19 @@ class Capacity:
         is_moving = any(txn.decided and txn.is_applied for txn in self._open.by_id.values())
         return Overload("", _SHARD_IS_FULL, is_moving)
 
-    def _overload_of(self, saga: str) -> Overload | None:
+    def _overload_of(self, saga: str, *, has_caller: bool = True) -> Overload | None:
         if (count := len(self._open.parents.get(saga, ()))) >= self._waiting_max * PARKED_PER_SLOT:
             return Overload("", f"{count} transactions of {saga} are waiting to start others")
-        return self._overload_for_children(saga)
+        return self._overload_of_steps(saga, has_caller=has_caller)
 
-    def _overload_for_children(self, saga: str) -> Overload | None:
+    def _overload_of_steps(self, saga: str, *, has_caller: bool) -> Overload | None:
         if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
             return Overload("", f"{count} transactions of {saga} are parked or waiting on NotYet")
         operations = self.needs.get(saga, NO_NEEDS).operations
         return self._limits.find_overload(
-            operations, self._waiting_max, self._outside_max, self._call.now_ms
+            operations,
+            self._waiting_max,
+            self._outside_max,
+            self._call.now_ms,
+            has_caller=has_caller,
         )

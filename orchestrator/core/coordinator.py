@@ -154,7 +154,9 @@ class Coordinator:
         self._timers = Timers()
         self._open = OpenTransactions(reserved_max=open_max // 4)
         self._call = CoreCall(limit)
-        self._delivery = Delivery(self._call, self._timers, service_limits, Lanes(open_max))
+        self._delivery = Delivery(
+            self._call, self._timers, service_limits, Lanes(open_max), external
+        )
         self._capacity = Capacity(self._call, self._open, self._delivery.service_limits, open_max)
         self._choose_versions(())
         shared = self._call, self._delivery, self._open
@@ -216,13 +218,21 @@ class Coordinator:
         effects = self._start_call(now_ms)
         open_by_id, protocol, lanes = self._open.by_id, self._protocol, self._delivery.lanes.by_name
         asked = self.receipts.asked
+        # A parent may have a thousand starts waiting, and each review looks at all of them.
+        waiting: dict[str, Transaction] = {}
         for reply in replies:
             if asked and reply.step in asked:
                 self.receipts.on_reply(reply)
             elif (txn := open_by_id.get(reply.transaction)) is not None:
                 protocol.on_reply(txn, reply)
-                if lanes or (reply.kind is _PERFORM and reply.status is not _ACK):
+                if txn.waits and txn.decided is not None:
+                    waiting[txn.id] = txn
+                    self._deferrals.note_reply(txn, reply)
+                elif lanes or (reply.kind is _PERFORM and reply.status is not _ACK):
                     self._review(txn, reply)
+        for txn in waiting.values():
+            protocol.attempts.review_waits(txn)
+            self._review(txn)
         protocol.executions.break_deadlocks()
         return effects
 
@@ -700,6 +710,7 @@ class Coordinator:
                 self._protocol.on_reply(
                     txn, Reply(txn.id, record.step, Kind.PERFORM, 0, Status.ACK)
                 )
+                self._protocol.attempts.review_waits(txn)
         elif isinstance(record, (Act, Resolved)):
             self._operator_actions.on_appended(record, result)
 

@@ -63,6 +63,9 @@ class Deferrals:
             return
         if reply.status is Status.ACK:
             self._lanes.note_success(txn.id, progress.step, has_woken=txn.recovered)
+        elif reply.is_set_aside:
+            # The provider may have limited only this step's recipient.
+            return
         elif reply.status in (Status.ERROR, Status.NOT_SERVING) or (
             reply.status is Status.NOT_YET and reply.code
         ):

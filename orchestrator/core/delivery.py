@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
+from raytx.orchestrator.core.flows.wake_cause import is_woken_by_timer
 from raytx.orchestrator.core.lanes import Lanes
 from raytx.orchestrator.core.service_limits import ServiceLimits
 from raytx.orchestrator.core.states import Phase
@@ -25,6 +27,9 @@ NO_TRANSACTION = ""
 PAUSED_CHECK_MS = 1_000
 # A perform that its lane holds back is sent after this time, unless it is deferred by then.
 DELAYED_MS = 1_000
+# Each timer of a transaction looks at all of its steps. If more than this many are waiting, such as
+# the starts of a billing run, they share timers at this interval.
+MANY_WAITS, MANY_WAITS_GRID_MS = 64, 500
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _PREPARE, _ROLLBACK = Kind.PREPARE, Kind.ROLLBACK
 _NO_CAUTION, _STRICT = Caution.NONE, Caution.STRICT
@@ -36,13 +41,19 @@ class Delivery:
     """Turns a step's progress into commands, but never chooses which message to send."""
 
     def __init__(
-        self, call: CoreCall, timers: Timers, policy: ServiceLimitsPolicy, lanes: Lanes
+        self,
+        call: CoreCall,
+        timers: Timers,
+        policy: ServiceLimitsPolicy,
+        lanes: Lanes,
+        external: Collection[tuple[str, str]] = (),
     ) -> None:
         self.lanes = lanes
         self.service_limits = ServiceLimits(policy, call.log)
         # The services that an operator has paused. They get no prepares or performs.
         self.paused: frozenset[str] = frozenset()
         self._call, self._timers = call, timers
+        self._calling_services = frozenset(service for service, _ in external)
 
     def send_first(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the first commit, rollback or perform of a step."""
@@ -62,7 +73,7 @@ class Delivery:
         if progress.due_ms < txn.armed_ms:
             self.arm(txn, progress.due_ms)
         effects = self._call.effects
-        caution, restarts = _NO_CAUTION, 0
+        caution, restarts, left_ms = _NO_CAUTION, 0, 0
         may_skip_sync = is_speculative = False
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
@@ -76,6 +87,8 @@ class Delivery:
                 if caution is _STRICT and restarts < DOUBTED_RESTARTS_MAX:
                     # While this step waits, another service may void the votes behind its request.
                     is_speculative |= len(execution.entries) > 1
+        elif kind is _PREPARE and step.service in self._calling_services:
+            left_ms = _left_ms(txn, progress, now_ms)
         command = Command(
             txn.id,
             step.name,
@@ -95,8 +108,12 @@ class Delivery:
             restarts,
             may_skip_sync,
         )
-        if txn.held.execution or txn.databases or txn.begun.origin or txn.begun.start_ms:
+        if left_ms:
+            command = replace(command, left_ms=left_ms)
+        begun = txn.begun
+        if txn.held.execution or txn.databases or begun.origin or begun.start_ms or txn.woken_ms:
             command = _completed(command, txn, step.service)
+            progress.set_unattended(is_unattended=command.has_no_caller)
         effects.commands[step.service].append(command)
 
     def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
@@ -119,7 +136,10 @@ class Delivery:
         self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
 
     def retry_at(self, txn: Transaction, progress: StepProgress, after_ms: int) -> None:
-        progress.set_timer(self._call.now_ms + after_ms)
+        due_ms = self._call.now_ms + after_ms
+        if len(txn.waits) > MANY_WAITS:
+            due_ms += -due_ms % MANY_WAITS_GRID_MS
+        progress.set_timer(due_ms)
         self.arm(txn, progress.due_ms)
 
     def arm(self, txn: Transaction, due_ms: int) -> None:
@@ -190,13 +210,19 @@ class Delivery:
         return True
 
 
+def _left_ms(txn: Transaction, progress: StepProgress, now_ms: int) -> int:
+    if progress.step.prepare_retry.exhausted(progress.failures):
+        return 0
+    return max(min(txn.expires_ms, progress.timeout_ms) - now_ms, 1)
+
+
 def _completed(command: Command, txn: Transaction, service: str) -> Command:
     """Add the fields for holds, for started transactions and for services' own databases."""
     if txn.held.execution:
         command = replace(command, held=txn.held.execution, unsettled=txn.held.unsettled)
     if (origin := txn.begun.origin) is not None:
         command = replace(command, may_park=True, identity=origin.identity)
-    if txn.has_no_caller:
+    if txn.has_no_caller or is_woken_by_timer(txn):
         command = replace(command, has_no_caller=True)
     is_sql = command.execution and command.kind is _PREPARE and service in txn.databases
     if not is_sql or txn.execution is None:

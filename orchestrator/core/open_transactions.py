@@ -25,6 +25,7 @@ class OpenTransactions:
         waiting: ids of the transactions that wait on `NotYet`, or that are parked and have no
             caller, by saga. Parents are not included.
         parents: ids of the parents that wait, by saga.
+        unattended: ids of the transactions that have no caller and take a whole slot.
         parent_count: the number of those parents.
         reserved: how many slots those parents have reserved; the length includes these slots.
     """
@@ -35,6 +36,7 @@ class OpenTransactions:
         self.by_key: dict[str, Transaction] = {}
         self.waiting: dict[str, set[str]] = {}
         self.parents: dict[str, set[str]] = {}
+        self.unattended: set[str] = set()
         self.parent_count = self.reserved = 0
         self._reserved_max = reserved_max
         # The ids of parked and waiting transactions.
@@ -49,9 +51,13 @@ class OpenTransactions:
 
     def add(self, txn: Transaction) -> None:
         self.by_id[txn.id] = self.by_key[txn.begun.key] = txn
+        if txn.begun.origin is not None or txn.begun.start_ms:
+            self.unattended.add(txn.id)
 
     def forget(self, txn: Transaction) -> None:
         self.by_id.pop(txn.id, None)
+        if self.unattended:
+            self.unattended.discard(txn.id)
         if txn.id in self._idle:
             self._lagging.discard(txn.id)
             self.update_slot(txn)
@@ -59,9 +65,10 @@ class OpenTransactions:
             del self.by_key[txn.begun.key]
 
     def note_lagging(self, txn: Transaction) -> None:
-        """Count a transaction as idle from now on, because it has a place in the `Lanes`."""
+        """Count a transaction as idle from now on, because only slow steps are left of it."""
         self._lagging.add(txn.id)
         self._idle.add(txn.id)
+        self.unattended.discard(txn.id)
 
     def update_slot(self, txn: Transaction) -> None:
         """Recompute whether a transaction takes a whole slot or is idle."""
@@ -70,8 +77,11 @@ class OpenTransactions:
         is_waiting = is_open and not is_parent and (txn.is_waiting or _waits_for_retry(txn))
         if is_parent or is_waiting or (is_open and (txn.is_parked or txn.id in self._lagging)):
             self._idle.add(txn.id)
+            self.unattended.discard(txn.id)
         else:
             self._idle.discard(txn.id)
+            if is_open and txn.has_no_caller:
+                self.unattended.add(txn.id)
         _set_member(self.waiting, saga, txn.id, is_member=is_waiting)
         if is_parent or self.parents:
             _set_member(self.parents, saga, txn.id, is_member=is_parent)

@@ -60,6 +60,10 @@ class ServiceLimits:
     external call or a lock are counted separately, by operation, and block only the sagas that need
     that operation. Steps that wait on `NotYet` are not counted, and have their own retry budget.
     Nor are after-commit steps that fail or call a provider, because `Lanes` limits those.
+    Nor are steps that their service has set aside, because they delay nobody else.
+
+    Each bulkhead counts the steps without a caller separately, so that neither a billing run nor
+    a rush of orders keeps the other out.
     """
 
     def __init__(self, policy: ServiceLimitsPolicy, log: Callable[[LogEvent], None]) -> None:
@@ -164,7 +168,9 @@ class ServiceLimits:
     def may_retry(self, progress: StepProgress, now_ms: int) -> bool:
         """Take a token from the service's retry budget; return whether one was available."""
         load = self._load_of(progress)
-        return (load.poll_budget if progress.waits else load.budget).take(now_ms)
+        return progress.is_rejected or (load.poll_budget if progress.waits else load.budget).take(
+            now_ms
+        )
 
     def breaker_wait_ms(self, transaction: str, progress: StepProgress, now_ms: int) -> int:
         """Return how long the service's breaker delays the step's message; 0 means send now."""
@@ -197,20 +203,27 @@ class ServiceLimits:
         return {name: self._report(load.breaker) for name, load in sorted(self._services.items())}
 
     def find_overload(
-        self, operations: Iterable[tuple[str, str]], waiting_max: int, outside_max: int, now_ms: int
+        self,
+        operations: Iterable[tuple[str, str]],
+        waiting_max: int,
+        outside_max: int,
+        now_ms: int,
+        *,
+        has_caller: bool = True,
     ) -> Overload | None:
         """The first of these (service, operation) pairs for which too many steps wait."""
         for name, operation in operations:
             found = self._services.get(name)
             if found is None:
                 continue
-            if found.waiting >= waiting_max:
+            if _is_service_full(found, waiting_max, has_caller=has_caller):
                 why = f"too many transactions are waiting for {name}"
                 return Overload(name, why, self._is_moving(name, "", now_ms))
-            if (
-                found.awaiting_outside
-                and (count := found.awaiting_outside[operation]) >= outside_max
-            ):
+            if not found.awaiting_outside:
+                continue
+            unattended = found.unattended[operation]
+            count = found.awaiting_outside[operation] - unattended if has_caller else unattended
+            if count >= outside_max:
                 what = (
                     f"locks in {operation!r} of {name}"
                     if found.has_locks
@@ -229,10 +242,14 @@ class ServiceLimits:
     def check(self, steps: Iterable[StepProgress]) -> None:
         """Raise `InvariantViolation` unless the bulkheads count exactly the steps that wait."""
         waiting: Counter[str] = Counter()
-        outside = 0
+        outside = unattended = 0
         for progress in steps:
             waiting[progress.step.service] += progress.awaits_service
             outside += progress.awaits_outside
+            is_counted = progress.awaits_service or progress.awaits_outside
+            unattended += is_counted and progress.is_unattended
+        if unattended != sum(load.unattended.total() for load in self._services.values()):
+            raise InvariantViolation(f"the bulkheads miscount {unattended} steps without a caller")
         counted = Counter({name: load.waiting for name, load in self._services.items()})
         if (counted, self.awaiting_outside) != (waiting, outside):
             raise InvariantViolation(
@@ -273,6 +290,14 @@ class ServiceLimits:
         return BreakerReport(
             breaker.state, breaker.since_ms, breaker.cause, breaker.last_error, self.retry_after_ms
         )
+
+
+def _is_service_full(load: ServiceLoad, waiting_max: int, *, has_caller: bool) -> bool:
+    """Steps without a caller have half as much room again. Any excess takes the others' room."""
+    extra = max(1, waiting_max // 2)
+    if has_caller:
+        return load.waiting - min(load.unattended[""], extra) >= waiting_max
+    return load.unattended[""] >= extra
 
 
 def _is_new_work(progress: StepProgress) -> bool:

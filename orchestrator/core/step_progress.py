@@ -98,6 +98,10 @@ class StepProgress(msgspec.Struct, eq=False):
     load: ServiceLoad | None = None
     awaits_service: bool = False
     awaits_outside: bool = False
+    # Whether the load counts the step as work without a caller.
+    is_unattended: bool = False
+    # Whether the provider has rejected the latest attempt. The service then paces the next one.
+    is_rejected: bool = False
     vote: LockingVote = msgspec.field(default_factory=repeat(_NO_VOTE).__next__)
 
     @property
@@ -158,10 +162,13 @@ class StepProgress(msgspec.Struct, eq=False):
         if not self.attempt:
             self.first_sent_ms = now_ms
         self.attempt += 1
-        self.load, self.working, self.due_ms = load, False, due_ms
+        self.load, self.due_ms = load, due_ms
+        self.working = self.is_rejected = False
         if not (self.awaits_service or self.awaits_outside or self.waits or self.parked):
             self.awaits_service = True
             load.waiting += 1
+            if self.is_unattended:
+                load.unattended[""] += 1
 
     @contextmanager
     def same_attempt(self) -> Iterator[None]:
@@ -190,7 +197,8 @@ class StepProgress(msgspec.Struct, eq=False):
         if self.excused_attempt != self.attempt and self.failures:
             self.excused_attempt, self.polls = self.attempt, self.polls + 1
 
-    def note_transient(self) -> None:
+    def note_transient(self, *, is_rejected: bool = False) -> None:
+        self.is_rejected = is_rejected
         if self.excused_attempt == self.attempt > 0:
             self.excused_attempt, self.polls = 0, self.polls - 1
         self.answered_attempt, self.earlier_tries, self.outside_calls = self.attempt, self.tries, 0
@@ -239,10 +247,16 @@ class StepProgress(msgspec.Struct, eq=False):
     def resolve(self) -> None:
         self.resolved = self.parked = True
 
+    def set_unattended(self, *, is_unattended: bool) -> None:
+        self._count_unattended(is_unattended - self.is_unattended)
+        self.is_unattended = is_unattended
+
     def await_outside(self) -> None:
         """Count the step as waiting for an external call or a lock instead of for its service."""
         if self.awaits_service and self.load is not None:
+            self._count_unattended(-self.is_unattended)
             self.awaits_service, self.awaits_outside = False, True
+            self._count_unattended(self.is_unattended)
             self.load.waiting -= 1
             self.load.awaiting_outside[self.step.operation] += 1
 
@@ -250,12 +264,18 @@ class StepProgress(msgspec.Struct, eq=False):
         """Remove the step from the counts of its service's load."""
         if self.load is None:
             return
+        if self.is_unattended:
+            self._count_unattended(-1)
         if self.awaits_service:
             self.awaits_service = False
             self.load.waiting -= 1
         elif self.awaits_outside:
             self.awaits_outside = False
             self.load.awaiting_outside[self.step.operation] -= 1
+
+    def _count_unattended(self, change: int) -> None:
+        if change and self.load is not None and (self.awaits_service or self.awaits_outside):
+            self.load.unattended[self.step.operation if self.awaits_outside else ""] += change
 
 
 class ServiceLoad:
@@ -270,6 +290,8 @@ class ServiceLoad:
         self.waiting = 0
         # Steps whose service waits for an external call or a lock, by operation.
         self.awaiting_outside: Counter[str] = Counter()
+        # How many of those steps have no caller, by operation, or "" for the service itself.
+        self.unattended: Counter[str] = Counter()
         self.has_locks = False
         # Moving average of the time to answer a first attempt.
         self.answer_ms = 0.0

@@ -110,7 +110,8 @@ class TwoPhaseCommit:
             self.finishing.on_reply(txn, progress, reply)
             if txn.decided is None:
                 txn.driver.on_rollback_reply(txn, progress, reply.code)
-        if txn.waits:
+        # `Coordinator.receive` reviews the waits of a decided transaction once for each batch.
+        if txn.waits and txn.decided is None:
             self.attempts.review_waits(txn)
 
     def on_due(self, txn: Transaction) -> None:

@@ -138,7 +138,7 @@ class Votes:
     def _is_stuck(self, txn: Transaction, pending: list[StepProgress]) -> bool:
         """Whether a late transaction should give up its slot and its locks by being parked.
 
-        A pause, or a day of `NotYet`, is no sign of trouble.
+        A pause, or a day of `NotYet` or of waiting for a turn, is no sign of trouble.
         """
         if not may_be_parked_by(txn, pending[0]):
             return False
@@ -149,8 +149,14 @@ class Votes:
             since_ms <= day_ago_ms
             if (since_ms := polls_since_ms(txn, progress))
             else progress.step.service not in self._delivery.paused
+            and not self._is_queued(txn, progress)
             for progress in pending
         )
+
+    def _is_queued(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Whether a step still awaits its turn. In a long queue, its reminders may be postponed."""
+        is_recent = self._call.now_ms - progress.first_sent_ms < DEADLINE_MS_MAX
+        return is_recent and progress.working and awaits_turn(txn, progress)
 
     def _gives_way(self, txn: Transaction, progress: StepProgress) -> bool:
         """Give way if others need the locks while a locking step keeps timing out."""

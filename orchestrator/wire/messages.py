@@ -164,6 +164,8 @@ class Command(Wire, frozen=True):
     # how many calls have been replaced because of that database's serialization failures.
     has_called: bool = False
     lost_calls: int = 0
+    # For a prepare that calls a provider and may be retried, the time until the shard gives up.
+    left_ms: int = 0
 
     @property
     def stores_vote(self) -> bool:
@@ -216,6 +218,9 @@ class Reply(Wire, frozen=True):
     has_committed: bool = False
     # With DOUBTED, whether a service's own database has reported a serialization failure.
     is_stale: bool = False
+    # With WORKING or ERROR, whether the step waits for a reason that concerns no other step: its
+    # provider has rejected it, or it undoes a call that was probably never made.
+    is_set_aside: bool = False
 
 
 class CommandBatch(Wire, frozen=True):

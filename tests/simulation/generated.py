@@ -70,6 +70,8 @@ REPORTING = BLOCK * 2_000_000
 EXTREME = range(BLOCK * 1_500_000, REPORTING)
 # These flows are short, and all flows of a block consist of the same one or two kinds of stage.
 FOCUSED = range(BLOCK * 1_200_000, EXTREME.start)
+# These flows compete for one provider with their children and their after-commit steps.
+CALLING = range(BLOCK * 1_100_000, FOCUSED.start)
 # These flows make calls that rest on their locking steps, and often have to run those steps again.
 RERUNS = ("locks", "reruns")
 # In these flows, the branches of a gather catch their own failures, some with an attempt.
@@ -145,6 +147,10 @@ def plan_of(saga: str, number: int) -> Plan:
         return _plan(draw, style, [service for service, _ in _shape(saga)], ("no",))
     if number in FOCUSED:
         return _focused_plan(_subjects(number), draw, style)
+    return _calling_plan(draw) if number in CALLING else _broad_plan(number, draw, style)
+
+
+def _broad_plan(number: int, draw: random.Random, style: random.Random) -> Plan:
     services: list[str] = []
 
     def some(most: int, share: float) -> range:
@@ -185,6 +191,17 @@ def plan_of(saga: str, number: int) -> Plan:
     # A flow that adds to the counter must not go on without one of its steps.
     attempts = some(2, style.choice((0, 0.2, 0.8)) * (plan.role != "add"))
     return _with_attempts(plan, [other("abort") for _ in attempts], draw)
+
+
+def _calling_plan(draw: random.Random) -> Plan:
+    # These choices start a flow without a delay.
+    starts = [
+        Stage("start", choice=draw.randrange(10, 1_000, 15)) for _ in range(draw.choice((0, 2)))
+    ]
+    sleeps = [Stage("sleep", ms=600)] * (draw.random() < 0.2)
+    receipts = [Stage("after_commit")] * (draw.random() < 0.3)
+    task = Task("carrier", Program(), depends=False, is_optional=False)
+    return Plan([task], [*starts, *sleeps, *receipts, Stage("gather", [[0]])])
 
 
 def _add_branch(services: list[str], added: list[str]) -> range:
@@ -569,7 +586,7 @@ class GeneratedWorkload(Workload):
 
     def draw(self, rng: SeededRandom) -> Options:
         if is_focused(rng.seed):
-            return _focused(rng)
+            return _focused(rng) if rng.between("one provider", 0, 15) else _calling(rng)
         options, crowds = super().draw(rng), (1, 2, 2, 3, 3, 3, 4, 4, 6)
         if rng.between("rush", 0, 5) == 0:
             # Long chains need few shards, no early aborts and few other faults.
@@ -654,6 +671,23 @@ def _focused(rng: SeededRandom) -> Options:
     if _subjects(first) is RERUNS:
         return replace(options, call_outage_ms=7_000, kills=rng.pick("kills", (0, 2)), signal=0.0)
     return replace(options, **rng.pick("trouble", TROUBLES))
+
+
+def _calling(rng: SeededRandom) -> Options:
+    """Draw a provider that limits some of its callers, or all of them."""
+    return Options(
+        first_example=rng.pick("calling block", CALLING[::BLOCK]),
+        transactions=4,
+        spread_ms=rng.pick("spread", (1_000, 6_000)),
+        phase_ms=6_000,
+        calls_per_s=rng.pick("calls_per_s", (0.0, 1.0, 2.0)),
+        tenant_limit_ms=rng.pick("tenant limit", (0, 8_000, 15_000)),
+        rate_limited=rng.pick("rate_limited", (0.0, 0.0, 0.5)),
+        hang=rng.pick("hang", (0.0, 0.0, 0.2)),
+        kills=rng.pick("kills", (0, 0, 1)),
+        deadline_ms=rng.pick("deadline", (0, 0, 4_000)),
+        ticks=False,
+    )
 
 
 def _extreme(options: Options, rng: SeededRandom) -> Options:

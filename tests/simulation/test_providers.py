@@ -10,7 +10,8 @@ import pytest
 
 from raytx.actors.runtime.batches import ledger
 from raytx.actors.runtime.batches.batch import BatchRunner
-from raytx.actors.runtime.providers.async_calls import AsyncCalls, OutsideCalls
+from raytx.actors.runtime.providers.async_calls import AsyncCalls
+from raytx.actors.runtime.providers.outside_calls import OutsideCalls
 from raytx.actors.service import Call
 from raytx.testing import Simulator, Workload, check_app, explore, given, sweep, tell
 from raytx.testing.simulation.guarantees import Guarantee
@@ -35,8 +36,8 @@ def test_no_hold_remains_at_a_provider() -> None:
 _call_of = Call.of
 
 
-async def _undo_once(self, _key, *call):
-    return await self._run(*call)
+async def _undo_once(self, pending):
+    return await self._run(pending)
 
 
 def _without_call(self, work, row, batch):

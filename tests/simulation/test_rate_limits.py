@@ -11,8 +11,8 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import App, Call, Flow, RateLimit, RetryPolicy, SerializableService, Service, State, Tx
-from raytx.actors.runtime.providers.async_calls import OutsideCalls
-from raytx.actors.runtime.providers.rate_limits import Turns
+from raytx.actors.runtime.providers.outside_calls import OutsideCalls
+from raytx.actors.runtime.providers.turns import Turns
 from raytx.orchestrator.core.parking import Parking
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, explore, given, provider_books
@@ -165,9 +165,10 @@ def test_lasting_overload_does_not_waste_the_turns_on_orders_about_to_time_out()
 
 
 @pytest.mark.parametrize("nth", [1, 2], ids=["prepare", "commit"])
-def test_a_woken_flow_is_not_parked_by_a_long_pause(nth: int) -> None:
+@pytest.mark.parametrize("fault", ["limited", "paused"])
+def test_a_woken_flow_is_not_parked_by_a_long_pause(nth: int, fault: str) -> None:
     cards = Gateway()
-    scenario = burst(cards, "woken", 1).provider("cards", "limited", nth=nth, after_ms=240_000)
+    scenario = burst(cards, "woken", 1).provider("cards", fault, nth=nth, after_ms=240_000)
     assert outcomes(scenario) == {"COMMITTED": 1}
     assert cards.calls == {"prepare": 1, "commit": 1}
 

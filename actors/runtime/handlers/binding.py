@@ -99,6 +99,12 @@ def call_ms_max_of(service: object) -> int:
     return allowed
 
 
+def sets_call_ms_max(service: object) -> bool:
+    """Whether the service or its class overrides the default of its base class."""
+    owners = (service, *type(service).__mro__)
+    return sum("call_ms_max" in getattr(owner, "__dict__", ()) for owner in owners) > 1
+
+
 def _bind(service: object, name: str, part: str) -> Operation:
     cls, method, locks = type(service), f"{part}_{name}", part == "transact"
     is_async, ask = not locks and _is_async(cls, method), getattr(service, f"ask_{name}", None)
@@ -136,6 +142,7 @@ def _bind(service: object, name: str, part: str) -> Operation:
         rollback=handler("rollback"),
         is_async=is_async,
         call_ms_max=CALL_MS_MAX if locks else call_ms_max_of(service),
+        has_own_call_ms_max=sets_call_ms_max(service),
         locks=locks,
     )
 

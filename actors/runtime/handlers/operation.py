@@ -141,6 +141,8 @@ class Operation:
     # Whether the handlers are `async def`, and take a `Call` instead of the state.
     is_async: bool = False
     call_ms_max: int = CALL_MS_MAX
+    # Whether the app has chosen that limit. If not, a slow prepare gets a second call.
+    has_own_call_ms_max: bool = False
     # Whether the operation is a `transact_x`, which has no commit and no rollback.
     locks: bool = False
     # If the request is frozen, the commit can reuse the request object of its prepare.

@@ -148,10 +148,12 @@ class Delay(NamedTuple):
     """The delay that a provider has asked for in its answer to a failed call."""
 
     ms: int = 0
-    # Whether the delay applies to all calls of the service, instead of only to the failed step.
-    pauses: bool = False
+    # Whether the provider has turned the call away; see `Rejections`.
+    is_rejection: bool = False
     # Whether the provider is healthy, and has only received too many calls.
     is_rate_limit: bool = False
+    # Whether the handler has said that the delay applies to all calls of the service.
+    is_for_all: bool = False
 
 
 def requested_delay(error: BaseException) -> Delay:
@@ -195,14 +197,14 @@ def _is_unreachable(error: BaseException | None) -> bool:
 
 def _delay_in(error: BaseException | None) -> Delay:
     if isinstance(error, RateLimited):
-        return Delay(error.retry_after_ms, pauses=True, is_rate_limit=True)
+        return Delay(error.retry_after_ms, is_rejection=True, is_rate_limit=True, is_for_all=True)
     statuses, delay_ms = _statuses(error), HttpAnswer(0, _headers(error), b"").retry_after_ms
     if _is_replay(error):
         return Delay(delay_ms)
     # Some providers, such as GitHub, report a rate limit with 403.
     if HTTPStatus.TOO_MANY_REQUESTS in statuses or (delay_ms and HTTPStatus.FORBIDDEN in statuses):
-        return Delay(delay_ms or PAUSE_MS_DEFAULT, pauses=True, is_rate_limit=True)
-    return Delay(delay_ms, pauses=bool(delay_ms and statuses & _SERVER_ERRORS))
+        return Delay(delay_ms or PAUSE_MS_DEFAULT, is_rejection=True, is_rate_limit=True)
+    return Delay(delay_ms, is_rejection=bool(delay_ms and statuses & _SERVER_ERRORS))
 
 
 def _is_replay(error: BaseException | None) -> bool:

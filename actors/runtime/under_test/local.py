@@ -18,7 +18,7 @@ from raytx.actors.runtime.handlers.invocation import call_outside
 from raytx.actors.runtime.handlers.operation import BoundService, Operation
 from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.locking.stored_form import completed
-from raytx.actors.runtime.providers.async_calls import OutsideCalls, call_failed
+from raytx.actors.runtime.providers.outside_calls import OutsideCalls, call_failed
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.runtime.service_kinds import operations_of, queries_of, runner_of
 from raytx.actors.runtime.stored_state.state import QueryState, State, paged

@@ -114,7 +114,9 @@ class Options:
         database_restores: how often such a database may go back to an earlier state.
         call_outage_ms: for how long from the start half of the compensating prepares raise.
         calls_per_s: the rate limit of each service that declares none, unless it is 0.
-        rate_limited: the probability that a provider rejects a call, and asks for a pause.
+        rate_limited: the probability that a provider rejects a call, with a 429 or `RateLimited`.
+        tenant_limit_ms: for how long from the start providers answer every call of a third of the
+            transactions with a 429.
     """
 
     shards: int = 1
@@ -192,6 +194,7 @@ class Options:
     workers: int = 1
     calls_per_s: float = 0.0
     rate_limited: float = 0.0
+    tenant_limit_ms: int = 0
 
     def __str__(self) -> str:
         base = asdict(Options())

@@ -52,7 +52,7 @@ RESTART_MS = (60, 900)
 BREAKER_SILENT_MS = 500
 RETENTION_MS_MIN = 1_000
 _TRANSPORT_FAULTS = ("late", "twice", "never", "lost")
-PROVIDER_FAULTS = (*_TRANSPORT_FAULTS, "overlap", "limited")
+PROVIDER_FAULTS = (*_TRANSPORT_FAULTS, "overlap", "limited", "paused")
 # Who loses unsynced writes; see `Options.losses`.
 LOSS_SCOPES = ("service", "service", "machine", "server")
 _CALL_MS_MAX = round(CALL_S_MAX * 1_000)
@@ -403,7 +403,8 @@ class Network(World):
         if not self.faulty:
             return "", 0
         if self.rng.hits("limited", self.options.rate_limited):
-            return "limited", self.rng.pick("pause", (100, 1_000, 12_000))
+            fault = self.rng.pick("rejection", ("limited", "paused"))
+            return fault, self.rng.pick("pause", (100, 1_000, 12_000))
         if not self.rng.hits("hang", self.options.hang):
             return "overlap" if self.rng.hits("overlap", self.options.hang) else "", 0
         return self.rng.pick("provider", _TRANSPORT_FAULTS), self.rng.between("ask", 1, call_ms_max)

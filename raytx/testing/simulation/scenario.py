@@ -246,8 +246,9 @@ class Scenario:
             service: the name of the service.
             fault: "late" (the request is carried out after `after_ms`, and never answered), "twice"
                 (carried out again after `after_ms`), "never" (neither carried out nor answered),
-                "lost" (carried out, but not answered), "overlap" (the handler runs twice at once)
-                or "limited" (rejected with a `Retry-After` of `after_ms`).
+                "lost" (carried out, but not answered), "overlap" (the handler runs twice at once),
+                "limited" (a 429 with a `Retry-After` of `after_ms`, rounded up to seconds) or
+                "paused" (the call raises `RateLimited(after_ms)`).
             nth: which request has the fault, counted from 1.
             after_ms: the delay of a late or duplicated request. A real request arrives at most the
                 service's `call_ms_max` after it was sent.

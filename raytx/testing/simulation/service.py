@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, TypeVar, cast
 from zlib import crc32
 
 from pydantic import BaseModel
@@ -17,14 +18,15 @@ from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batches import inquirer
 from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.process import ServiceProcess
-from raytx.actors.runtime.providers.async_calls import REPORT_AFTER_MS, CallsOnSameLoop, CallThread
+from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
+from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, Pending
 from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
 from raytx.actors.runtime.stored_state.state import State
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.retry import CALL_MS_MAX
+from raytx.orchestrator.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
 from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
@@ -39,7 +41,7 @@ from raytx.orchestrator.wire.records import (
     Staged,
     StoredTransaction,
 )
-from raytx.testing.simulation.call_rates import CallRates
+from raytx.testing.simulation.call_rates import CallRates, ServedCalls
 from raytx.testing.simulation.calm_phase import COMMANDS, INQUIRIES, REPLIES
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import Network, NetworkMessage, SimulatedProcess
@@ -65,6 +67,7 @@ _UNFENCED = (Status.FENCED, Status.ERROR, Status.WORKING, Status.NOT_SERVING)
 _FINISHERS = (Kind.COMMIT, Kind.ROLLBACK)
 _NO_MISTAKES = (ErrorCode.DISK_FULL, ErrorCode.OVERLOADED)
 _ASKING = ("owner", "inquire")
+T = TypeVar("T")
 
 
 class SimulatedService(SimulatedProcess, ServiceProcess):
@@ -90,6 +93,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         self._blind_inquiries: dict[int, int] = {}
         self.step_checks: StepChecks
         self.call_rates = CallRates(None)
+        self.served_calls = ServedCalls(self.call_rates)
         # The `async def` handlers that have run for the request that is currently reaching the
         # provider.
         self.handled: list[tuple[Kind, Call]] = []
@@ -118,6 +122,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             rate = max(declared.calls_per_s, CALLS_PER_S_MIN)
         limit = RateLimit(rate) if rate else None
         self.call_rates = CallRates(limit)
+        self.served_calls = ServedCalls(self.call_rates)
         return limit
 
     def _with_observed_handlers(self, operation: Operation) -> Operation:
@@ -214,6 +219,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         runner._handle_all = partial(self.step_checks.handle_all, runner._handle_all)  # noqa: SLF001
         calls = self.actor._async_calls  # noqa: SLF001
         calls._take_turn = partial(self._take_turn, calls._take_turn)  # noqa: SLF001
+        calls._run = partial(self._run, calls._run)  # noqa: SLF001
         if self.cluster.stores.has_written(self.role):
             self.cluster.coverage.fire("service_rebuilt")
         self._check_redone()
@@ -547,30 +553,52 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
             self._held.pop(key, None)
         return True
 
-    async def _take_turn(
-        self, take: Callable[[Command], Awaitable[bool]], command: Command
-    ) -> bool:
+    async def _take_turn(self, take: Callable[[Command], Awaitable[T]], command: Command) -> T:
         """Note that a step now waits for its provider; the service makes no inquiry meanwhile."""
         key = (command.transaction, command.step)
         self._held.pop(key, None)
         if self.cluster.calm is not None:
             self.loop.call_soon(self.cluster.calm.calls_provider, key)
-        return await take(command)
+        served, has_caller = self.served_calls, None
+        works = self.actor._async_calls._calls.waiting(key)  # noqa: SLF001
+        if not any(work.command.kind in _FINISHERS for work in works):
+            served.note_wait(key, self.now_ms, has_caller=(has_caller := self._has_caller(command)))
+        try:
+            turn = await take(command)
+        finally:
+            if (wrong := served.end_wait(key, self.now_ms, self.continued_ms)) and self.alive:
+                self._report(Guarantee.EFFICIENT, wrong)
+        served.note_turn(key, self.now_ms, has_caller=has_caller)
+        return turn
+
+    async def _run(self, run: Callable[[Pending], Awaitable[T]], pending: Pending) -> T:
+        answer = await run(pending)
+        self.call_rates.note_answer(pending.key)
+        return answer
+
+    def _has_caller(self, command: Command) -> bool:
+        """Ask the log as well, so that a shard cannot pass started work off as an order."""
+        log = self.cluster.served_log()
+        stored = log.transactions.get(command.transaction) if log else None
+        has_none = command.has_no_caller or (stored is not None and stored.begun.has_no_caller)
+        return command.kind is Kind.PREPARE and not has_none
 
     @contextmanager
     def external_call(self, command: Command) -> Iterator[None]:
         """Observe an external call."""
         cluster, task = self.cluster, asyncio.current_task()
         assert task is not None
-        self._external_calls[task] = (command.transaction, command.step)
+        key = self._external_calls[task] = (command.transaction, command.step)
         if wrong := cluster.outside.called(self.role, command):
             self.loop.call_soon(cluster.violation, Guarantee.EXACTLY_ONCE, wrong)
-        if wrong := self.call_rates.note_call(cluster.now_ms):
+        if wrong := self.call_rates.note_call(key, cluster.now_ms):
             self._report(Guarantee.EFFICIENT, wrong)
+        self.served_calls.note_running(len(self._external_calls), cluster.now_ms)
         self.loop.blocks_connections = True
         try:
             yield
         finally:
+            self.served_calls.note_running(len(self._external_calls), cluster.now_ms)
             del self._external_calls[task]
             self.loop.blocks_connections = bool(self._external_calls)
 
@@ -677,11 +705,13 @@ class _Request:
         cluster = service.cluster
         cluster.outside.sent(service.role, command, cluster.now_ms, operation.call_ms_max)
         fault, again_ms = cluster.provider_fault(service.role, operation.call_ms_max)
+        if _is_of_limited_tenant(cluster, command):
+            fault, again_ms = "limited", cluster.rng.pick("retry after", (1_000, 3_000))
         self._is_answered = fault not in ("late", "lost")
         soon_ms = cluster.rng.between("ask", 1, min(900, operation.call_ms_max))
         self._copies = 2 if fault == "overlap" else 1
-        if fault == "limited":
-            service.after(soon_ms, partial(service.loop.run, self._reject, again_ms))
+        if fault in ("limited", "paused"):
+            service.after(soon_ms, partial(service.loop.run, self._reject, fault, again_ms))
         elif fault != "never":
             cluster.after(again_ms if fault == "late" else soon_ms, None, self._arrive)
         if fault == "twice":
@@ -717,11 +747,19 @@ class _Request:
             raise first
         return first
 
-    def _reject(self, pause_ms: int) -> None:
-        if not self.answer.done():
-            error = RateLimited(pause_ms)
-            self._service.call_rates.note_pause(self._service.cluster.now_ms, error.retry_after_ms)
-            self.answer.set_exception(error)
+    def _reject(self, fault: str, delay_ms: int) -> None:
+        if self.answer.done():
+            return
+        service, step = self._service, (self._command.transaction, self._command.step)
+        error: Exception = RateLimited(delay_ms)
+        if fault == "limited":
+            error = _TooManyRequestsError(delay_s := max(math.ceil(delay_ms / 1_000), 1))
+            delay_ms = 1_000 * delay_s
+        delay_ms = min(delay_ms, RETRY_AFTER_MS_MAX)
+        is_for_all = fault == "paused"
+        service.call_rates.note_rejection(step, service.now_ms, delay_ms, is_for_all=is_for_all)
+        service.served_calls.note_rejection(step)
+        self.answer.set_exception(error)
 
     def _settle(self, returned: Any, error: Exception | None) -> None:
         if self.answer.done():
@@ -732,6 +770,21 @@ class _Request:
             self.answer.set_result(returned)
         else:
             self.answer.set_exception(error)
+
+
+class _TooManyRequestsError(Exception):
+    """A 429, as an HTTP client raises it."""
+
+    status_code = 429
+
+    def __init__(self, delay_s: int) -> None:
+        super().__init__("429 Too Many Requests")
+        self.headers = {"Retry-After": str(delay_s)}
+
+
+def _is_of_limited_tenant(cluster: Network, command: Command) -> bool:
+    is_limiting = cluster.now_ms < cluster.options.tenant_limit_ms
+    return is_limiting and crc32(command.transaction.encode()) % 3 == 0
 
 
 @lru_cache(maxsize=1)

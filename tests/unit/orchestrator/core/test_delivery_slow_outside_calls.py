@@ -11,15 +11,17 @@ from pydantic import BaseModel
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import Saga, Step, encode_plain
-from raytx.orchestrator.retry import RetryPolicy
+from raytx.orchestrator.retry import BUDGET_TOKENS_MAX, RetryPolicy
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
 from raytx.orchestrator.wire.messages import (
     Command,
     Kind,
     OutcomeStatus,
+    Parent,
     Reply,
     Status,
     SubmitRequest,
+    Tick,
 )
 from raytx.orchestrator.wire.records import Decided, Decision
 from unit.orchestrator.core.coordinator_bench import stored_transaction
@@ -56,17 +58,19 @@ SAGAS = [
 class Shard:
     """One shard and the bank; the test gives the bank's answers."""
 
-    def __init__(self) -> None:
+    def __init__(self, open_max: int = OPEN_MAX) -> None:
         sagas = {(one.name, 1): one for one in SAGAS}
-        self.core = Coordinator(sagas, open_max=OPEN_MAX, apply_wait_ms=0)
+        self.core = Coordinator(sagas, open_max=open_max, apply_wait_ms=0)
         self.core.take_partitions(dict.fromkeys(range(256), 1), [], 0)
         self.now_ms = self.number = 0
         self.sent: list[tuple[int, Command]] = []
         self.told: dict[int, object] = {}
 
-    def submit(self, name: str, duration_ms: int = 0) -> int:
+    def submit(self, name: str, duration_ms: int = 0, **more: Any) -> int:
         self.number += 1
-        request = SubmitRequest(self.number, f"k{self.number}", name, encode_plain({}), duration_ms)
+        request = SubmitRequest(
+            self.number, f"k{self.number}", name, encode_plain({}), duration_ms, **more
+        )
         self.take(self.core.submit([(ReplyTo("client", self.number), request)], self.now_ms))
         return self.number
 
@@ -83,7 +87,9 @@ class Shard:
         for lookup in effects.lookups:
             self.take(self.core.loaded(lookup, None, self.now_ms))
 
-    def say(self, command: Command, status: Status, calls: int = 0, code: str = "") -> None:
+    def say(
+        self, command: Command, status: Status, calls: int = 0, code: str = "", **more: Any
+    ) -> None:
         reply = Reply(
             command.transaction,
             command.step,
@@ -92,6 +98,7 @@ class Shard:
             status,
             code,
             calls=calls,
+            **more,
         )
         self.take(self.core.receive([reply], self.now_ms))
 
@@ -286,3 +293,84 @@ def test_slow_calls_do_not_change_the_average_answer_time() -> None:
     shard.wait(1_000)
     # A lost message is resent as quickly as before.
     assert shard.sent[-1][1].attempt == 2
+
+
+def admitted(shard: Shard, name: str, count: int, status: Status | None, **more: Any) -> int:
+    """Submit transactions, let the bank answer each one, and return how many were admitted."""
+    before = len(shard.sent)
+    for _ in range(count):
+        sent = len(shard.sent)
+        shard.submit(name, **more)
+        if status is not None and shard.sent[sent:]:
+            shard.say(shard.sent[sent][1], status, 1)
+    shard.core.check()
+    return len(shard.sent) - before
+
+
+@pytest.mark.parametrize("origin", [Parent("parent", "start"), Tick("daily", 1)])
+@pytest.mark.parametrize("status", [Status.WORKING, None], ids=["slow provider", "slow service"])
+@pytest.mark.parametrize("orders_first", [False, True])
+def test_orders_and_work_without_a_caller_leave_room_for_each_other(
+    origin: Parent | Tick, status: Status | None, *, orders_first: bool
+) -> None:
+    shard, groups = Shard(), [{"origin": origin}, {}]
+    room = [OUTSIDE_MAX, OUTSIDE_MAX if status else OPEN_MAX // 2]
+    order = slice(None, None, -1 if orders_first else 1)
+    assert [admitted(shard, "call", OPEN_MAX, status, **more) for more in groups[order]] == room[
+        order
+    ]
+
+
+def test_work_without_a_caller_takes_at_most_half_of_the_shard() -> None:
+    shard, origin = Shard(), Parent("parent", "start")
+    names = ("call", "look", "abroad", "patient")
+    started = [admitted(shard, name, OPEN_MAX, Status.WORKING, origin=origin) for name in names]
+    assert sum(started) == OPEN_MAX // 2
+    assert admitted(shard, "call", 1, None) == 1
+
+
+@pytest.mark.parametrize("status", [Status.ERROR, Status.WORKING])
+def test_steps_that_are_set_aside_keep_no_order_out(status: Status) -> None:
+    shard = Shard()
+    for _ in range(2 * OPEN_MAX):
+        assert shard.submit("call", duration_ms=1_000) not in shard.told
+        shard.say(shard.sent[-1][1], status, 1, "E_OVERLOADED", is_set_aside=True)
+    shard.wait(1_100)
+    rollbacks = {one.transaction: one for _, one in shard.sent if one.kind is Kind.ROLLBACK}
+    assert len(rollbacks) == 2 * OPEN_MAX
+    for command in rollbacks.values():
+        shard.say(command, status, 1, "E_OVERLOADED", is_set_aside=True)
+    assert shard.core.overloaded == {}
+    assert admitted(shard, "call", OUTSIDE_MAX, Status.WORKING) == OUTSIDE_MAX
+
+
+def test_rejected_steps_need_no_retry_budget() -> None:
+    count = BUDGET_TOKENS_MAX + 300
+    shard = Shard(open_max=count)
+    for _ in range(count):
+        shard.submit("call")
+        shard.say(shard.sent[-1][1], Status.ERROR, 1, "E_OVERLOADED", is_set_aside=True)
+    shard.wait(100)
+    assert len(shard.sent) == 2 * count
+
+
+def test_a_queued_renewal_is_not_parked_because_its_reminder_is_postponed(monkeypatch) -> None:
+    shard = Shard()
+    shard.submit("call", duration_ms=1_000, origin=Parent("parent", "start"))
+    command = shard.sent[0][1]
+    shard.say(command, Status.WORKING, 1, "E_OVERLOADED")
+    monkeypatch.setattr(shard.core.service_limits, "may_retry", lambda *_: False)
+    shard.wait(30_000)
+    shard.say(command, Status.YES)
+    assert [command.kind for _, command in shard.sent] == [Kind.PREPARE, Kind.COMMIT]
+
+
+def test_rejected_emails_do_not_delay_the_first_attempt_of_another() -> None:
+    shard = Shard()
+    for _ in range(OPEN_MAX // 2):
+        shard.submit("receipt")
+        shard.say(shard.sent[-1][1], Status.YES)
+        commit, mail = (command for _, command in shard.sent[-2:])
+        assert (commit.kind, mail.kind) == (Kind.COMMIT, Kind.PERFORM)
+        shard.say(commit, Status.ACK)
+        shard.say(mail, Status.ERROR, 1, "E_OVERLOADED", is_set_aside=True)

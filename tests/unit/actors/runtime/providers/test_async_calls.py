@@ -8,12 +8,8 @@ import pytest
 from pydantic import BaseModel
 
 from raytx.actors.runtime.batches.work import UNASKED, Handled, Work
-from raytx.actors.runtime.providers.async_calls import (
-    REPORT_AFTER_MS,
-    AsyncCalls,
-    CallsOnSameLoop,
-    OutsideCalls,
-)
+from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
+from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, OutsideCalls
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.actors.service import Service, State

@@ -78,6 +78,7 @@ def test_time_in_the_queue_does_not_count_towards_the_call_timeout(kind: Kind) -
 
 def test_an_unknown_effect_is_undone_again_only_if_the_first_undo_began_too_early() -> None:
     began_s = drain(Kind.ROLLBACK, None)
-    # Only the calls that began after 0, 1 and 2 s are undone twice.
-    assert sum(map(len, began_s)) == STEPS + 3 * TURNS
+    # Only the calls that began after 0, 1 and 2 s are undone twice. They get half of the slots,
+    # because this process has not sent their prepares.
+    assert sum(map(len, began_s)) == STEPS + 3 * TURNS // 2
     assert min(times[-1] for times in began_s) >= began_s[0][0] + Slow.call_ms_max / 1_000

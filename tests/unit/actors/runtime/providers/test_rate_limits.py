@@ -17,7 +17,7 @@ from raytx import Call, DefiniteError, HttpService, RateLimit, RateLimited, Serv
 from raytx.actors.runtime.batches.work import Handled, Work
 from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
 from raytx.actors.runtime.providers.provider import Delay, Provider, rate_limit_of, requested_delay
-from raytx.actors.runtime.providers.rate_limits import Turns
+from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
@@ -135,7 +135,7 @@ def test_a_subclass_with_its_own_constructor_gets_the_default_pause() -> None:
         def __init__(self, account: str) -> None:
             self.account = account
 
-    assert requested_delay(Throttled("ann")) == Delay(1_000, pauses=True, is_rate_limit=True)
+    assert requested_delay(Throttled("ann")) == Delay(1_000, True, True, is_for_all=True)
 
 
 def error_with(**attributes: object) -> Exception:
@@ -157,7 +157,9 @@ def test_the_delay_is_found_wherever_http_clients_keep_it() -> None:
         error_with(code=429, headers=message),
     ):
         for raised in (error, error_with(__cause__=error), ExceptionGroup("", [KeyError(), error])):
-            assert requested_delay(raised) == Delay(7_000, pauses=True, is_rate_limit=True)
+            assert requested_delay(raised) == Delay(
+                7_000, True, True, isinstance(error, RateLimited)
+            )
 
 
 @pytest.mark.parametrize(
@@ -173,8 +175,8 @@ def test_the_delay_is_found_wherever_http_clients_keep_it() -> None:
         (403, {}, (0, False, False)),
     ],
 )
-def test_only_an_answer_about_the_whole_provider_pauses_it(status, headers, delay) -> None:
-    assert requested_delay(error_with(status=status, headers=headers)) == delay
+def test_no_status_alone_asks_for_a_pause_of_all_calls(status, headers, delay) -> None:
+    assert requested_delay(error_with(status=status, headers=headers)) == (*delay, False)
 
 
 @pytest.mark.parametrize("wrong", [-1, "20", None, float("nan")])
@@ -186,10 +188,10 @@ def test_wrong_numbers_are_refused_by_name(wrong) -> None:
 
 
 def test_one_cancelled_call_does_not_reorder_the_queue() -> None:
-    turns, started = Turns(RateLimit(calls_per_s=1)), []
+    turns, started = Turns(RateLimit(calls_per_s=1), Slots(100)), []
 
     async def call(number: int) -> None:
-        await turns.take(is_urgent=False)
+        await turns.take(Claim(Group.AWAITED))
         started.append(number)
 
     async def run() -> None:

@@ -1,0 +1,81 @@
+"""Delays the steps that a provider has rejected with a 429 or a `Retry-After`."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, NamedTuple
+
+from raytx.actors.runtime.batches.ledger import Key
+from raytx.actors.runtime.providers.provider import Delay
+from raytx.actors.runtime.providers.turns import Turns
+from raytx.actors.runtime.stored_state.cache import LruCache
+from raytx.orchestrator.retry import RetryPolicy
+
+# A step waits this much longer than the provider has asked, so that the retries spread out.
+BACKOFF: Final = RetryPolicy(backoff_ms=1_000, backoff_ms_max=60_000)
+# After this many rejections, a step's calls no longer go first, or they could use up every turn.
+# Nor does the step pause a service whose other calls succeed.
+REJECTIONS_MAX: Final = 3
+# The number of steps whose rejections are remembered.
+STEPS_MAX: Final = 65_536
+
+
+class _Rejected(NamedTuple):
+    times: int
+    # How many calls of the service had succeeded when the step was first rejected.
+    answers: int
+    # The loop time before which the step makes no call.
+    due_s: float
+
+
+class Rejections:
+    """Decides who waits after a rejection: the rejected step, or the whole service.
+
+    Many providers limit each merchant or recipient separately, so a rejection normally concerns
+    only its step. It concerns all calls if the handler says so, or if the service declares one
+    limit for all of them. Even then, a step that keeps being rejected stops pausing the others
+    once one of them has succeeded.
+    """
+
+    def __init__(self, turns: Turns, *, has_limit: bool) -> None:
+        self._turns, self._has_limit = turns, has_limit
+        self._steps: LruCache[Key, _Rejected] = LruCache(STEPS_MAX)
+        self._answers = 0
+        self._latest: Key | None = None
+
+    def note_answer(self, key: Key) -> None:
+        self._answers += 1
+        self._steps.forget(key)
+
+    def note(self, key: Key, delay: Delay, left_ms: int) -> int:
+        """Record a rejection, and return how long the step waits.
+
+        `left_ms` is the time until the step's deadline, or 0 if it has none.
+        """
+        times, answers, _ = self._steps.get(key, _Rejected(0, self._answers, 0))
+        # Under a limit for all calls, a step may be rejected twice too, but so are others between.
+        is_repeat = key == self._latest or times >= REJECTIONS_MAX
+        is_singled_out, self._latest = is_repeat and answers < self._answers, key
+        if (delay.is_for_all or self._has_limit) and not is_singled_out:
+            self._turns.pause(delay.ms)
+            # Other calls go first after the pause, to show whether only this step is limited.
+            wait_ms = delay.ms + 1
+        else:
+            backoff_ms = BACKOFF.delay_ms(times + 1, "/".join(key))
+            # The backoff alone must not make an order miss its deadline.
+            spare_ms = max(left_ms - delay.ms, 0) // 2 + 1
+            wait_ms = delay.ms + (backoff_ms % spare_ms if left_ms else backoff_ms)
+        due_s = asyncio.get_running_loop().time() + wait_ms / 1_000
+        self._steps.put(key, _Rejected(times + 1, answers, due_s))
+        return wait_ms
+
+    def wait_s(self, key: Key) -> float:
+        """Return how long a step must still wait before its next call."""
+        rejected = self._steps.peek(key, _NEVER_REJECTED)
+        return max(rejected.due_s - asyncio.get_running_loop().time(), 0) if rejected.times else 0
+
+    def is_persistent(self, key: Key) -> bool:
+        return self._steps.peek(key, _NEVER_REJECTED).times >= REJECTIONS_MAX
+
+
+_NEVER_REJECTED: Final = _Rejected(0, 0, 0)

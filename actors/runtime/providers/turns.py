@@ -1,0 +1,205 @@
+"""Decides which of a service's external calls starts next, and when.
+
+A *turn* is a free slot at a time that the rate limit allows. A call gets both at once, so that no
+call holds a slot while a more urgent one waits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import OrderedDict, deque
+from enum import IntEnum, auto
+from typing import Any, Final, NamedTuple
+
+from raytx.actors.runtime.providers.rate_limits import RateLimit
+
+# Calls stay this far below the limit, because the network brings some of them closer together.
+HEADROOM: Final = 1.05
+# After a late timer, calls may catch up by this much. Otherwise, a high rate could not be reached.
+CATCH_UP_S: Final = 0.01
+# After a pause, the rate starts low and grows by a factor each second. If all waiting calls began
+# at once, the provider would reject most of them again.
+RAMP_CALLS_PER_S, RAMP_FACTOR, RAMP_S = 10.0, 4.0, 5.0
+# After this many orders have overtaken the background groups, one of those gets a turn.
+OVERTAKES_MAX: Final = 9
+
+
+class Group(IntEnum):
+    """The queues of a service's calls, most urgent first.
+
+    The last three are the *background* groups. They take turns, so that a backlog in one of them
+    does not hold up the other two.
+    """
+
+    # Commits and rollbacks.
+    FINISHING = auto()
+    # Prepares whose caller is waiting.
+    AWAITED = auto()
+    # Prepares without a caller.
+    UNATTENDED = auto()
+    PERFORMS = auto()
+    # Calls that will probably achieve nothing: the step keeps being rejected, or has no effect
+    # to undo.
+    DOUBTFUL = auto()
+
+
+class Claim(NamedTuple):
+    """What a call needs. `has_no_caller` is also true for the commits of unattended prepares."""
+
+    group: Group
+    has_no_caller: bool = False
+
+    @property
+    def is_background(self) -> bool:
+        return self.has_no_caller or self.group > Group.AWAITED
+
+
+class Slots:
+    """Counts the running calls, and keeps some slots free for more urgent groups.
+
+    Args:
+        calls_max: how many calls may run at once.
+        has_finishers: whether commits or rollbacks may call while all new calls hang.
+        has_prepares: whether an order may need a call while all background calls are slow.
+    """
+
+    def __init__(
+        self, calls_max: int, *, has_finishers: bool = True, has_prepares: bool = True
+    ) -> None:
+        self._all_free = calls_max
+        self._new_free = max(1, calls_max * 3 // 4) if has_finishers else calls_max
+        self._background_free = max(1, calls_max // 2) if has_prepares else calls_max
+
+    def has_room(self, group: Group) -> bool:
+        if group is Group.FINISHING or self._all_free <= 0:
+            return self._all_free > 0
+        return self._new_free > 0 and (group is Group.AWAITED or self._background_free > 0)
+
+    def count(self, claim: Claim, change: int) -> None:
+        self._all_free -= change
+        self._new_free -= change * (claim.group is not Group.FINISHING)
+        self._background_free -= change * claim.is_background
+
+
+class Turns:
+    """Gives each external call of a service its turn; used from one event loop."""
+
+    def __init__(self, limit: RateLimit | None, slots: Slots) -> None:
+        self._limit, self._slots = limit, slots
+        self._queues = {group: _Queue() for group in Group}
+        self._background = deque(group for group in Group if group > Group.AWAITED)
+        self._waiting = self._overtakes = 0
+        # These are times on the loop's clock.
+        self._next_s = self._paused_until_s = -math.inf
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def is_limiting(self) -> bool:
+        """Whether the rate limit or a pause holds back a call that could have a slot."""
+        return self._timer is not None
+
+    @property
+    def has_limit(self) -> bool:
+        """Whether the service declares a limit, or has been paused."""
+        return self._limit is not None or self._paused_until_s > -math.inf
+
+    async def take(self, claim: Claim) -> bool:
+        """Wait until a call may start, and return whether it had to wait. `release` must follow."""
+        loop = asyncio.get_running_loop()
+        since_s = loop.time()
+        if not self._waiting and since_s >= self._next_s and self._slots.has_room(claim.group):
+            self._slots.count(claim, 1)
+            self._next_s = since_s + self._gap_s(since_s)
+            return False
+        queue, turn = self._queues[claim.group], loop.create_future()
+        queue.claims[turn] = claim
+        self._waiting += 1
+        self._set_timer()
+        try:
+            await turn
+        except asyncio.CancelledError:
+            if turn in queue.claims:
+                queue.give_up(turn, since_s, loop.time())
+                self._waiting -= 1
+            elif not turn.cancelled():
+                self.release(claim)
+            raise
+        return True
+
+    def release(self, claim: Claim) -> None:
+        self._slots.count(claim, -1)
+        if self._waiting:
+            self._set_timer()
+
+    def pause(self, pause_ms: int) -> None:
+        """Start no call for this long. A shorter pause does not end a longer one."""
+        until_s = asyncio.get_running_loop().time() + pause_ms / 1_000
+        self._paused_until_s = max(self._paused_until_s, until_s)
+        self._next_s = max(self._next_s, until_s)
+
+    def report(self) -> dict[str, Any]:
+        """Return the declared rate (0 for none), and the time that is left of a pause."""
+        paused_s = max(self._paused_until_s - asyncio.get_running_loop().time(), 0)
+        rate = float(self._limit.calls_per_s) if self._limit else 0
+        return {"calls_per_s": rate, "paused_ms": int(paused_s * 1_000)}
+
+    def _set_timer(self) -> None:
+        if self._timer is None:
+            self._give_turns(-math.inf)
+
+    def _give_turns(self, due_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        # A timer may fire early by the resolution of the clock.
+        self._timer, now_s = None, max(loop.time(), due_s)
+        while (group := self._next_group()) is not None:
+            if self._next_s > now_s:
+                self._timer = loop.call_at(self._next_s, self._give_turns, self._next_s)
+                return
+            turn, claim = self._queues[group].pop(now_s)
+            self._waiting -= 1
+            if not turn.cancelled():
+                turn.set_result(None)
+                self._note_turn(claim)
+                self._next_s = max(self._next_s, now_s - CATCH_UP_S) + self._gap_s(now_s)
+
+    def _next_group(self) -> Group | None:
+        if self._overtakes < OVERTAKES_MAX:
+            order = (Group.FINISHING, Group.AWAITED, *self._background)
+        else:
+            order = (Group.FINISHING, *self._background, Group.AWAITED)
+        return next((g for g in order if self._queues[g].claims and self._slots.has_room(g)), None)
+
+    def _note_turn(self, claim: Claim) -> None:
+        self._slots.count(claim, 1)
+        if claim.group is Group.AWAITED:
+            self._overtakes += any(self._queues[group].claims for group in self._background)
+        elif claim.group is not Group.FINISHING:
+            self._overtakes = 0
+            self._background.remove(claim.group)
+            self._background.append(claim.group)
+
+    def _gap_s(self, now_s: float) -> float:
+        gap_s = HEADROOM / self._limit.calls_per_s if self._limit else 0.0
+        if (resumed_s := now_s - self._paused_until_s) < RAMP_S:
+            return max(gap_s, 1 / (RAMP_CALLS_PER_S * math.pow(RAMP_FACTOR, resumed_s)))
+        return gap_s
+
+
+class _Queue:
+    """The waiting calls of one group. The oldest goes first, unless the oldest keep giving up."""
+
+    def __init__(self) -> None:
+        self.claims: OrderedDict[asyncio.Future[None], Claim] = OrderedDict()
+        self._overloaded_until_s = self._gave_up_s = -math.inf
+
+    def pop(self, now_s: float) -> tuple[asyncio.Future[None], Claim]:
+        return self.claims.popitem(last=now_s < self._overloaded_until_s)
+
+    def give_up(self, turn: asyncio.Future[None], since_s: float, now_s: float) -> None:
+        """Remove a call. One may have been cancelled, but a second suggests that all time out."""
+        if turn is next(iter(self.claims)):
+            if self._gave_up_s >= since_s:
+                self._overloaded_until_s = now_s + (now_s - since_s)
+            self._gave_up_s = now_s
+        del self.claims[turn]

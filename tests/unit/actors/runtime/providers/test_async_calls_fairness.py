@@ -1,0 +1,232 @@
+"""One step's trouble, or a backlog of one kind, does not hold up a service's other calls."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from itertools import pairwise
+
+import pytest
+from msgspec.structs import replace
+from pydantic import BaseModel
+
+from raytx import Call, NotYet, RateLimit, RateLimited, Service
+from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLoop
+from raytx.actors.runtime.providers.provider import Provider
+from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
+from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
+from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.wire.messages import Command, Kind
+
+EMPTY, SLOTS = encode_plain({}), 8
+
+
+class Void(BaseModel): ...
+
+
+class HttpStatusError(Exception):
+    def __init__(self, status_code: int = 429, retry_after_s: int = 8) -> None:
+        self.status_code, self.headers = status_code, {"Retry-After": str(retry_after_s)}
+
+
+class Desk(Service):
+    """Runs `behave(step, number of its call)` for every call, and retries failures at once."""
+
+    name = "desk"
+
+    def __init__(self, behave: Callable[[str, int], Awaitable], limit: RateLimit | None = None):
+        super().__init__()
+        self.behave, self.loop = behave, VirtualTimeLoop()
+        self.began_s: dict[str, list[float]] = defaultdict(list)
+        self.answers: dict[str, Work] = {}
+        self.crashes: list[BaseException] = []
+        provider = Provider(self.name, BreakerPolicy())
+        options = {"thread": CallsOnSameLoop(), "provider": provider, "rate_limit": limit}
+        ports = self.note_answers, self.retry, self.crashes.append
+        self.calls = AsyncCalls(self.name, self.bound, *ports, **options, at_once_max=SLOTS)
+
+    async def prepare_pay(self, call: Call, request: Void) -> Void | NotYet:
+        self.began_s[call.step].append(self.loop.time())
+        return await self.behave(call.step, len(self.began_s[call.step])) or request
+
+    async def commit_pay(self, call: Call, request: Void, result: Void) -> None:
+        await self.prepare_pay(call, request)
+
+    async def rollback_pay(self, call: Call, request: Void, result: Void | None) -> None:
+        await self.prepare_pay(call, request)
+
+    async def perform_mail(self, call: Call, request: Void) -> None:
+        await self.prepare_pay(call, request)
+
+    def note_answers(self, works: list[Work]) -> None:
+        self.answers.update({work.command.step: work for work in works})
+
+    def retry(self, failures: list[Handled]) -> None:
+        for failure in failures:
+            self.calls.start(replace(failure.work, is_only=False))
+
+    def send(self, step: str, at_s: float, kind: Kind = Kind.PREPARE, **more: object) -> None:
+        operation = "mail" if kind is Kind.PERFORM else "pay"
+        command = Command(step, step, kind, 1, 1, operation, EMPTY, **more)
+        work = Work(command, "shard", result=EMPTY if kind is Kind.COMMIT else None, is_only=True)
+        self.loop.call_at(at_s, self.calls.start, work)
+
+    def run(self, for_s: float) -> None:
+        with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
+            runner.run(asyncio.sleep(for_s))
+        assert self.crashes == []
+
+
+def taking(seconds: float, error: Exception | None = None):
+    """Return calls that take this long, and raise the error if their step is called `busy`."""
+
+    async def behave(step: str, _number: int) -> None:
+        await asyncio.sleep(seconds)
+        if error is not None and step.startswith("busy"):
+            raise error.with_traceback(None)
+
+    return behave
+
+
+@pytest.mark.parametrize("status", [429, 403, 503])
+@pytest.mark.parametrize("kind", list(Kind))
+def test_rejected_steps_wait_by_themselves_and_hold_no_slot(status: int, kind: Kind) -> None:
+    desk = Desk(taking(0.01, HttpStatusError(status)))
+    for number in range(SLOTS + 1):
+        desk.send(f"busy {number}", 0, kind)
+    desk.send("other", 1)
+    desk.run(120)
+    assert desk.began_s.pop("other") == [1]
+    for times_s in desk.began_s.values():
+        assert 4 < len(times_s) < 12
+        assert min(later - earlier for earlier, later in pairwise(times_s)) >= 8
+
+
+@pytest.mark.parametrize(
+    ("error", "limit"), [(RateLimited(8_000), None), (HttpStatusError(), RateLimit(50))]
+)
+@pytest.mark.parametrize("kind", list(Kind))
+@pytest.mark.parametrize(("steps", "pauses"), [(1, 1), (2, 6)])
+def test_steps_that_are_singled_out_stop_pausing_the_others(error, limit, kind, steps, pauses):
+    desk = Desk(taking(0.02, error), limit)
+    for number in range(steps):
+        desk.send(f"busy {number}", 0, kind)
+    for second in range(1, 120):
+        desk.send(str(second), second)
+    desk.run(120)
+    late = [second for second in range(1, 120) if desk.began_s[str(second)][0] > second + 1]
+    assert 1 in late
+    assert max(late) <= 8.5 * pauses
+
+
+def test_the_backoff_leaves_an_order_its_last_chance() -> None:
+    async def behave(_step: str, _number: int) -> None:
+        if desk.loop.time() < 20:
+            raise HttpStatusError(retry_after_s=1)
+
+    def retry(failures: list[Handled]) -> None:
+        for failure in failures:
+            now_s = desk.loop.time()
+            desk.send(failure.work.command.step, now_s, left_ms=int(1_000 * (30 - now_s)))
+
+    desk = Desk(behave)
+    desk.calls._reply = retry
+    for number in range(50):
+        desk.send(str(number), 0, left_ms=30_000)
+    desk.run(30)
+    assert len(desk.answers) == 50
+
+
+BACKLOGS = {
+    "renewals": {"has_no_caller": True},
+    "emails": {"kind": Kind.PERFORM},
+    "rollbacks after a restart": {"kind": Kind.ROLLBACK},
+}
+
+
+@pytest.mark.parametrize("backlog", BACKLOGS)
+@pytest.mark.parametrize(("call_s", "limit"), [(20, None), (0.01, RateLimit(5))])
+def test_an_order_does_not_wait_behind_a_backlog(backlog: str, call_s: float, limit) -> None:
+    desk = Desk(taking(call_s), limit)
+    for number in range(50):
+        desk.send(str(number), 0, **BACKLOGS[backlog])
+    desk.send("order", 1)
+    desk.run(1_000)
+    assert desk.began_s["order"][0] < 1.25
+    assert len(desk.answers) == 51
+
+
+@pytest.mark.parametrize(("call_s", "limit"), [(1, None), (0.01, RateLimit(6))])
+def test_every_backlog_progresses_during_a_rush_of_orders(call_s: float, limit) -> None:
+    desk = Desk(taking(call_s), limit)
+    for number in range(400):
+        desk.send(f"order/{number}", 0)
+    for name, more in BACKLOGS.items():
+        for number in range(20):
+            desk.send(f"{name}/{number}", 0.001, **more)
+    desk.run(30)
+    began = [step.partition("/")[0] for step in desk.began_s]
+    assert min(map(began.count, BACKLOGS)) >= 5
+    assert began.count("order") >= 0.85 * len(began)
+
+
+def test_the_rollback_of_a_call_that_was_sent_goes_first() -> None:
+    desk = Desk(taking(50), RateLimit(1))
+    desk.send("hung", 0)
+    for number in range(4):
+        desk.send(str(number), 0.1)
+    desk.send("hung", 0.2, Kind.ROLLBACK)
+    desk.run(2)
+    assert list(desk.began_s) == ["hung"]
+    assert len(desk.began_s["hung"]) == 2
+
+
+def test_a_call_that_is_cancelled_as_it_gets_its_turn_frees_its_slot() -> None:
+    turns, claim = Turns(None, Slots(1)), Claim(Group.AWAITED)
+
+    async def run() -> bool:
+        await turns.take(claim)
+        waiter = asyncio.create_task(turns.take(claim))
+        await asyncio.sleep(1)
+        turns.release(claim)
+        waiter.cancel()
+        await asyncio.sleep(1)
+        return await asyncio.wait_for(turns.take(claim), 1)
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        assert runner.run(run()) is False
+
+
+@pytest.mark.parametrize("second", ["slow", "hangs", "fails", "rejected", "not yet"])
+@pytest.mark.parametrize(("call_s", "left_s"), [(20, 30), (50, 60)])
+def test_a_slow_call_still_answers_whatever_its_second_call_does(second, call_s, left_s) -> None:
+    async def behave(_step: str, number: int) -> NotYet | None:
+        if number == 1 or second in ("slow", "hangs"):
+            return await asyncio.sleep(call_s if number == 1 or second == "slow" else 1_000)
+        if second == "not yet":
+            return NotYet("in progress")
+        raise HttpStatusError(409 if second == "fails" else 429)
+
+    desk = Desk(behave)
+    desk.send("order", 0, left_ms=1_000 * left_s)
+    desk.run(call_s + 0.1)
+    assert desk.began_s["order"] == [0, left_s / 2]
+    # A refusal would not prove that the other call has had no effect.
+    assert (desk.answers["order"].answer, desk.answers["order"].is_only) == (Void(), False)
+
+
+def test_a_second_call_outlives_the_timeout_of_the_first() -> None:
+    desk = Desk(lambda _step, number: asyncio.sleep(1_000 if number == 1 else 20))
+    desk.send("order", 0, left_ms=100_000)
+    desk.run(71)
+    assert (desk.began_s["order"], list(desk.answers)) == ([0, 50], ["order"])
+
+
+def test_a_call_that_answers_in_time_is_not_repeated() -> None:
+    desk = Desk(taking(14))
+    desk.send("order", 0, left_ms=30_000)
+    desk.run(100)
+    assert (desk.began_s["order"], desk.answers["order"].is_only) == ([0], True)
