@@ -136,9 +136,12 @@ class AsyncCalls:
         if is_needless:
             self._running[key] = self._spawn(work.command, self._skip(key))
             return
-        if command is None:
+        if command is None and not self._calls.has_gained_caller(key):
             return
-        if command.kind is Kind.PREPARE:
+        if command is None:
+            # The call leaves its queue for a more urgent one.
+            self._cancel(key)
+        elif command.kind is Kind.PREPARE:
             # A delayed copy of the prepare has arrived after a failed rollback. The copy sends a
             # new request to the provider, so the time recorded for the last request no longer
             # applies.

@@ -173,6 +173,17 @@ def test_every_backlog_progresses_during_a_rush_of_orders(call_s: float, limit) 
     assert began.count("order") >= 0.85 * len(began)
 
 
+def test_a_queued_prepare_moves_up_when_its_caller_comes_back() -> None:
+    desk = Desk(taking(0.01), RateLimit(1))
+    for number in range(20):
+        desk.send(str(number), number / 1_000, has_no_caller=True)
+    desk.send("19", 1.5)
+    desk.send("0", 0.005)
+    desk.run(30)
+    assert list(desk.began_s)[:3] == ["0", "1", "19"]
+    assert sum(map(len, desk.began_s.values())) == len(desk.answers) == 20
+
+
 def test_the_rollback_of_a_call_that_was_sent_goes_first() -> None:
     desk = Desk(taking(50), RateLimit(1))
     desk.send("hung", 0)
