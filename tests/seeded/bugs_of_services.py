@@ -447,13 +447,7 @@ SERVICES: Final = (
     Bug(
         "the second void comes a little early",
         "an authorization that takes almost `call_ms_max` arrives after it",
-        (
-            Edit(
-                f"{_ASYNC_CALLS}._undo_unknown",
-                "operation.call_ms_max / 1_000",
-                "operation.call_ms_max / 1_100",
-            ),
-        ),
+        (Edit(f"{_ASYNC_CALLS}._undo_unknown", "call_ms_max / 1_000", "call_ms_max / 1_100"),),
         "purchase",
     ),
     Bug(

@@ -263,15 +263,15 @@ class AsyncCalls:
         return claim, await self._turns.take(claim) or wait_s > 0
 
     def _claim_of(self, pending: Pending) -> Claim:
-        messages = [work.command for work in pending.waiting]
-        has_no_caller = messages[-1].has_no_caller
+        kinds = {work.command.kind for work in pending.waiting}
+        has_no_caller = pending.waiting[-1].command.has_no_caller
+        is_unknown = Kind.ROLLBACK in kinds and pending.result is None
         # After a restart, nobody knows which prepares were sent. Most of a backlog were not.
-        is_needless = undoes_unknown(pending.command, pending.result) and not self._sent.peek(
-            pending.key, default=False
-        )
-        if is_needless or self._rejections.is_persistent(pending.key):
+        if is_unknown and not self._sent.peek(pending.key, default=False):
             return Claim(Group.DOUBTFUL)
-        if any(message.kind in FINISHERS for message in messages):
+        if self._rejections.is_persistent(pending.key):
+            return Claim(Group.DOUBTFUL)
+        if not kinds.isdisjoint(FINISHERS):
             return Claim(Group.FINISHING, has_no_caller)
         if pending.command.kind is Kind.PERFORM:
             return Claim(Group.PERFORMS)

@@ -184,6 +184,19 @@ def test_a_queued_prepare_moves_up_when_its_caller_comes_back() -> None:
     assert sum(map(len, desk.began_s.values())) == len(desk.answers) == 20
 
 
+def test_an_order_does_not_wait_for_the_calls_that_undo_asks_after_a_restart() -> None:
+    desk = Desk(taking(0.01), RateLimit(1))
+    for step in map(str, range(9)):
+        # The rollback of an `ask_x` repeats the call of its prepare.
+        call = Command(step, step, Kind.PREPARE, 1, 1, "pay", EMPTY)
+        desk.loop.call_soon(
+            desk.calls.start, Work(replace(call, kind=Kind.ROLLBACK), "", call=call)
+        )
+    desk.send("order", 0.5)
+    desk.run(20)
+    assert (list(desk.began_s).index("order"), len(desk.answers)) == (1, 10)
+
+
 def test_the_rollback_of_a_call_that_was_sent_goes_first() -> None:
     desk = Desk(taking(50), RateLimit(1))
     desk.send("hung", 0)
