@@ -64,9 +64,6 @@ class Attempts:
         if _is_limited_prepare(reply) and polls_since_ms(txn, progress) is None:
             note_turn(txn, progress, self._call.wall_ms)
             self._extend_deadline(txn, progress, remind_ms)
-            if progress.is_unattended and txn.callers and not txn.has_no_caller:
-                # A caller has come back to a flow that has slept, so tell the service at once.
-                remind_ms = 1
         self._delivery.retry_at(txn, progress, remind_ms)
 
     def review_waits(self, txn: Transaction) -> None:

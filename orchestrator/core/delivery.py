@@ -222,8 +222,11 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
         command = replace(command, held=txn.held.execution, unsettled=txn.held.unsettled)
     if (origin := txn.begun.origin) is not None:
         command = replace(command, may_park=True, identity=origin.identity)
-    if txn.has_no_caller or is_woken_by_timer(txn):
+    if txn.has_no_caller:
         command = replace(command, has_no_caller=True)
+    elif is_woken_by_timer(txn):
+        is_brief = txn.woken_ms < txn.begun.deadline_ms
+        command = replace(command, has_no_caller=not is_brief, has_slept_briefly=is_brief)
     is_sql = command.execution and command.kind is _PREPARE and service in txn.databases
     if not is_sql or txn.execution is None:
         return command

@@ -166,6 +166,8 @@ class Command(Wire, frozen=True):
     lost_calls: int = 0
     # For a prepare that calls a provider and may be retried, the time until the shard gives up.
     left_ms: int = 0
+    # Whether a timer has woken this flow so soon that its caller may still be waiting.
+    has_slept_briefly: bool = False
 
     @property
     def stores_vote(self) -> bool:

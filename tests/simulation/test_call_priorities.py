@@ -60,15 +60,21 @@ def shop(cards: Acquirer):
         await tx.sleep(timedelta(seconds=1))
         await buy(tx, order)
 
+    async def subscribed(tx: Tx, order: Input) -> None:
+        await tx.sleep(timedelta(seconds=1))
+        await buy(tx, order)
+
     async def notifies(tx: Tx, order: Input) -> None:
         tx.after_commit(cards.perform_notify, order.number)
 
     runs = (buy, hurried, once, started, delayed, slept, notifies)
     flows = [Flow(name=run.__name__, run=run, input=Input, services=[cards]) for run in runs]
+    brief = {"input": Input, "services": [cards], "deadline_ms": 500}
+    flows.append(Flow(name="subscribed", run=subscribed, **brief))
     return given(App(services=[cards], sagas=flows))
 
 
-@pytest.mark.parametrize("backlog", ["started", "delayed", "slept", "notifies"])
+@pytest.mark.parametrize("backlog", ["started", "delayed", "slept", "subscribed", "notifies"])
 def test_an_order_overtakes_work_without_a_caller(backlog: str) -> None:
     scenario = shop(cards := Acquirer(rate_limit=RateLimit(1)))
     for number in range(12):
@@ -76,6 +82,15 @@ def test_an_order_overtakes_work_without_a_caller(backlog: str) -> None:
     order = {"key": "order", "after": timedelta(seconds=3), "deadline_ms": 5_000}
     assert scenario.submitted("buy", {"number": -1}, **order).run().outcome("order") == "COMMITTED"
     assert sorted(cards.served) == list(range(-1, 12))
+
+
+@pytest.mark.parametrize("backlog", ["started", "subscribed"])
+def test_an_order_that_sleeps_briefly_does_not_queue_behind_renewals(backlog: str) -> None:
+    scenario = shop(cards := Acquirer(rate_limit=RateLimit(1)))
+    for number in range(12):
+        scenario = scenario.submitted(backlog, {"number": number})
+    scenario.submitted("slept", {"number": -1}, after=timedelta(seconds=2)).run()
+    assert cards.served.index(-1) <= 4
 
 
 @pytest.mark.parametrize(

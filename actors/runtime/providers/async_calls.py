@@ -136,12 +136,9 @@ class AsyncCalls:
         if is_needless:
             self._running[key] = self._spawn(work.command, self._skip(key))
             return
-        if command is None and not self._calls.has_gained_caller(key):
-            return
         if command is None:
-            # The call leaves its queue for a more urgent one.
-            self._cancel(key)
-        elif command.kind is Kind.PREPARE:
+            return
+        if command.kind is Kind.PREPARE:
             # A delayed copy of the prepare has arrived after a failed rollback. The copy sends a
             # new request to the provider, so the time recorded for the last request no longer
             # applies.
@@ -275,6 +272,8 @@ class AsyncCalls:
             return Claim(Group.FINISHING, has_no_caller)
         if pending.command.kind is Kind.PERFORM:
             return Claim(Group.PERFORMS)
+        if pending.command.has_slept_briefly:
+            return Claim(Group.RESUMED)
         return Claim(Group.UNATTENDED if has_no_caller else Group.AWAITED)
 
     def _plan_second_call(self, pending: Pending) -> None:

@@ -93,13 +93,6 @@ class OutsideCalls:
             return False
         return not pending.begun and pending.waiting[0].is_only
 
-    def has_gained_caller(self, key: Key) -> bool:
-        """Whether the latest message says that a caller now waits for a queued prepare."""
-        pending = self.pending[key]
-        before, latest = (work.command for work in pending.waiting[-2:])
-        is_queued = not pending.begun and pending.command.kind is latest.kind is Kind.PREPARE
-        return is_queued and before.has_no_caller and not latest.has_no_caller
-
     def waiting(self, key: Key) -> list[Work]:
         return self.pending[key].waiting if key in self.pending else []
 

@@ -28,8 +28,8 @@ OVERTAKES_MAX: Final = 9
 class Group(IntEnum):
     """The queues of a service's calls, most urgent first.
 
-    The last three are the *background* groups. They take turns, so that a backlog in one of them
-    does not hold up the other two.
+    The last four are the *background* groups. They take turns, so that a backlog in one of them
+    does not hold up the others.
     """
 
     # Commits and rollbacks.
@@ -38,6 +38,8 @@ class Group(IntEnum):
     AWAITED = auto()
     # Prepares without a caller.
     UNATTENDED = auto()
+    # Prepares after a short sleep. They can wait for a day, but their caller may still be there.
+    RESUMED = auto()
     PERFORMS = auto()
     # Calls that will probably achieve nothing: the step keeps being rejected, or has no effect
     # to undo.

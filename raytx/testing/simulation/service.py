@@ -581,7 +581,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         log = self.cluster.served_log()
         stored = log.transactions.get(command.transaction) if log else None
         has_none = command.has_no_caller or (stored is not None and stored.begun.has_no_caller)
-        return command.kind is Kind.PREPARE and not has_none
+        return command.kind is Kind.PREPARE and not (has_none or command.has_slept_briefly)
 
     @contextmanager
     def external_call(self, command: Command) -> Iterator[None]:

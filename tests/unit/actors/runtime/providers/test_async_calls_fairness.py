@@ -173,17 +173,6 @@ def test_every_backlog_progresses_during_a_rush_of_orders(call_s: float, limit) 
     assert began.count("order") >= 0.85 * len(began)
 
 
-def test_a_queued_prepare_moves_up_when_its_caller_comes_back() -> None:
-    desk = Desk(taking(0.01), RateLimit(1))
-    for number in range(20):
-        desk.send(str(number), number / 1_000, has_no_caller=True)
-    desk.send("19", 1.5)
-    desk.send("0", 0.005)
-    desk.run(30)
-    assert list(desk.began_s)[:3] == ["0", "1", "19"]
-    assert sum(map(len, desk.began_s.values())) == len(desk.answers) == 20
-
-
 def test_an_order_does_not_wait_for_the_calls_that_undo_asks_after_a_restart() -> None:
     desk = Desk(taking(0.01), RateLimit(1))
     for step in map(str, range(9)):
