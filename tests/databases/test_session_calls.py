@@ -198,7 +198,7 @@ SETTERS = (
 )
 PURSES = """CREATE TABLE purses (owner text PRIMARY KEY, balance int);
 INSERT INTO purses VALUES ('all', 0), ('1', 0), ('2', 0);
-CREATE FUNCTION choose(text) RETURNS text RETURN set_config('my.tenant', $1, true)"""
+CREATE FUNCTION choose(text) RETURNS text STABLE RETURN set_config('my.tenant', $1, true)"""
 NOTE = "INSERT INTO notes VALUES (concat('{}', current_setting('my.tenant', true)))"
 
 

@@ -63,6 +63,39 @@ def test_the_settings_of_db_apply_to_the_whole_step(url, steps_of):
     assert "my.tenant of the handler's `db`" in steps.shared.warnings[0]
 
 
+def test_a_session_of_a_flush_listener_commits_nothing_of_db(url, steps_of):
+    def audit(db, _):
+        with Session(bind=db.connection()) as listener, listener.begin():
+            run(listener, NOTE("audit"))
+
+    def work(db):
+        sa.event.listen(db, "after_flush", audit)
+        db.add(Note(name="lost"))
+        db.flush()
+        db.rollback()
+
+    (steps := steps_of(service_on(new_engine(url, "psycopg")))).run(work)
+    assert steps.commit() == []
+
+
+@pytest.mark.parametrize("last", ["SELECT 1", "SET CONSTRAINTS ALL DEFERRED"])
+def test_triggers_keep_their_settings_after_an_early_check(url, steps_of, last):
+    sql(url, COPIES)
+    steps, check = steps_of(service_on(new_engine(url, "psycopg"))), "SET CONSTRAINTS ALL IMMEDIATE"
+    steps.run(lambda db: run(db, TENANT("X"), ORDER("a"), check))
+    steps.run(lambda db: run(db, TENANT("Y"), ORDER("b"), check, last, ORDER("c")))
+    steps.run(lambda db: run(db, TENANT("Z"), ORDER("d")))
+    assert steps.commit() == ["aX", "bY", "cY", "dZ"]
+
+
+def test_an_early_check_gives_earlier_triggers_their_own_settings(url, steps_of):
+    sql(url, COPIES)
+    steps, check = steps_of(service_on(new_engine(url, "psycopg"))), "SET CONSTRAINTS ALL IMMEDIATE"
+    steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
+    steps.run(lambda db: run(db, TENANT("Y"), ORDER("b"), check, NOTE("c")))
+    assert steps.commit() == ["aX", "bY", "cY"]
+
+
 def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):
     def work(db):
         with db.transaction():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -64,6 +64,7 @@ class Loan:
         postponed: the borrower whose `copy` or `stream` has not sent its statement yet.
         orm: the handler's `StepSessions`, once it has used SQLAlchemy.
         turns: the handler's `TransactionTurns`, once it has used SQLAlchemy.
+        early_check: surrounds a statement that fires the deferred triggers.
         settings: None for a `SqlService`.
         unmanaged: stands for the transaction of an ORM that sets its own savepoints.
         closed: the borrowers that have been closed since the last statement.
@@ -86,6 +87,7 @@ class Loan:
     has_ended: bool = False
     is_sending: bool = False
     turns: Any = None
+    early_check: Callable[[], AbstractContextManager[None]] = nullcontext
     settings: SharedSettings | None = None
     unmanaged: Borrower | None = None
     closed: list[Borrower] = field(default_factory=list)
@@ -177,7 +179,10 @@ class Loan:
             self._note(sender, effects, text)
         self.postponed = borrower if getattr(method, "__name__", "") in ("copy", "stream") else None
         is_read_only = sender.is_read_only and values and not self.postponed
-        with self._read_only() if is_read_only and Effect.NESTS not in effects else nullcontext():
+        with (
+            self.early_check() if Effect.FIRES_TRIGGERS in effects else nullcontext(),
+            self._read_only() if is_read_only and Effect.NESTS not in effects else nullcontext(),
+        ):
             result = self._call(partial(method, *values, **options))
         if self.mentions and Effect.LOCKS_ADVISORY in effects and not self.postponed:
             self.link.rows(KEEP_LOCKS)

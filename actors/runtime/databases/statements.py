@@ -18,6 +18,7 @@ class Effect(Flag):
     SETS_LOCAL = auto()
     SETS_SESSION = auto()
     SETS_READ_ONLY = auto()
+    FIRES_TRIGGERS = auto()
     NESTS = auto()
     UNDOES = auto()
     SETS = SETS_LOCAL | SETS_SESSION
@@ -47,6 +48,7 @@ _PATTERNS: Final = {
         r"(?:^|;)\s*set (?:local |session )?transaction(?:\s[^;]*read only|_read_only (?:=|to) )"
         r"(?!off|false)"
     ),
+    Effect.FIRES_TRIGGERS: "^set constraints all immediate",
     Effect.NESTS: r"(?:^|;)\s*(?:savepoint|release|rollback)\s",
     Effect.UNDOES: r"(?:^|;)\s*rollback\s",
 }

@@ -8,7 +8,8 @@ deferred trigger switches the settings for the triggers behind it. No mark is ev
 # ruff: noqa: S608 - the statements contain only numbers, quoted literals and quoted names
 
 import json
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
 import psycopg
@@ -22,6 +23,7 @@ from raytx.actors.runtime.databases.session_state import (
     statement_for,
     without_own,
 )
+from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
 from raytx.orchestrator.storage.postgres.link import Link
 
 _CREATE: Final = """CREATE UNLOGGED TABLE raytx_marks (number int NOT NULL);
@@ -38,6 +40,7 @@ SELECT (SELECT format('%s.%I', relnamespace::regnamespace, relname)
     AND has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
     AND has_table_privilege(c.oid, 'DELETE') LIMIT 1),
 to_regclass('raytx_marks') IS NULL AND has_schema_privilege(current_schema(), 'CREATE')"""
+_OWN_ROLE: Final = "SELECT pg_catalog.set_config('role', NULL, true)"
 _CHECK_ALL: Final = "SET CONSTRAINTS ALL IMMEDIATE"
 _TRY: Final = "SAVEPOINT raytx_check; SET LOCAL transaction_read_only = on"
 _TAKE_BACK: Final = "ROLLBACK TO raytx_check; RELEASE raytx_check"
@@ -84,7 +87,7 @@ class TriggerSettings:
             return
         if table := self._table:
             ((row, _),) = self._link.rows(
-                "SELECT pg_catalog.set_config('role', NULL, true); "
+                f"{_OWN_ROLE}; SET CONSTRAINTS {table} DEFERRED; "
                 f"WITH mark AS (INSERT INTO {table} VALUES ({len(self._marks)}) RETURNING ctid) "
                 "SELECT ctid::text, "
                 f"pg_catalog.set_config('role', {literal(settings.get('role', 'none'))}, true) "
@@ -100,27 +103,25 @@ class TriggerSettings:
 
         `reset` is the SQL that gives the session the settings of the service's login.
         """
-        marks = self._take_marks(reset)
-        last = _Mark(0, difference(self._usual, without_own(settings)), ends_step=True, row="")
-        views = self._views([*marks.values(), last])
-        start = f"{reset}; {statement_for(self._usual, is_local=True)}"
-        first = statement_for(views[0], is_local=True)
-        if all(view == views[0] for view in views):
-            return f"{start}; {first}; {_CHECK_ALL}"
-        if all(mark.row for mark in marks.values()):
-            switches = {
-                f"raytx.mark_{number}": _as_json(view)
-                for number, view in zip(marks, views[1:], strict=True)
-            }
-            return f"{start}; {statement_for(switches, is_local=True)}; {first}; {_CHECK_ALL}"
-        # Triggers that write nothing, and pass under all of the settings, pass under their own.
-        trials = dict.fromkeys(statement_for(view, is_local=True) for view in views)
-        tried = (f"{_TRY}; {trial}; {_CHECK_ALL}; {_TAKE_BACK}" for trial in trials)
-        return "; ".join([start, *tried, first, _CHECK_ALL])
+        preparation, _ = self._preparation(self._take_marks(), settings)
+        return f"{reset}; {statement_for(self._usual, is_local=True)}; {preparation}; {_CHECK_ALL}"
+
+    @contextmanager
+    def checked_early(self, settings: Settings) -> Iterator[None]:
+        """Surround a statement with which the app's code fires all triggers itself."""
+        preparation, names = self._preparation(self._take_marks(), settings)
+        own = {name: settings.get(name) for name in ("enable_seqscan", "role")}
+        try:
+            self._link.rows(f"{statement_for(own, is_local=True)}; {preparation}")
+        except psycopg.errors.ReadOnlySqlTransaction:
+            raise UnsupportedCodeError(f"a deferred trigger writes{self.advice()}") from None
+        yield
+        present = {name: settings.get(name) for name in (*names, "role")}
+        self._link.rows(statement_for(present, is_local=True))
 
     def advice(self) -> str:
         """Return what to add to an error of `checks`."""
-        if all(mark.row for mark in self._marks):
+        if self._table or not self._marks:
             return ""
         return (
             ". If the flow uses different settings, such as two tenants, its deferred triggers "
@@ -128,13 +129,32 @@ class TriggerSettings:
             "table exists, or SELECT, INSERT and DELETE on the existing table"
         )
 
-    def _take_marks(self, reset: str) -> dict[int, _Mark]:
+    def _preparation(self, marks: dict[int, _Mark], settings: Settings) -> tuple[str, list[str]]:
+        """Return the statements to run before the triggers fire, and the settings that change."""
+        last = _Mark(0, difference(self._usual, without_own(settings)), ends_step=True, row="")
+        views = self._views([*marks.values(), last])
+        first, names = statement_for(views[0], is_local=True), list(views[0])
+        if all(view == views[0] for view in views):
+            return first, names
+        if self._table:
+            switches = {
+                f"raytx.mark_{number}": _as_json(view)
+                for number, view in zip(marks, views[1:], strict=True)
+            }
+            return f"{statement_for(switches, is_local=True)}; {first}", names
+        # Triggers that write nothing, and pass under all of the settings, pass under their own.
+        trials = dict.fromkeys(statement_for(view, is_local=True) for view in views)
+        tried = (f"{_TRY}; {trial}; {_CHECK_ALL}; {_TAKE_BACK}" for trial in trials)
+        return "; ".join([*tried, first]), names
+
+    def _take_marks(self) -> dict[int, _Mark]:
         """Delete the rows, and return the marks that no rollback has removed, by their numbers."""
         rows, left = ", ".join(literal(mark.row) for mark in self._marks if mark.row), []
         if rows:
             # At SERIALIZABLE, a scan of the whole table would conflict with every other flow.
             left = self._link.rows(
-                f"{reset}; SET LOCAL enable_seqscan = off; WITH gone AS (DELETE FROM {self._table} "
+                f"{_OWN_ROLE}; SET LOCAL enable_seqscan = off; "
+                f"WITH gone AS (DELETE FROM {self._table} "
                 f"WHERE ctid = ANY(ARRAY[{rows}]::tid[]) RETURNING number) TABLE gone"
             )
         return {

@@ -104,7 +104,9 @@ class StepSessions:
         if not isinstance(db, Connection) or db not in self._given or self._loan.has_ended:
             return
         is_nested = db.in_nested_transaction() or session.in_nested_transaction()
-        if db.in_transaction() and not is_nested:
+        # Within another session's transaction, such as in a flush listener, it is a part of that.
+        is_alone = all(busy is session for busy in self._busy if busy.bind is db)
+        if db.in_transaction() and is_alone and not is_nested:
             lent: Any = db.connection.dbapi_connection
             lent.note_commit(lambda: any(busy.bind is db for busy in self._busy))
 
