@@ -59,6 +59,8 @@ class Channel(ABC, Generic[Op, Result]):
     # older one with the same key. An `attrgetter` is used because it is faster than calling a
     # method for every message.
     key: Callable[[Op | Result], Hashable]
+    # Selects the operations that must not queue behind a call, because it may be waiting for them.
+    unblocks: Callable[[Op], bool] | None = None
 
     @abstractmethod
     def encode(self, operations: list[Op]) -> bytes:
@@ -187,6 +189,8 @@ class BatchingClient(Generic[Op, Result]):
             is_gathering = self._carrying and any(
                 batch is not self._collector for batch in self._carrying.values()
             )
+            if is_gathering and (unblocks := self._channel.unblocks):
+                is_gathering = not any(map(unblocks, self._unsent.values()))
             if is_gathering and len(self._unsent) < BATCH_MAX:
                 delay_s = min(max(2 * self._round_s, GATHER_S_MIN), self._channel.gather_s_max)
                 self._gathered = self._gathered or asyncio.get_running_loop().call_later(

@@ -60,6 +60,7 @@ from raytx.orchestrator.wire.log_messages import (
 )
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,
+    SEAL,
     ClientBatch,
     Command,
     CommandBatch,
@@ -328,7 +329,9 @@ class Shard(Actor):
             await call_until_answered(self._log.follow_reload)
         for service in app.services:
             port = self._make_port(service_actor(service.name), "exchange")
-            self._services[service.name] = BatchingClient(port, ServiceChannel(self, service.name))
+            channel = ServiceChannel(self, service.name)
+            channel.unblocks = _frees_rows if service.name in app.databases else None
+            self._services[service.name] = BatchingClient(port, channel)
         if is_shared:
             self._spawn(self._watch_database())
         partitions = list(range(self._spec.index, PARTITIONS, self._spec.shards))
@@ -798,6 +801,11 @@ class ServiceChannel(Channel[Command, Reply]):
             code=error.code,
             message=error.message,
         )
+
+
+def _frees_rows(command: Command) -> bool:
+    """Whether the steps that wait for a row in a service's own database may wait for this."""
+    return command.kind is not _PREPARE or command.operation == SEAL
 
 
 def _is_from_ray(error: BaseException) -> bool:

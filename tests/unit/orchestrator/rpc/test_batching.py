@@ -146,6 +146,19 @@ async def test_a_full_batch_is_sent_without_waiting_for_the_current_call(monkeyp
     await caller.close()
 
 
+async def test_an_operation_that_the_current_call_may_wait_for_is_sent_at_once(monkeypatch) -> None:
+    monkeypatch.setattr(batching, "GATHER_S_MIN", 600)
+    port = Port()
+    caller = caller_of(port, [], gather_s_max=600, unblocks=Op("commit").__eq__)
+    port.responder.busy = True
+    for name in ("waits for a row", "step", "commit"):
+        caller.send([Op(name)])
+        await asyncio.sleep(0)
+    await async_until(lambda: len(port.calls) == 2)
+    assert port.calls[1] == [Op("step"), Op("commit")]
+    await caller.close()
+
+
 async def test_two_full_batches_are_sent_at_once(monkeypatch) -> None:
     monkeypatch.setattr(batching, "BATCH_MAX", 2)
     monkeypatch.setattr(batching, "GATHER_S_MIN", 60)
