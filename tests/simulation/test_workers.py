@@ -93,7 +93,8 @@ def test_a_frozen_worker_loses_its_jobs_and_rejoins(bench):
     bench.do(0, UPDATE)
     bench.finish(0)
     bench.wait(6_100)
-    assert (bench.results[1].cause, bench.results[2]) == (FailureCause.LOST, jobs.Finished(0))
+    assert bench.results[1].cause is FailureCause.WORKER_LOST
+    assert bench.results[2] == jobs.Finished(0)
     bench.begin(*range(5))
     assert bench.sizes() == [0, 1, 5]
     bench.finish(*range(5))
@@ -103,10 +104,12 @@ def test_a_frozen_worker_loses_its_jobs_and_rejoins(bench):
     assert bench.sizes("connected") == [0, 3, 2]
 
 
-def test_the_service_works_itself_only_while_no_worker_answers(bench):
+def test_the_service_works_itself_only_while_no_worker_answers_and_never_for_a_suspect(bench):
     for worker in bench.workers:
         bench.cluster.freeze(worker, 7_000)
     bench.wait(6_100)
+    bench.do(1, jobs.Begin(1, "order", is_suspect=True))
+    assert bench.results[0].cause is FailureCause.LOST
     bench.begin(0)
     assert bench.sizes() == [1, 0, 0]
     bench.finish(0)

@@ -34,7 +34,8 @@ from raytx.actors.runtime.handlers.invocation import (
     run_handler,
 )
 from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
-from raytx.actors.runtime.handlers.quarantine import Lane, Quarantine, mark_of
+from raytx.actors.runtime.handlers.quarantine import Lane, Quarantine
+from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.locks import LockTable
 from raytx.actors.runtime.providers.provider import Provider

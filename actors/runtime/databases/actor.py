@@ -1,7 +1,7 @@
 """The Ray actor of a `DatabaseService`: connects its core to the shards and to its database.
 
 The service's store in the deployment has no ledger. It gives each of the service's processes a new
-epoch, and keeps the number of the latest receipt.
+epoch, and keeps the number of the latest receipt and the steps that may have caused crashes.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from raytx.actors.runtime.databases.jobs import Database, JobRunner
 from raytx.actors.runtime.databases.pool import PoolOwner, WorkerPool
 from raytx.actors.runtime.databases.queries import QueryPool
 from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
+from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.orchestrator.errors import RaytxError
@@ -79,19 +80,34 @@ class DatabaseActor(ServiceActor):
         tables = self._store.tables
         self._saved_mark = mark = int(tables.meta(RECEIPT_MARK, 0))
         ticket = first_ticket(tables.epoch)
-        self._core = DatabaseCore(service.name, service.connections_max, ticket, mark)
+        self._core = DatabaseCore(
+            service.name, service.connections_max, ticket, mark, self._suspects()
+        )
         self._sweeper, self._has_result = Sweeper(self._core), asyncio.Event()
         await self._learn_losses()
         store = service_identity(redo.deployment, service.name)
         self._database = self._lanes = self._process.open_database(
             service, store, self._runner.operations, self._watchdog, self._failed
         )
+        if (quarantine := self._runner.quarantine) is not None:
+            with suppress(OSError):
+                self._lanes.use_marks(quarantine.marks)
         if names := worker_actors(service.name, self._spec.workers):
             owner = PoolOwner(store, tables.epoch, self._process.new_id(), service.connections_max)
             self._database = self._open_pool(names, owner)
         self._spawn(self._sweep_regularly()).add_done_callback(lambda _: self._disconnect())
         self._spawn(self._await_closing())
         await self._has_result.wait()
+
+    def _suspects(self) -> Suspects:
+        """Take over the suspects of the service's own crashes. Those of workers join them."""
+
+        def save(value: bytes) -> None:
+            self._writer.run(partial(self._store.save_meta, SUSPECTS, value), lambda _: None)
+
+        suspects = self._runner.quarantine or Suspects(self._spec.name, self._spec.run, {}, save)
+        suspects.save = save
+        return suspects
 
     def _open_pool(self, names: list[str], owner: PoolOwner) -> WorkerPool:
         transport, refused = self._settings.transport, self._endpoint.refused

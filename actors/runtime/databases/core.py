@@ -20,10 +20,13 @@ from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Receipt, Vote
 from raytx.actors.runtime.databases.lane_queue import LaneQueue
+from raytx.actors.runtime.handlers.suspects import Suspects, mark_of
 from raytx.actors.runtime.locking.runner import age_of
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import (
+    ALL_EXECUTIONS,
+    BUILT_IN,
     NO_FIELDS,
     RECEIPT,
     SEAL,
@@ -62,7 +65,15 @@ class DatabaseCore:
         reruns: the steps whose flows are told to run again at the next tick, which paces them.
     """
 
-    def __init__(self, service: str, lanes: int, first_ticket: int, mark: int) -> None:
+    def __init__(
+        self,
+        service: str,
+        lanes: int,
+        first_ticket: int,
+        mark: int,
+        suspects: Suspects | None = None,
+    ) -> None:
+        self._suspects = suspects or Suspects(service, "", {}, lambda _: None)
         self.service, self.now_ms, self.retention = service, 0, Retention()
         self.effects = DatabaseEffects([], [], [])
         self.entries: dict[str, SqlEntry] = {}
@@ -213,15 +224,19 @@ class DatabaseCore:
             command = work.command
             if entry.lane is None:
                 entry.busy_ms = self.now_ms
-                entry.note_first(command)
+                suspects = self._suspects
+                crashes = 0 if suspects.is_empty else suspects.crashes_of(entry.transaction)
+                entry.note_first(command, crashes)
                 self.queue.add(entry)
                 self._grant_lanes()
             elif command.operation == SEAL:
                 self._seal(entry, command)
             elif command.operation == UNDO:
                 self._undo(entry, msgspec.msgpack.decode(command.request, type=list[str]))
+            elif why := self._quarantine(command):
+                self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.QUARANTINED, why))
             elif entry.past is None:
-                self._start(entry, jobs.Run(command), self._answer)
+                self._start(entry, jobs.Run(command), self._on_ran)
             elif answer := entry.past_answer(command):
                 self._answer(entry, answer)
             else:
@@ -232,14 +247,29 @@ class DatabaseCore:
             self.end_wait(entry)
             entry.lane, entry.lane_ms = self._free.pop(), self.now_ms
             self.by_lane[entry.lane] = entry
-            begin = jobs.Begin(entry.ticket, entry.works[0].command.identity)
+            command, is_suspect = entry.works[0].command, entry.crashes > 0
+            # A suspect first finds out whether its worker is alive, or it might be blamed again.
+            first = (
+                None if is_suspect or self.problem() or command.operation in BUILT_IN else command
+            )
+            begin = jobs.Begin(entry.ticket, command.identity, first, self.mark, is_suspect)
             self._start(entry, begin, partial(self._on_began, self.mark))
+
+    def _quarantine(self, command: Command) -> str:
+        """Return why a step must not run, or ""."""
+        if self._suspects.is_empty:
+            return ""
+        return self._suspects.refusal(mark_of(command), retried=command.retried)
 
     def _on_began(self, mark_before: int, entry: SqlEntry, began: jobs.Began) -> None:
         self.note_top(began.top, mark_before)
         receipt = entry.receipt = began.receipt
         if problem := self.problem():
             self._fail(entry, Failure(FailureCause.UNREACHABLE, *problem))
+        elif began.failure:
+            self._fail(entry, began.failure)
+        elif began.answer:
+            self._on_ran(entry, began.answer)
         elif receipt and self.lost.proves(
             receipt.transaction, entry.transaction, self.retention.watermark_ms
         ):
@@ -287,15 +317,25 @@ class DatabaseCore:
     def _start(self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None]) -> None:
         assert entry.lane is not None
         entry.busy_ms = self.now_ms
-        self.effects.jobs.append((entry.lane, job, partial(self._on_result, entry, then)))
+        self.effects.jobs.append((entry.lane, job, partial(self._on_result, entry, job, then)))
 
     def _on_result(
-        self, entry: SqlEntry, then: Callable[[SqlEntry, Any], None], result: Any
+        self, entry: SqlEntry, job: jobs.Job, then: Callable[[SqlEntry, Any], None], result: Any
     ) -> None:
         entry.busy_ms, entry.lock, entry.is_reported = None, None, False
+        is_crash = isinstance(result, Failure) and result.cause is FailureCause.WORKER_LOST
+        if is_crash and (step := jobs.step_of(job)):
+            self._suspects.note_crash([mark_of(step)])
         if self.is_live(entry):
             (self._fail if isinstance(result, Failure) else then)(entry, result)
             self._advance(entry)
+
+    def _on_ran(self, entry: SqlEntry, answer: Answer) -> None:
+        if entry.crashes:
+            command = entry.works[len(entry.answers)].command
+            self._suspects.note_replies([ledger.answer(command, Status.YES)])
+            entry.crashes = self._suspects.crashes_of(entry.transaction)
+        self._answer(entry, answer)
 
     def _answer(self, entry: SqlEntry, answer: Answer | None) -> None:
         self._tell(entry, entry.note_answer(answer or _DONE))
@@ -329,6 +369,8 @@ class DatabaseCore:
     def _finish(self, work: Work) -> None:
         command = work.command
         transaction, commits = command.transaction, command.kind is Kind.COMMIT
+        if not self._suspects.is_empty and (commits or command.execution == ALL_EXECUTIONS):
+            self._suspects.forget(transaction)
         end = self._end_of(transaction, command.execution, commits=commits)
         entry = self.entries.get(transaction)
         if entry is not None and (commits or entry.execution <= command.execution):

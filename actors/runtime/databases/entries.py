@@ -47,6 +47,8 @@ class SqlEntry:
     has_no_caller: bool = False
     has_called: bool = False
     lost_calls: int = 0
+    # How many processes have died during one of the flow's steps that has yet to answer.
+    crashes: int = 0
     # The latest message at each position, and the answers to the first positions.
     works: dict[int, Work] = field(default_factory=dict)
     answers: list[Answer] = field(default_factory=list)
@@ -77,7 +79,8 @@ class SqlEntry:
     def next_work(self) -> Work | None:
         return self.works.get(len(self.answers))
 
-    def note_first(self, command: Command) -> None:
+    def note_first(self, command: Command, crashes: int) -> None:
+        self.crashes = crashes
         self.kind, self.has_no_caller = command.operation, command.has_no_caller
         self.has_called, self.lost_calls = command.has_called, command.lost_calls
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Any, Final, NamedTuple, Protocol
 
+from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import Command, Wire
@@ -51,7 +52,7 @@ class Receipt(NamedTuple):
 
 
 class FailureCause(Enum):
-    """Why a job has failed. After the last four, an open transaction is unusable."""
+    """Why a job has failed. After the last five, an open transaction is unusable."""
 
     # The handler raised, violated a constraint, or caused another error of the database that a
     # retry will not cure. Its step was undone.
@@ -68,6 +69,8 @@ class FailureCause(Enum):
     CONFLICT = auto()
     # The connection or the transaction was lost. A seal or a commit may still have taken effect.
     LOST = auto()
+    # The same, because the worker has stopped answering during the job, which may have killed it.
+    WORKER_LOST = auto()
     UNREACHABLE = auto()
 
 
@@ -78,10 +81,24 @@ class Failure(NamedTuple):
 
 
 class Begin(Wire, frozen=True, tag=True):
-    """Open a transaction whose session is named by the ticket. The result is a `Began`."""
+    """Open a transaction whose session is named by the ticket. The result is a `Began`.
+
+    Attributes:
+        first: a step to run in the same job, which saves two hand-offs between threads.
+        mark: the receipt that the database must not have lost for `first` to run.
+        is_suspect: whether one of the flow's steps may have killed a process.
+    """
 
     ticket: int
     identity: str
+    first: Command | None = None
+    mark: int = 0
+    is_suspect: bool = False
+
+    def then(self, result: object) -> "Run | None":
+        """Return the job of the first step, unless the core must see this result first."""
+        is_usual = isinstance(result, Began) and not result.receipt and result.top >= self.mark
+        return Run(self.first) if self.first and is_usual else None
 
 
 class Began(NamedTuple):
@@ -89,6 +106,12 @@ class Began(NamedTuple):
 
     receipt: Receipt | None
     top: int
+    # One of these is the result of `Begin.first`, if that step has run.
+    answer: Answer | None = None
+    failure: Failure | None = None
+
+    def with_result(self, ran: Answer | Failure) -> "Began":
+        return self._replace(failure=ran) if isinstance(ran, Failure) else self._replace(answer=ran)
 
 
 class Run(Wire, frozen=True, tag=True):
@@ -189,6 +212,11 @@ TransactionJob = Begin | Run | Undo | Seal | Finish
 Job = TransactionJob | FindReceipt | Survey | FindWaits | Interrupt | Purge | CallBack
 
 
+def step_of(job: Job) -> Command | None:
+    """Return the step whose handler a job may run."""
+    return job.command if isinstance(job, Run) else job.first if isinstance(job, Begin) else None
+
+
 class JobRunner(Protocol):
     """Runs jobs in a service's own database, from this process or through workers."""
 
@@ -220,6 +248,9 @@ class Database(JobRunner, Protocol):
 
     deferrables: tuple[bool, ...]
     shortages: int
+
+    def use_marks(self, marks: CrashMarks) -> None:
+        """From now on, keep a mark set while a handler runs."""
 
     def spare(self, kept: int) -> None:
         """Close the connections of the idle lanes, except those numbered below `kept`."""

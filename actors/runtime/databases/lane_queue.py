@@ -6,6 +6,7 @@ The oldest flow goes first, with these exceptions:
   always leaves as large a share of all lanes to those others.
 - A flow whose calls keep being replaced after serialization failures runs *alone*. Waiting for a
   row would not help it, because its snapshot is older than the wait.
+- A flow that one more crash would put in quarantine runs alone too, so that the crash is its own.
 - Flows that wait for a stuck row are limited by `Crowds`.
 """
 
@@ -18,6 +19,7 @@ from typing import Final
 
 from raytx.actors.runtime.databases.crowds import SHARE, Crowds
 from raytx.actors.runtime.databases.entries import SqlEntry
+from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
 
 # After this many lost calls, a flow runs alone among those with the same first operation, and then
 # among all. The first rerun keeps nobody out, or rare conflicts would slow a busy service down.
@@ -86,7 +88,7 @@ class LaneQueue:
                 passed_over.append(queued)
             elif rivals.exclude(entry):
                 passed_over.append(queued)
-                if entry.lost_calls >= ALONE_IN_KIND:
+                if _level(entry) >= ALONE_IN_KIND:
                     rivals.add(entry)
             else:
                 found = entry
@@ -97,6 +99,8 @@ class LaneQueue:
     def _ahead_of(self, entry: SqlEntry) -> list[SqlEntry]:
         """Return the running entries that have used up a share to which this entry is limited."""
         crowd = self.crowds.ahead_of(entry, self._running)
+        if _is_on_trial(entry):
+            crowd = crowd or list(filter(_is_on_trial, self._running))
         return crowd or (self._full_share() if entry.has_no_caller else [])
 
     def _full_share(self) -> list[SqlEntry]:
@@ -108,19 +112,27 @@ class LaneQueue:
         return (entry for entry in self._running if now_ms - entry.lane_ms < ALONE_MS_MAX)
 
 
+def _is_on_trial(entry: SqlEntry) -> bool:
+    return entry.crashes >= CRASHES_MAX - 1
+
+
+def _level(entry: SqlEntry) -> int:
+    return ALONE if _is_on_trial(entry) else entry.lost_calls
+
+
 class _Rivals:
-    """The highest number of lost calls among some entries, for each first operation."""
+    """The highest `_level` among some entries, for each first operation."""
 
     def __init__(self, entries: Iterable[SqlEntry]) -> None:
-        self._lost_calls: dict[str, int] = {}
+        self._levels: dict[str, int] = {}
         for entry in entries:
             self.add(entry)
 
     def add(self, entry: SqlEntry) -> None:
-        self._lost_calls[entry.kind] = max(self._lost_calls.get(entry.kind, 0), entry.lost_calls)
+        self._levels[entry.kind] = max(self._levels.get(entry.kind, 0), _level(entry))
 
     def exclude(self, entry: SqlEntry) -> bool:
         return any(
-            max(lost_calls, entry.lost_calls) >= (ALONE_IN_KIND if kind == entry.kind else ALONE)
-            for kind, lost_calls in self._lost_calls.items()
+            max(level, _level(entry)) >= (ALONE_IN_KIND if kind == entry.kind else ALONE)
+            for kind, level in self._levels.items()
         )

@@ -78,7 +78,7 @@ class _Placed:
 
 
 class WorkerPool:
-    """Spreads transactions over the workers. While none is usable, they run in `local`."""
+    """Spreads transactions over the workers. While none is usable, all but suspects run `local`."""
 
     def __init__(
         self,
@@ -106,6 +106,10 @@ class WorkerPool:
             link = min(usable, key=lambda link: link.open)
             link.open += 1
             self._placed[lane] = _Placed(link, lane, job.ticket)
+        elif isinstance(job, jobs.Begin) and job.is_suspect:
+            why = "no worker is usable, and a step that may have killed one runs nowhere else"
+            self._loop.call_soon(done, lost(why))
+            return
         if (placed := self._placed.get(lane)) is None:
             self._local.run(lane, job, done)
             return
@@ -187,7 +191,7 @@ class WorkerPool:
         return REFUSED if link.is_lost else answer
 
     def _lose(self, link: _Link) -> None:
-        failure = lost(f"{link.name} does not answer")
+        failure = lost(f"{link.name} does not answer")._replace(cause=jobs.FailureCause.WORKER_LOST)
         if link.is_up:
             log_event("worker_lost", level="WARNING", service=link.name, message=failure.message)
         link.is_up, link.is_lost, link.problem = False, True, "it does not answer its service"

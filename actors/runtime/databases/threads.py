@@ -9,8 +9,18 @@ from queue import SimpleQueue
 from typing import Any, Literal
 
 from raytx.actors.runtime.databases.constraints import Deferrables
-from raytx.actors.runtime.databases.jobs import FINISH_LANE, Failure, FailureCause, Finish, Job
+from raytx.actors.runtime.databases.jobs import (
+    FINISH_LANE,
+    Begin,
+    Failure,
+    FailureCause,
+    Finish,
+    Job,
+    Run,
+)
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.actors.runtime.handlers.quarantine import CrashMarks
+from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.orchestrator.storage.postgres.app_transaction import TransactionLostError
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
 
@@ -30,6 +40,7 @@ class ThreadedDatabase:
         self._is_closed, self.shortages = False, 0
         # The lanes for queries that are not in use.
         self._readers: list[PostgresLane] = []
+        self._marks: tuple[CrashMarks, range] | None = None
 
     @property
     def name(self) -> str:
@@ -66,6 +77,9 @@ class ThreadedDatabase:
     def report(self) -> dict[str, Any]:
         return self._shared.report()
 
+    def use_marks(self, marks: CrashMarks) -> None:
+        self._marks = marks, marks.add_lanes(self._shared.service.connections_max)
+
     def spare(self, kept: int) -> None:
         for number, queue in self._queues.copy().items():
             if number >= kept:
@@ -92,7 +106,7 @@ class ThreadedDatabase:
         queue = self._queues[number] = _Queue()
         lane, jobs = PostgresLane(self._shared, is_common=number == FINISH_LANE), ProgressCounter()
         name = f"database-{self._shared.service.name}-{number}"
-        arguments = self._work, lane, queue, jobs
+        arguments = self._work, number, lane, queue, jobs
         thread = threading.Thread(target=copy_context().run, args=arguments, name=name, daemon=True)
         thread.start()
         self._watchdog.watch(
@@ -102,7 +116,7 @@ class ThreadedDatabase:
         )
         return queue
 
-    def _work(self, lane: PostgresLane, queue: _Queue, jobs: ProgressCounter) -> None:
+    def _work(self, number: int, lane: PostgresLane, queue: _Queue, jobs: ProgressCounter) -> None:
         job = None
         while (queued := queue.get()) is not None and not self._is_closed:
             if queued == "spare":
@@ -112,13 +126,24 @@ class ThreadedDatabase:
             job, done = queued
             try:
                 with jobs:
-                    result = lane.do(job)
+                    result = self._do(number, lane, job)
             except BaseException as error:  # noqa: BLE001 - the actor must not go on without it
                 done, result = self._failed, error
             # The loop may be closed when a job returns after the deployment was stopped.
             with suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._deliver, done, result)
         lane.close()
+
+    def _do(self, number: int, lane: PostgresLane, job: Job) -> Any:
+        if isinstance(job, Run) and self._marks is not None:
+            marks, slots = self._marks
+            marks.set(slots[number], mark_of(job.command))
+            result = lane.do(job)
+            marks.clear(slots[number])
+            return result
+        result = lane.do(job)
+        first = job.then(result) if isinstance(job, Begin) else None
+        return result.with_result(self._do(number, lane, first)) if first else result
 
     def _deliver(self, done: Callable[[Any], None], result: Any) -> None:
         if isinstance(result, Failure) and result.cause is FailureCause.UNREACHABLE:

@@ -128,7 +128,7 @@ class Worker:
             future.set_result(result)
 
         future = transaction.result = asyncio.get_running_loop().create_future()
-        self.steps += isinstance(job, jobs.Run)
+        self.steps += jobs.step_of(job) is not None
         transaction.is_open = not isinstance(job, jobs.Finish)
         if isinstance(job, jobs.Seal):
             transaction.vote = Vote(job.receipt.transaction, job.receipt.execution)

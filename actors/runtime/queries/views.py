@@ -13,7 +13,8 @@ from weakref import WeakSet
 
 from raytx.actors.runtime.batches.ledger import Key, Row, RowState
 from raytx.actors.runtime.handlers.operation import Operation
-from raytx.actors.runtime.handlers.quarantine import Lane, Mark, Quarantine, mark_of
+from raytx.actors.runtime.handlers.quarantine import Lane, Quarantine
+from raytx.actors.runtime.handlers.suspects import Mark, mark_of
 from raytx.actors.runtime.locking.changes import decided_writes
 from raytx.actors.runtime.locking.locks import LockRow, LockTable, Writes
 from raytx.actors.runtime.queries.query import failed_read

@@ -12,7 +12,8 @@ from contextvars import Context
 from typing import Any, NoReturn, Protocol
 
 from raytx.actors.runtime.handlers.operation import Operation
-from raytx.actors.runtime.handlers.quarantine import CALLING, Lane, Quarantine, mark_of
+from raytx.actors.runtime.handlers.quarantine import CALLING, Lane, Quarantine
+from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.stored_state.store import Store

@@ -105,7 +105,7 @@ class SimulatedDatabase:
         self._reply(lane, 0, _LOST)
 
     def _reply(self, lane: int, delay_ms: int, result: object) -> None:
-        if result is _LOST:
+        if _LOST in (result, getattr(result, "failure", None)):
             self._disconnect(lane)
         self._process.after(delay_ms, partial(self._deliver, lane, result))
 
@@ -128,7 +128,11 @@ class SimulatedDatabase:
             self._continue(self._open.get(lane), job, done)
         else:
             until_ms = max(self._server.down_until_ms, self.cut_until_ms * (lane not in self._open))
-            done(_DOWN if self._cluster.now_ms < until_ms else self._do(lane, job))
+            result = _DOWN if self._cluster.now_ms < until_ms else self._do(lane, job)
+            if first := isinstance(job, jobs.Begin) and job.then(result):
+                self._continue(self._open[lane], first, lambda ran: done(result.with_result(ran)))
+            else:
+                done(result)
 
     def _continue(
         self, db: OpenTransaction | None, job: jobs.Run | jobs.Undo | jobs.Seal, done: Done

@@ -70,19 +70,19 @@ class _CheckedLanes(SimulatedDatabase):
         if isinstance(job, jobs.Begin):
             self._owners.pop(lane, None)
             self._answered[lane] = set()
-        elif isinstance(job, jobs.Run | jobs.Seal):
-            named = job.command if isinstance(job, jobs.Run) else job.receipt
+        step = jobs.step_of(job)
+        if named := step or (isinstance(job, jobs.Seal) and job.receipt):
             vote = Vote(named.transaction, named.execution)
             if self._owners.setdefault(lane, vote) != vote:
                 self._violation(f"runs a job of {vote} in the transaction of {self._owners[lane]}")
-        if isinstance(job, jobs.Run):
-            done = partial(self._note_answer, lane, job.command.position, done)
+        if step:
+            done = partial(self._note_answer, lane, step.position, done)
         super().run(lane, job, done)
 
     def _note_answer(self, lane: int, position: int, done: Done, result: object) -> None:
         if position in self._answered[lane]:
             self._violation(f"runs step {position} of {self._owners[lane]} twice")
-        if isinstance(result, jobs.Answer):
+        if isinstance(getattr(result, "answer", result), jobs.Answer):
             self._answered[lane].add(position)
         done(result)
 

@@ -11,7 +11,8 @@ from pydantic import BaseModel
 from raytx import Call, Service, State
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.handlers.quarantine import CrashMarks, Lane, Mark, Quarantine
+from raytx.actors.runtime.handlers.quarantine import CrashMarks, Lane, Quarantine
+from raytx.actors.runtime.handlers.suspects import Mark
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX

@@ -10,7 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from child_processes import ChildProcess
-from raytx.actors.runtime.handlers.quarantine import CRASHES_MAX, CrashMarks, Lane, Mark, Quarantine
+from raytx.actors.runtime.handlers.quarantine import CrashMarks, Lane, Quarantine
+from raytx.actors.runtime.handlers.suspects import CRASHES_MAX, Mark
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at

@@ -4,6 +4,7 @@ from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.actors.runtime.handlers.suspects import Suspects
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import SEAL, Command, Kind
 
@@ -13,7 +14,8 @@ TICKET = 100
 
 class DatabaseCoreRig:
     def __init__(self, lanes: int = 2, mark: int = 0, **found) -> None:
-        self.core = DatabaseCore("bank", lanes, TICKET, mark)
+        self.suspects = Suspects("bank", "run", {}, lambda _: None)
+        self.core = DatabaseCore("bank", lanes, TICKET, mark, self.suspects)
         self.sweeper = Sweeper(self.core)
         self.pending, self.replies, self.inquiries = [], [], []
         self.shards = {}

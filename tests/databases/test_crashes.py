@@ -1,0 +1,26 @@
+"""A step that ends its service's process is quarantined, and the other orders commit."""
+
+from databases.banks import PATIENCE_S, transfer
+from raytx.actors.runtime.databases.lane import PostgresLane
+from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
+
+
+def test_only_the_guilty_step_is_refused(rig, monkeypatch):
+    def crash_in_run(lane, command):
+        if command.operation == "run":
+            crashes.append(command.step)
+            # In-process, an error outside the handler is the only way to end an actor.
+            raise MemoryError
+        return run(lane, command)
+
+    async def bad(tx):
+        await tx.step("east.add", (9, 1))
+        await tx.step("east.run", ["SELECT 1"])
+
+    crashes, run = [], PostgresLane._run
+    monkeypatch.setattr(PostgresLane, "_run", crash_in_run)
+    handles = [rig.submit(bad), *(rig.submit(transfer, 1, account) for account in range(4))]
+    codes = [handle.outcome(PATIENCE_S).code for handle in handles]
+    assert codes == ["E_QUARANTINED", "", "", "", ""]
+    # A service records its steps only once it has crashed.
+    assert len(crashes) == 1 + CRASHES_MAX
