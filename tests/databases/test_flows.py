@@ -231,3 +231,15 @@ def test_a_deployment_starts_and_recovers_while_a_server_is_down(rig):
         rig.server.start()
     assert client.query(rig.east.query_run, "SELECT 1").answer() == "1"
     assert rig.run(transfer, 1).value == [101, 99]
+
+
+@pytest.mark.parametrize("statement", ["SELECT 1", "DEALLOCATE ALL"])
+def test_the_planned_look_up_is_renewed_and_survives_a_handler(rig, monkeypatch, statement):
+    async def order(tx):
+        return await tx.step("east.run", [statement, "SELECT pg_backend_pid()"])
+
+    monkeypatch.setattr("raytx.actors.runtime.databases.connection.PLAN_USES_MAX", 2)
+    rig.east.connections_max = 1
+    outcomes = [rig.run(order) for _ in range(4)]
+    assert [one.code for one in outcomes] == [""] * 4
+    assert len({one.value for one in outcomes}) == 1
