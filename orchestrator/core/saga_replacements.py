@@ -8,6 +8,7 @@ back, and starts over with new names; see `replaced_steps`. The limits are those
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from raytx.orchestrator.core.flows.replacements import is_within_limits
@@ -18,18 +19,25 @@ from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.replaced_steps import abandoned_steps, as_replaced
 from raytx.orchestrator.definitions.saga import RollbackOrder
 from raytx.orchestrator.wire.records import UNANSWERED, Staged
-from raytx.orchestrator.wire.replacements import Replacement
+from raytx.orchestrator.wire.replacements import Replacement, plain_name
 
 
 @dataclass(eq=False)
 class SagaReplacements:
     _protocol: TwoPhaseCommit
 
-    def propose(self, txn: Transaction, stale: StepProgress) -> bool:
-        """Stop the transaction and log a replacement; return False if a limit forbids that."""
+    def propose(self, txn: Transaction, stale: StepProgress, gated: Collection[str]) -> bool:
+        """Stop the transaction and log a replacement; return False if a limit forbids that.
+
+        `gated` names the steps whose requests a rerun may change.
+        """
         saga, replaced, name = txn.saga, txn.replacements(), stale.step.name
         assert saga is not None
         names = [n for layer in saga.layers for n in layer if name in (n, *saga.ancestors[n])]
+        earlier = {plain_name(n) for stage in replaced.stages for n in stage.abandoned}
+        if not earlier.issubset(map(plain_name, names)):
+            # The rerun that replaces one of two parallel steps would make the other stale again.
+            names = [n for layer in saga.layers for n in layer if n in gated]
         record = Staged(
             txn.id,
             (txn.begun.start_ms > 0) + len(replaced.stages),

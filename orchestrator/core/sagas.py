@@ -144,8 +144,8 @@ class SagaDriver(Driver[Transaction]):
 
     def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
         is_stale = code == ErrorCode.FINGERPRINT and txn.outlasts_trouble
-        if is_stale and progress.step.name in self._plan_of(_saga_of(txn)).gated:
-            if self._replacements.propose(txn, progress):
+        if is_stale and progress.step.name in (gated := self._plan_of(_saga_of(txn)).gated):
+            if self._replacements.propose(txn, progress, gated):
                 return
             message = f"its steps have been replaced too often: {message}"
         self._decisions.decide_abort(txn, code, message, progress)

@@ -21,9 +21,9 @@ STEPS = [
 class RenewalBench(FlowBench):
     """Each run takes a new number. Like a ledger, the services refuse a changed request."""
 
-    def __init__(self, *, is_started=True, **options):
+    def __init__(self, *, is_started=True, steps=STEPS, **options):
         self.numbers, self.requests = count(1), {}
-        super().__init__(Saga(name="renewal", input=Number, steps=STEPS, **options))
+        super().__init__(Saga(name="renewal", input=Number, steps=steps, **options))
         self.silent = {"ship"}
         self.submit("renewal", saga="renewal", start_ms=(self.now_ms + 1) * is_started)
         self.wait(1_000)
@@ -57,6 +57,13 @@ def test_the_step_and_its_successors_get_new_names_which_the_outcome_does_not_sh
     assert set(bench.steps(Kind.COMMIT)) == {"number", "same", "charge.r1", "ship.r1"}
     results = {one.step: decode_plain(one.result)["n"] for one in bench.outcome.results}
     assert results == {"number": 3, "same": 1, "charge": 3, "ship": 3}
+
+
+def test_parallel_steps_do_not_keep_making_each_other_stale():
+    fees = [STEPS[2].renamed(name) for name in ("fee", "tax", "tip")]
+    bench = RenewalBench(steps=[*STEPS, *fees])
+    bench.crash()
+    assert {"charge.r2", "fee.r1", "tax.r1", "tip.r1"} <= set(bench.steps(Kind.COMMIT))
 
 
 def test_a_saga_with_a_caller_aborts_instead():
