@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from enum import Enum
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, TookTooLongError
 from raytx.orchestrator.core.effects import CoreCall
@@ -32,10 +32,7 @@ _CONFIRMATION: Final = re.compile(r"--served ([\w.]+@[0-9a-f]+)")
 
 
 class Withheld:
-    """Stands for a value that may have been different in the lost run, and reports any use.
-
-    Other operations, such as arithmetic, raise `TypeError`.
-    """
+    """Stands for a value that may have been different in the lost run, and reports any use."""
 
     def __init__(self, note_use: Callable[[], None]) -> None:
         self._note_use = note_use
@@ -56,6 +53,16 @@ class Withheld:
 
     def __repr__(self) -> str:
         return str(bool(self))
+
+    def _refuse(self, *_arguments: object) -> NoReturn:
+        """Report the use before raising, because the app's code may catch the error."""
+        self._note_use()
+        raise TypeError("the value is withheld")
+
+    __getitem__ = __iter__ = __len__ = __contains__ = __index__ = __float__ = __round__ = _refuse
+    __lt__ = __le__ = __gt__ = __ge__ = __neg__ = __abs__ = __format__ = _refuse
+    __add__ = __sub__ = __mul__ = __truediv__ = __floordiv__ = __mod__ = _refuse
+    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rfloordiv__ = __rmod__ = _refuse
 
 
 def is_compared_by_identity(value: Any) -> bool:

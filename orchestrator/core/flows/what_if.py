@@ -2,13 +2,13 @@
 
 The function runs again without the results and times that the surviving log lacks, and must make
 the same request without using them. It then runs once for each lost answer, with a refusal in place
-of a result or the reverse. It must again make the same request, or end without that step. See
-`served_requests`.
+of a result or the reverse, and once for each lost timeout, with an event in its place. It must
+again make the same request, or end without that step. See `served_requests`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -19,10 +19,11 @@ from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.core.served_requests import Withheld, is_compared_by_identity
 from raytx.orchestrator.core.transaction import Transaction
-from raytx.orchestrator.definitions.asked import FlowStep, Target
+from raytx.orchestrator.definitions.asked import FlowStep, Target, WaitFor
+from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.definitions.tx import ENDINGS, StepError, Tx
+from raytx.orchestrator.definitions.tx import ENDINGS, StepError, Tx, WaitTimeout
 from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS
 from raytx.orchestrator.wire.records import FlowRecords, StepAnswer
 
@@ -39,13 +40,15 @@ def is_certain(txn: Transaction, step: FlowStep, call: CoreCall, sagas: Mapping[
     kept = {answer.step for answer in logged_answers(FlowRecords(stages))}
     kept.update(name for name, other in txn.steps.items() if other.step.service in txn.replaying)
     lost = answers.keys() - kept - set(txn.served)
-    if len(lost) > LOST_ANSWERS_MAX:
-        return False
-    run = partial(_WhatIf(txn, call, sagas, lost).request_of, step.name, answers)
+    what_if = _WhatIf(txn, call, sagas, lost)
+    run = partial(what_if.request_of, step.name, answers)
     # Only None in place of the results can reveal a test such as `is None`.
     if not step.request == run() == run(withholds=False):
         return False
-    others = [request for name in lost if (request := run(flipped=name)) is not None]
+    flips = [*lost, *what_if.timeouts]
+    if len(flips) > LOST_ANSWERS_MAX:
+        return False
+    others = [request for name in flips if (request := run(flipped=name)) is not None]
     # If the function survives several such changes, it might react to their combination.
     return others in ([], [step.request])
 
@@ -63,6 +66,8 @@ class _WhatIf(FlowRun):
         super().__init__(txn.saga, txn.begun, None, self._records, sagas, **limits)
         self.txn, self.lost, self.flipped, self.withholds = txn, lost, "", True
         self._has_used = self._has_ended = False
+        # A name for each wait of the latest run that has timed out since the loss.
+        self.timeouts: list[str] = []
 
     def request_of(
         self,
@@ -73,7 +78,7 @@ class _WhatIf(FlowRun):
         withholds: bool = True,
     ) -> bytes | None:
         """Return a step's request; None if the function ends without it, and b"" if in doubt."""
-        self.flipped, self.withholds = flipped, withholds
+        self.flipped, self.withholds, self.timeouts = flipped, withholds, []
         self._has_used = self._has_ended = False
         self.forget_unlogged(len(self._records.stages))
         self._answers.pop(len(self.stages) - 1, None)
@@ -135,6 +140,23 @@ class _WatchedTx(Tx):
             error.__class__ = _watched(type(error), run.note_use)
             raise error
         return Withheld(run.note_use) if run.withholds else None
+
+    async def _run_wait(self, wait: WaitFor, event: Event[Any]) -> Any:
+        return await self._or_lost_event(super()._run_wait(wait, event))
+
+    async def _run_receive(self, wait: WaitFor) -> Any:
+        return await self._or_lost_event(super()._run_receive(wait))
+
+    async def _or_lost_event(self, waiting: Awaitable[Any]) -> Any:
+        run = self._run
+        try:
+            return await waiting
+        except WaitTimeout:
+            if self._asked.now_ms >= run.txn.loss_ms:
+                run.timeouts.append(f"timeout {len(run.timeouts)}")
+                if run.timeouts[-1] == run.flipped:
+                    return Withheld(run.note_use)
+            raise
 
 
 def _watched(error: type[BaseException], note_use: Callable[[], None]) -> type[Any]:

@@ -2,10 +2,11 @@
 
 import re
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 
-from raytx import Saga, Step, StepError
+from raytx import Saga, Step, StepError, WaitTimeout
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import (
@@ -90,6 +91,14 @@ async def from_two_refusals(tx, _):
     await pay(tx, 7 + (failures == 2))
 
 
+async def from_a_forgiven_error(tx, _):
+    price = 7
+    booked = await add(tx)
+    with suppress(TypeError):
+        price -= booked
+    await pay(tx, price)
+
+
 async def after_the_commit(tx, _):
     tx.after_commit(stock.perform_mail, await add(tx, 7), name="pay")
 
@@ -144,7 +153,7 @@ def assert_needs_confirmation(bench: FlowBench) -> None:
     [
         *(from_a_locking_step, from_a_compensating_step, from_a_gather, from_a_test_for_none),
         *(from_a_class, from_the_time, from_a_fallback, from_a_fallback_for_one_code),
-        *(from_a_refusal, from_two_refusals, after_the_commit),
+        *(from_a_refusal, from_two_refusals, from_a_forgiven_error, after_the_commit),
     ],
 )
 def test_a_request_that_may_have_changed_waits_for_an_operator_to_compare_it(function):
@@ -175,6 +184,30 @@ def test_a_request_may_rest_on_results_and_times_that_the_log_has():
     assert bench.stored().state.name == "COMMITTED"
 
 
+def timed_out(receive, on_event) -> FlowBench:
+    async def flow(tx, _):
+        try:
+            price = on_event(await getattr(tx, receive)(approval, timeout=timedelta(hours=1)))
+        except WaitTimeout:
+            price = 7
+        if price:
+            await pay(tx, price)
+
+    bench = FlowBench(flow, external={("stock", "take")})
+    bench.submit()
+    lose_commits(bench).act(ActKind.RETRY, served=("pay",))
+    bench.wait(3_600_000)
+    return bench
+
+
+@pytest.mark.parametrize("receive", ["wait", "receive"])
+def test_a_wait_that_times_out_may_have_got_its_event_in_the_lost_run(receive):
+    assert_needs_confirmation(timed_out(receive, lambda _: 6))
+    assert_needs_confirmation(timed_out(receive, lambda event: 7 if event else 6))
+    for price in (0, 7):
+        assert timed_out(receive, lambda _, price=price: price).stored().state.name == "COMMITTED"
+
+
 def test_a_confirmation_holds_only_for_the_request_that_the_operator_has_seen():
     bench = retried(from_a_locking_step)
     confirmed, serve = confirmation(bench), bench._serve
@@ -203,6 +236,15 @@ def test_the_same_rule_holds_for_a_saga(after_commit):
     assert_needs_confirmation(retried_saga(lambda c: c.results["add"], after_commit=after_commit))
     bench = retried_saga(lambda context: context.input, after_commit=after_commit)
     assert bench.stored().state.name == "COMMITTED"
+
+
+def test_a_builder_cannot_hide_its_use_of_a_result_by_catching_errors():
+    def request(context):
+        with suppress(KeyError, TypeError):
+            return {"n": 7 - context.results["add"]["credit"]}
+        return {"n": 7}
+
+    assert_needs_confirmation(retried_saga(request))
 
 
 def test_a_saga_does_not_pay_again_for_a_replacement_that_the_log_has_lost():
