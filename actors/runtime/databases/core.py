@@ -257,9 +257,8 @@ class DatabaseCore:
 
     def _quarantine(self, command: Command) -> str:
         """Return why a step must not run, or ""."""
-        if self._suspects.is_empty:
-            return ""
-        return self._suspects.refusal(mark_of(command), retried=command.retried)
+        # `command.retried` is set in every attempt after a restore, so it lifts no quarantine.
+        return "" if self._suspects.is_empty else self._suspects.refusal(mark_of(command))
 
     def _on_began(self, mark_before: int, entry: SqlEntry, began: jobs.Began) -> None:
         self.note_top(began.top, mark_before)

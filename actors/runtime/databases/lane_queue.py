@@ -48,7 +48,8 @@ class LaneQueue:
 
     def add(self, entry: SqlEntry) -> None:
         # A flow that has already cost a call is finishing an order, with or without a caller.
-        may_wait = entry.has_no_caller and not (entry.has_called or entry.lost_calls)
+        # One that must run alone has to keep new orders out, which only the first queue can do.
+        may_wait = entry.has_no_caller and not (entry.has_called or _level(entry))
         heappush(self._last if may_wait else self._first, (entry.age, entry.ticket, entry))
 
     def take(self, now_ms: int) -> SqlEntry | None:

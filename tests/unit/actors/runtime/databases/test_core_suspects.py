@@ -1,7 +1,10 @@
 """A step that kills its process is quarantined, and the steps beside it are not."""
 
+from itertools import pairwise
+
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.handlers.suspects import Mark
+from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import ALL_EXECUTIONS, Kind
 from unit.actors.runtime.databases.core_rig import OLD, YOUNG, DatabaseCoreRig
 
@@ -58,3 +61,23 @@ def test_an_earlier_step_that_answers_does_not_acquit_a_later_one():
     rig.step(OLD)
     rig.send(YOUNG)
     assert (rig.suspects.crashes_of(OLD), rig.jobs) == (2, [])
+
+
+def test_a_suspect_without_a_caller_gets_to_run_alone_while_orders_keep_coming():
+    rig, orders = DatabaseCoreRig(8), [oldest_id(3_000 + number) for number in range(20)]
+    rig.suspects.note_crash([Mark(OLD, "s0")] * 2)
+    rig.send(orders[0])
+    rig.send(OLD, has_no_caller=True)
+    for earlier, later in pairwise(orders):
+        rig.send(later)
+        rig.send(earlier, Kind.ROLLBACK, execution=ALL_EXECUTIONS)
+        if any(isinstance(job, jobs.Finish) for job in rig.jobs):
+            rig.answer(jobs.Finish, jobs.Finished(0))
+    assert rig.core.entries[OLD].lane is not None
+
+
+def test_a_retry_after_a_restore_does_not_lift_the_quarantine_at_every_attempt():
+    rig = DatabaseCoreRig()
+    rig.suspects.note_crash([Mark(OLD, "s0", Kind.PREPARE)] * 3)
+    rig.begin(OLD, retried=True)
+    assert "E_QUARANTINED" in (reply.code for reply in rig.replies)
