@@ -77,9 +77,12 @@ app = App(
 
 class Purchases(Workload):
     def draw(self, rng: SeededRandom) -> Options:
+        # A price that changes gets the order parked, which would hide the other features' paths.
+        prices = 1 << FEATURES.index("prices")
         return Options(
             transactions=3,
-            first_example=rng.between("features", 0, (1 << len(FEATURES)) - 1),
+            first_example=rng.between("features", 0, prices - 1)
+            + rng.pick("prices", (0, 0, prices)),
             mix=rng.pick("share of payouts", (0.0, 0.5)),
             shards=1,
             delay_ms=10,

@@ -22,7 +22,7 @@ BUGS = {
     "booked with another request": (
         purchases,
         patch.object(driver, "is_certain", lambda *_: True),
-        36,
+        507,
     ),
 }
 
@@ -31,6 +31,9 @@ BUGS = {
 def test_a_missing_rule_is_found(sign) -> None:
     workload, bug, first_seed = BUGS[sign]
     with bug:
-        runs = (workload.simulator().vary(seed, "") for seed in range(first_seed, SEEDS_MAX))
+        runs = (
+            workload.simulator().vary(seed, "")
+            for seed in range(first_seed, first_seed + SEEDS_MAX)
+        )
         run = next(run for run in runs if run.violation and sign in run.violation[1])
     assert workload.simulator().vary(run.seed, "").violation is None

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, islice
 
+from raytx.orchestrator.core.flows.replacements import CURES
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -279,7 +280,8 @@ def wakes_ms(cluster: SimulatedCluster) -> list[int]:
 def _attend_parked(cluster: SimulatedCluster) -> None:
     """Act as the operator for the work that the manual says is parked, although nothing is broken.
 
-    A start or signal is parked if its target has refused it.
+    A start or signal is parked if its target has refused it. A flow without a caller is parked if
+    another program has kept changing its rows.
     """
     log = cluster.served_log() if flows_of(cluster.app) else None
     for txn, stored in log.held().items() if log and cluster.client else ():
@@ -294,6 +296,9 @@ def _attend_parked(cluster: SimulatedCluster) -> None:
                     "simulator",
                     parked.code,
                 )
+                cluster.run_as(cluster.client, *act)
+            elif cluster.options.database_faults and CURES in parked.message:
+                act = cluster.client.act, ActKind.RETRY, txn, "", "simulator", parked.code
                 cluster.run_as(cluster.client, *act)
 
 
