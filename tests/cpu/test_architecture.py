@@ -140,7 +140,10 @@ LAYERS = (
 # `Tx.now`.
 DRIVEN_BY_HAND = {
     PurePosixPath(f"orchestrator/{name}.py")
-    for name in ("definitions/tx", "definitions/asked", "definitions/attempt", "core/flows/run")
+    for name in (
+        *("definitions/tx", "definitions/asked", "definitions/attempt"),
+        *("core/flows/run", "core/flows/what_if"),
+    )
 }
 ENGINE = frozenset({"orchestrator", "actors.runtime"})
 RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/launcher.py")

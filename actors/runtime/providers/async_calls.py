@@ -23,8 +23,8 @@ from raytx.actors.runtime.providers.outside_calls import (
     FINISHERS,
     REPORT_AFTER_MS,
     OutsideCalls,
-    Pending,
     Report,
+    RunningCall,
     call_failed,
     undoes_unknown,
 )
@@ -207,7 +207,7 @@ class AsyncCalls:
         self._cancel(key)
         self._resume(self._calls.answered(key, NOT_CALLED))
 
-    async def _call(self, pending: Pending, *, is_second: bool = False) -> None:
+    async def _call(self, pending: RunningCall, *, is_second: bool = False) -> None:
         key, command = pending.key, pending.command
         try:
             if undoes_unknown(command, pending.result):
@@ -234,7 +234,7 @@ class AsyncCalls:
         self._cancel(key)
         self._resume(self._calls.answered(key, found))
 
-    async def _run_in_turn(self, pending: Pending) -> Any:
+    async def _run_in_turn(self, pending: RunningCall) -> Any:
         command = pending.command
         claim, has_waited = await self._take_turn(command)
         try:
@@ -259,7 +259,7 @@ class AsyncCalls:
             await asyncio.sleep(wait_s)
         return claim, await self._turns.take(claim) or wait_s > 0
 
-    def _claim_of(self, pending: Pending) -> Claim:
+    def _claim_of(self, pending: RunningCall) -> Claim:
         kinds = {work.command.kind for work in pending.waiting}
         has_no_caller = pending.waiting[-1].command.has_no_caller
         is_unknown = Kind.ROLLBACK in kinds and pending.result is None
@@ -276,7 +276,7 @@ class AsyncCalls:
             return Claim(Group.RESUMED)
         return Claim(Group.UNATTENDED if has_no_caller else Group.AWAITED)
 
-    def _plan_second_call(self, pending: Pending) -> None:
+    def _plan_second_call(self, pending: RunningCall) -> None:
         """Repeat a prepare's call after half of the time that its transaction had left.
 
         The first call goes on, because it may only be slow.
@@ -294,7 +294,7 @@ class AsyncCalls:
             loop = asyncio.get_running_loop()
             self._seconds[pending.key] = loop.call_later(after_ms / 1_000, start)
 
-    async def _run(self, pending: Pending) -> Any:
+    async def _run(self, pending: RunningCall) -> Any:
         """Make a call that has its turn. Its timeout excludes the wait for that turn."""
         command = pending.command
         operation = self._operations[command.operation]
@@ -319,7 +319,7 @@ class AsyncCalls:
             f"{blocked and f'; {blocked}, blocks all calls of the service'}"
         )
 
-    async def _undo_unknown(self, pending: Pending) -> Any:
+    async def _undo_unknown(self, pending: RunningCall) -> Any:
         """Undo a prepare whose effect is unknown, and return the answer of the final call.
 
         One of the prepare's requests may still be in flight, and could take effect after the undo.
@@ -341,7 +341,7 @@ class AsyncCalls:
         await asyncio.sleep(settled_s - time_s())
         return await self._run_in_turn(pending)
 
-    def _failed(self, pending: Pending, error: BaseException) -> None:
+    def _failed(self, pending: RunningCall, error: BaseException) -> None:
         key, command = pending.key, pending.command
         known = _expected_message(error)
         code = error.code if isinstance(error, RaytxError) else str(ErrorCode.SERVICE_ERROR)

@@ -44,7 +44,7 @@ def working(
 
 
 @dataclass(slots=True)
-class Pending:
+class RunningCall:
     """One (transaction, step) with a call that has not returned."""
 
     command: Command
@@ -76,7 +76,7 @@ class OutsideCalls:
     """
 
     def __init__(self) -> None:
-        self.pending: dict[Key, Pending] = {}
+        self.pending: dict[Key, RunningCall] = {}
 
     def is_superseded(self, work: Work) -> bool:
         """Whether this commit or rollback supersedes the call that is running for its step."""
@@ -103,11 +103,11 @@ class OutsideCalls:
         pending = self.pending.get(key)
         is_new = pending is None or _is_later(command, pending.command)
         if pending is None:
-            pending = self.pending[key] = Pending(command, work.result)
+            pending = self.pending[key] = RunningCall(command, work.result)
         elif is_new:
             # Keep the messages that waited for the prepare. After the rollback, they are answered
             # from the step's ledger row.
-            before, pending = pending, Pending(command, work.result)
+            before, pending = pending, RunningCall(command, work.result)
             pending.waiting, pending.since_ms = before.waiting, before.since_ms
             pending.reported = before.reported
             self.pending[key] = pending

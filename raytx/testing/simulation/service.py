@@ -19,7 +19,7 @@ from raytx.actors.runtime.batches import inquirer
 from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Refused
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
-from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, Pending
+from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, RunningCall
 from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
 from raytx.actors.runtime.stored_state.state import State
 from raytx.actors.runtime.stored_state.store import Store
@@ -571,7 +571,7 @@ class SimulatedService(SimulatedProcess, ServiceProcess):
         served.note_turn(key, self.now_ms, has_caller=has_caller)
         return turn
 
-    async def _run(self, run: Callable[[Pending], Awaitable[T]], pending: Pending) -> T:
+    async def _run(self, run: Callable[[RunningCall], Awaitable[T]], pending: RunningCall) -> T:
         answer = await run(pending)
         self.call_rates.note_answer(pending.key)
         return answer
