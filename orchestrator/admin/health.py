@@ -289,8 +289,8 @@ def rate_limits(observed: Observed) -> Iterator[Advice]:
             what,
             "the calls continue automatically; if orders time out, raise their deadline_ms"
             if rate and not paused_s
-            else "the calls continue automatically; to avoid pauses, set the service's "
-            "`rate_limit = RateLimit(calls_per_s=...)` below its provider's limit",
+            else "the calls continue automatically; if the limit applies to all of them, set the "
+            "service's `rate_limit = RateLimit(calls_per_s=...)` below it",
         )
 
 

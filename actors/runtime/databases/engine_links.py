@@ -235,7 +235,7 @@ class _AsyncpgLink(EngineLink):
     async def _fetch(self, statements: str) -> Any:
         # asyncpg returns rows only for a single statement.
         *first, last = split_statements(statements)
-        if not last.startswith(("SELECT ", "SELECT\n", "SHOW", "FETCH", "WITH")):
+        if not last.startswith(("SELECT ", "SELECT\n", "SHOW", "FETCH", "WITH", "EXECUTE")):
             await self._native.execute(statements)
             return ()
         if first:
