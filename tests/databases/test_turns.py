@@ -1,13 +1,16 @@
 """The tasks of a handler take turns, and one that cannot get its turn never ignores a lock."""
 
 import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 
 import pytest
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_sessionmaker
 
 from databases.banks import sql
-from databases.stacks import AsyncOrm, Note, new_engine
+from databases.stacks import AsyncOrm, Note, new_engine, service_on
 from raytx.actors.runtime.databases import turns
 from raytx.actors.runtime.databases.jobs import FailureCause
 
@@ -133,3 +136,63 @@ def test_a_task_that_the_handler_does_not_await_joins_or_fails_the_step(shop, mo
     assert "await that task" in failure.message
     assert "in never_end" in failure.message
     assert shop.steps.commit() == ["a"]
+
+
+def test_readers_that_call_a_provider_do_not_wait_for_each_other_for_long(shop, monkeypatch):
+    waiting, most = set(), []
+
+    async def quote(name):
+        async with shop.sessions.begin() as session:
+            await session.execute(text("TABLE purses"))
+            waiting.add(name)
+            most.append(len(waiting))
+            await asyncio.sleep(0.15)
+            waiting.remove(name)
+            session.add(Note(name=name))
+
+    monkeypatch.setattr(turns, "IDLE_S_MAX", 0.25)
+    shop.steps.run(lambda _: asyncio.gather(*map(quote, "abcdefgh")))
+    assert shop.steps.commit() == list("abcdefgh")
+    assert max(most) > 1
+
+
+@pytest.mark.parametrize("waits", [False, True])
+def test_a_thread_respects_the_lock_of_a_handler_that_does_not_wait_for_it(url, steps_of, waits):
+    def debit(amount, meanwhile=lambda: None):
+        with engine.begin() as connection:
+            balance = connection.scalar(LOCK)
+            meanwhile()
+            connection.execute(UPDATE, {"new": balance - amount})
+
+    def add():
+        with engine.begin() as connection:
+            connection.execute(text("INSERT INTO notes VALUES ('a')"))
+
+    def work(_):
+        def start():
+            pool.submit(copy_context().run, debit, 20)
+            time.sleep(0.1)
+
+        with ThreadPoolExecutor() as pool:
+            debit(10, (lambda: pool.submit(copy_context().run, add).result()) if waits else start)
+
+    sql(url, "CREATE TABLE purses AS SELECT 100 AS balance")
+    engine = new_engine(url, "psycopg")
+    steps = steps_of(service_on(engine))
+    steps.run(work)
+    assert (steps.commit(), sql(url, "TABLE purses")) == ((["a"], 90) if waits else ([], 70))
+
+
+def test_a_background_task_that_delays_its_step_is_reported(shop, monkeypatch):
+    async def notify():
+        await asyncio.Event().wait()
+
+    async def work(_):
+        shop.task = asyncio.create_task(notify())
+        await shop.add("a")
+
+    monkeypatch.setattr(turns, "STRAGGLER_S_MAX", 0)
+    shop.steps.run(work)
+    shop.task.get_loop().call_soon_threadsafe(shop.task.cancel)
+    assert shop.steps.commit() == ["a"]
+    assert "in notify" in shop.steps.shared.warnings[0]

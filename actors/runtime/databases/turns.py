@@ -7,14 +7,18 @@ beside an explicit lock.
 """
 
 import asyncio
+import sys
 import threading
 import time
+import traceback
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from sqlalchemy.util import await_only
 
 from raytx.actors.runtime.databases.loan import Loan
+from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
 from raytx.orchestrator.storage.postgres.app_savepoints import Borrower
 from raytx.orchestrator.storage.postgres.app_tasks import (
@@ -29,6 +33,8 @@ from raytx.orchestrator.storage.postgres.app_tasks import (
 IDLE_S_MAX, LOCKED_IDLE_S_MAX = 1.0, 5.0
 STRAGGLER_S_MAX = 1.0
 _TICK_S: Final = 0.01
+_WAITS: Final = frozenset({"wait", "join", "_wait_for_tstate_lock", "select"})
+_STARTS: Final = frozenset({"Thread.start", "ThreadPoolExecutor.submit"})
 _NO_TURN: Final = (
     "a task cannot get its turn on the step's connection, because another task holds a lock and "
     "does not end its transaction: commit before you wait for other tasks, or await them directly"
@@ -36,6 +42,10 @@ _NO_TURN: Final = (
 _NOT_AWAITED: Final = (
     "the handler has returned while a task that it started is still using the database: await "
     "that task"
+)
+_OUTLASTS: Final = (
+    "a step has kept its locks for {:g} s longer, because its handler has left a task running{}: "
+    "move that work into a tx.after_commit step"
 )
 
 
@@ -48,6 +58,7 @@ class _Claim:
     locks: bool
     wake: Any = None
     is_granted: bool = False
+    gives_way: bool = False
 
 
 class TransactionTurns:
@@ -60,6 +71,8 @@ class TransactionTurns:
         # The garbage collector may end a transaction at any moment.
         self._lock, self._timer = threading.RLock(), False
         self._idle_s, self._ticked_s, self._is_patient = 0.0, 0.0, True
+        # Unlike `_idle_s`, this adds up over all turns.
+        self._all_idle_s = 0.0
 
     def take(self, borrower: Borrower, *, locks: bool = False) -> None:
         """Wait until a borrower may send a statement. `locks` says that it takes a lock."""
@@ -94,9 +107,11 @@ class TransactionTurns:
         """Give the tasks that the handler has not awaited some time to finish their writes."""
         if self._has_tasks and (tasks := unfinished_tasks()):
             await_only(asyncio.wait(tasks, timeout=STRAGGLER_S_MAX))
-            users = self._users.intersection(unfinished_tasks())
-            if task := next(iter(users), None):
+            tasks = unfinished_tasks()
+            if task := next(iter(self._users.intersection(tasks)), None):
                 raise UnsupportedCodeError(_NOT_AWAITED, stack_of(task))
+            if tasks and self._loan.warn:
+                self._loan.warn(_OUTLASTS.format(STRAGGLER_S_MAX, app_line(stack_of(tasks[0]))))
 
     def _wait(self, claim: _Claim) -> None:
         try:
@@ -126,7 +141,11 @@ class TransactionTurns:
             before_s, self._ticked_s = self._ticked_s, time.monotonic()
             if not self._loan.is_sending:
                 # A busy machine does not use up the time.
-                self._idle_s += min(self._ticked_s - before_s, 2 * _TICK_S)
+                passed_s = min(self._ticked_s - before_s, 2 * _TICK_S)
+                self._idle_s += passed_s
+                self._all_idle_s += passed_s
+                if self._all_idle_s > IDLE_S_MAX and self._loan.isolation == "read committed":
+                    self._pass_readers()
             holds_lock = any(claim.locks for claim in list(self._open.values()))
             if self._idle_s > IDLE_S_MAX and not holds_lock:
                 self._is_patient = False
@@ -134,6 +153,11 @@ class TransactionTurns:
             if self._idle_s > LOCKED_IDLE_S_MAX or self._loan.has_ended:
                 while self._waiting:
                     self._waiting.pop().wake.set()
+
+    def _pass_readers(self) -> None:
+        """Stop waiting for idle transactions that have only read. They have no snapshot to keep."""
+        for claim in list(self._open.values()):
+            claim.gives_way = not claim.locks and claim.borrower.queries is not None
 
     def _admit(self) -> None:
         for claim in [claim for claim in self._waiting if self._grant(claim)]:
@@ -150,11 +174,25 @@ class TransactionTurns:
         return True
 
     def _blocks(self, held: _Claim, claim: _Claim) -> bool:
-        if held.borrower is claim.borrower or not (held.locks or self._is_patient):
+        is_passable = held.gives_way or not (held.locks or self._is_patient)
+        if held.borrower is claim.borrower or is_passable:
             return False
         if not self._has_tasks:
             # Nothing shows what a thread waits for, but a handler must wait for its threads.
-            return held.line[0] not in claim.line and held.line[0].is_alive()
+            if (thread := held.line[0]) in claim.line:
+                return held.locks and thread is not claim.line[0] and not _is_waiting(thread)
+            return bool(thread.is_alive())
         # A task that ends leaves its open transaction to its parent.
         owner = next((task for task in held.line if not task.done()), claim.line[0])
         return owner is not claim.line[0] and not is_awaiting(owner, claim.line)
+
+
+def _is_waiting(thread: threading.Thread) -> bool:
+    """Whether a thread may be waiting for another one to finish, rather than to start."""
+    frame = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - documented
+    calls = [one for one, _ in islice(traceback.walk_stack(frame), 4)] if frame else []
+    return not calls or (
+        calls[0].f_globals.get("__name__") in ("threading", "selectors")
+        and calls[0].f_code.co_name in _WAITS
+        and not any(call.f_code.co_qualname in _STARTS for call in calls)
+    )
