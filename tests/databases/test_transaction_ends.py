@@ -96,6 +96,30 @@ def test_an_early_check_gives_earlier_triggers_their_own_settings(url, steps_of)
     assert steps.commit() == ["aX", "bY", "cY"]
 
 
+@pytest.mark.parametrize(
+    "check",
+    [
+        'SET CONSTRAINTS public."copy" IMMEDIATE',
+        "SELECT 1; SET CONSTRAINTS ALL IMMEDIATE",
+        "SELECT fire()",
+    ],
+)
+def test_no_other_way_of_firing_gives_triggers_the_tenant_of_a_later_step(url, steps_of, check):
+    body = "'BEGIN SET CONSTRAINTS ALL IMMEDIATE; END' LANGUAGE plpgsql"
+    sql(url, f"{COPIES}; CREATE FUNCTION fire() RETURNS void AS {body}")
+    steps = steps_of(service_on(new_engine(url, "psycopg")))
+    steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
+    assert_refused(steps.attempt(lambda db: run(db, TENANT("Y"), check)), "this step's my.tenant")
+    steps.run(lambda db: run(db, TENANT("Y"), "SET CONSTRAINTS notes_parent_fkey IMMEDIATE"))
+    assert steps.commit() == ["aX"]
+
+    more = "SET CONSTRAINTS ALL DEFERRED", ORDER("c")
+    for first, tenant in ((check, "Y"), ("SELECT 1", "X")):
+        steps.run(lambda db, first=first: run(db, TENANT("X"), ORDER("a"), first))
+        steps.run(lambda db, tenant=tenant: run(db, TENANT(tenant), ORDER("b"), check, *more))
+        assert steps.commit() == ["aX", f"b{tenant}", f"c{tenant}"]
+
+
 def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):
     def work(db):
         with db.transaction():

@@ -10,7 +10,13 @@ from collections.abc import Mapping
 from typing import Final
 
 from raytx.actors.runtime.databases.connection import literal
-from raytx.actors.runtime.databases.statements import Effect, calls_in, effects_of, text_of
+from raytx.actors.runtime.databases.statements import (
+    Effect,
+    calls_in,
+    effects_of,
+    fired_names,
+    text_of,
+)
 from raytx.orchestrator.storage.postgres.link import Link
 
 Settings = Mapping[str, str]
@@ -63,13 +69,20 @@ KEEP_LOCKS: Final = f"{LOCKS_INTO_TRANSACTION}; {_LOCK_AGAIN.format(lock='pg_try
 
 
 class Mentions:
-    """What some SQL may have done to its session. `names` are those of custom settings."""
+    """What some SQL may have done to its session.
+
+    Attributes:
+        names: those of custom settings.
+        fired: the constraints that the latest statement fires, unless it begins by firing all.
+    """
 
     def __init__(self) -> None:
         self.names: frozenset[str] = frozenset()
         self.has_locks = self.sets_constraints = False
         # The effects of the stored functions that have any.
         self._functions: dict[str, Effect] = {}
+        self._fired_by: dict[str, set[str]] = {}
+        self.fired: set[str] = set()
 
     def effects_of(self, text: str, parameters: object = None) -> Effect:
         """Return what a statement, and the stored functions that it calls, may do."""
@@ -86,15 +99,24 @@ class Mentions:
                 self.names |= set(_CUSTOM_NAME.findall(f"{text} {parameters!r}".lower()))
         effects = self.effects_of(text_of(statement), parameters)
         self.has_locks |= Effect.LOCKS_ADVISORY in effects
-        return effects
+        self.fired = set()
+        if self.sets_constraints and Effect.FIRES_TRIGGERS not in effects:
+            called = calls_in(text) & self._fired_by.keys() if self._fired_by else ()
+            self.fired = fired_names(text_of(statement)).union(
+                *(self._fired_by[name] for name in called)
+            )
+        return effects | Effect.FIRES_TRIGGERS if self.fired else effects
 
     def note_schema(self, link: Link) -> None:
         """Look at the stored functions, policies, defaults and views."""
         found: dict[str, Effect] = {}
+        fired: dict[str, set[str]] = {}
         for name, source in link.rows(_STORED_CODE):
             if (effects := self.note(source) & _OF_FUNCTIONS) and name:
                 found[name] = found.get(name, Effect.NONE) | effects
-        self._functions = found
+            if name and (names := fired_names(source)):
+                fired.setdefault(name, set()).update(names)
+        self._functions, self._fired_by = found, fired
 
     def settings_of(self, link: Link) -> Settings:
         """Return the settings that have been changed since the session began."""

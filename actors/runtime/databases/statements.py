@@ -53,6 +53,7 @@ _PATTERNS: Final = {
     Effect.UNDOES: r"(?:^|;)\s*rollback\s",
 }
 _TESTS: Final = [(effect, re.compile(pattern).search) for effect, pattern in _PATTERNS.items()]
+_FIRING: Final = re.compile(r"\bset\s+constraints\s([^;']*?)\simmediate\b")
 _SET_CONFIG: Final = re.compile(r"\bset_config\s*\(")
 _SESSION_NAME: Final = re.compile(rf"{_START}(?:set|reset) (?:session )?(?!{_NO_SETTING})([\w.]+)")
 
@@ -79,6 +80,11 @@ def effects_of(text: str, parameters: object = None) -> Effect:
 def calls_in(text: str) -> set[str]:
     """Return the words that may name the functions which a statement calls."""
     return set(_CALL.findall(text.lower()))
+
+
+def fired_names(text: str) -> set[str]:
+    """Return the words that may name the constraints which some SQL makes immediate."""
+    return set(re.findall(r"[\w$]+", " ".join(_FIRING.findall(text.lower()))))
 
 
 def session_names(text: str) -> set[str]:

@@ -41,9 +41,19 @@ SELECT (SELECT format('%s.%I', relnamespace::regnamespace, relname)
     AND has_table_privilege(c.oid, 'DELETE') LIMIT 1),
 to_regclass('raytx_marks') IS NULL AND has_schema_privilege(current_schema(), 'CREATE')"""
 _OWN_ROLE: Final = "SELECT pg_catalog.set_config('role', NULL, true)"
+_FOR_MARKS: Final = ("enable_seqscan", "role")
 _CHECK_ALL: Final = "SET CONSTRAINTS ALL IMMEDIATE"
 _TRY: Final = "SAVEPOINT raytx_check; SET LOCAL transaction_read_only = on"
 _TAKE_BACK: Final = "ROLLBACK TO raytx_check; RELEASE raytx_check"
+_MAY_BE_PENDING: Final = """
+SELECT tgname FROM pg_trigger JOIN pg_constraint c ON c.oid = tgconstraint
+WHERE contype = 't' AND tgdeferrable AND tgname <> 'raytx_marks'
+AND ARRAY['all', lower(conname)] && ARRAY[{names}]::text[] AND tgrelid IN (
+    SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock')"""
+_OTHER_SETTINGS: Final = (
+    "the deferred trigger {} would run for the rows of an earlier step with this step's {}: send "
+    "SET CONSTRAINTS ALL IMMEDIATE as a statement of its own, or leave the trigger deferred"
+)
 
 
 class _Mark(NamedTuple):
@@ -75,6 +85,8 @@ class TriggerSettings:
     def __init__(self, link: Link, usual: Settings, table: str) -> None:
         self._link, self._usual, self._table = link, usual, table
         self._marks: list[_Mark] = []
+        # The positions of the steps that have fired triggers themselves.
+        self.firing: set[int] = set()
 
     @property
     def has_marks(self) -> bool:
@@ -97,6 +109,23 @@ class TriggerSettings:
 
     def undo(self, position: int) -> None:
         self._marks = [mark for mark in self._marks if mark.position < position]
+        self.firing = {at for at in self.firing if at < position}
+
+    def objection(self, names: set[str], settings: Settings) -> str:
+        """Say why these constraints must not fire now, when no mark can switch the settings.
+
+        PostgreSQL does not show which triggers are pending. A step that has fired triggers itself
+        is taken to have left none.
+        """
+        marks = [
+            mark for mark in self._marks if mark.ends_step and mark.position not in self.firing
+        ]
+        present = _Mark(0, difference(self._usual, without_own(settings)), ends_step=True, row="")
+        *views, last = self._views([*marks, present])
+        others = sorted({name for view in views for name in difference(view, last)})
+        query = _MAY_BE_PENDING.format(names=", ".join(map(literal, sorted(names))))
+        rows = self._link.rows(query) if others else []
+        return _OTHER_SETTINGS.format(rows[0][0], ", ".join(others)) if rows else ""
 
     def checks(self, settings: Settings, reset: str) -> str:
         """Return the statements that fire all triggers. `settings` are those of the last writes.
@@ -110,7 +139,7 @@ class TriggerSettings:
     def checked_early(self, settings: Settings) -> Iterator[None]:
         """Surround a statement with which the app's code fires all triggers itself."""
         preparation, names = self._preparation(self._take_marks(), settings)
-        own = {name: settings.get(name) for name in ("enable_seqscan", "role")}
+        own = {name: settings.get(name) for name in _FOR_MARKS}
         try:
             self._link.rows(f"{statement_for(own, is_local=True)}; {preparation}")
         except psycopg.errors.ReadOnlySqlTransaction:
@@ -118,6 +147,12 @@ class TriggerSettings:
         yield
         present = {name: settings.get(name) for name in (*names, "role")}
         self._link.rows(statement_for(present, is_local=True))
+
+    def drop_marks(self, settings: Settings) -> None:
+        """Forget the marks that are about to fire, so that later writes do not rely on them."""
+        self._take_marks()
+        own = {name: settings.get(name) for name in _FOR_MARKS}
+        self._link.rows(statement_for(own, is_local=True))
 
     def advice(self) -> str:
         """Return what to add to an error of `checks`."""
