@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import closing, suppress
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -118,6 +119,25 @@ def test_no_other_way_of_firing_gives_triggers_the_tenant_of_a_later_step(url, s
         steps.run(lambda db, first=first: run(db, TENANT("X"), ORDER("a"), first))
         steps.run(lambda db, tenant=tenant: run(db, TENANT(tenant), ORDER("b"), check, *more))
         assert steps.commit() == ["aX", f"b{tenant}", f"c{tenant}"]
+
+
+def test_settings_under_which_nothing_was_written_need_no_table_of_marks(url, steps_of):
+    def work(db):
+        for statements in (["TABLE orders"], [TENANT("X"), ORDER("a")], [TENANT("Y"), NOTE("b")]):
+            with engine.begin() as own:
+                run(own, *statements)
+
+    role = f"role_{uuid4().hex}"
+    steps_of(Plain(url))
+    sql(url, f"{COPIES}; CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA public TO {role}")
+    sql(url, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+    steps = steps_of(
+        service_on(engine := new_engine(url.replace("postgres@", f"{role}@"), "psycopg"))
+    )
+    for _ in range(2):
+        steps.run(work)
+        steps.run(lambda db: run(db, "SET LOCAL timezone = 'Asia/Tokyo'", "TABLE orders"))
+        assert steps.commit() == ["aX", "bY"]
 
 
 def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):

@@ -50,6 +50,16 @@ SELECT tgname FROM pg_trigger JOIN pg_constraint c ON c.oid = tgconstraint
 WHERE contype = 't' AND tgdeferrable AND tgname <> 'raytx_marks'
 AND ARRAY['all', lower(conname)] && ARRAY[{names}]::text[] AND tgrelid IN (
     SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock')"""
+# The result changes whenever a row is written that may have a deferred trigger.
+_WRITES: Final = """
+SELECT coalesce(string_agg(concat(id, ':', pg_stat_get_xact_tuples_inserted(id)
+    + pg_stat_get_xact_tuples_updated(id) + pg_stat_get_xact_tuples_deleted(id),
+    CASE current_setting('track_counts') WHEN 'off' THEN clock_timestamp() END
+), ' ' ORDER BY id), '')
+FROM (SELECT tgrelid FROM pg_trigger JOIN pg_constraint c ON c.oid = tgconstraint
+    WHERE contype = 't' AND tgdeferrable INTERSECT
+    SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'
+) written(id)"""
 _OTHER_SETTINGS: Final = (
     "the deferred trigger {} would run for the rows of an earlier step with this step's {}: send "
     "SET CONSTRAINTS ALL IMMEDIATE as a statement of its own, or leave the trigger deferred"
@@ -57,12 +67,16 @@ _OTHER_SETTINGS: Final = (
 
 
 class _Mark(NamedTuple):
-    """The end of some writes of the step at `position`. `row` is a ctid, or "" without a table."""
+    """The end of some writes of the step at `position`.
+
+    `row` is a ctid. Without a table it is "", and `writes` has the result of `_WRITES` instead.
+    """
 
     position: int
     changes: Changes
     ends_step: bool
     row: str
+    writes: str = ""
 
 
 def marks_table(link: Link) -> str:
@@ -105,7 +119,8 @@ class TriggerSettings:
                 f"pg_catalog.set_config('role', {literal(settings.get('role', 'none'))}, true) "
                 "FROM mark"
             )
-        self._marks.append(_Mark(position, changes, ends_step, row))
+        writes = "" if table else self._link.rows(_WRITES)[0][0]
+        self._marks.append(_Mark(position, changes, ends_step, row, writes))
 
     def undo(self, position: int) -> None:
         self._marks = [mark for mark in self._marks if mark.position < position]
@@ -177,10 +192,14 @@ class TriggerSettings:
                 for number, view in zip(marks, views[1:], strict=True)
             }
             return f"{statement_for(switches, is_local=True)}; {first}", names
+        writes = ["", *(mark.writes for mark in marks.values()), self._link.rows(_WRITES)[0][0]]
+        used = [view for at, view in enumerate(views) if writes[at] != writes[at + 1]] or views[-1:]
+        trials = list(dict.fromkeys(statement_for(view, is_local=True) for view in used))
+        if len(trials) == 1:
+            return trials[0], names
         # Triggers that write nothing, and pass under all of the settings, pass under their own.
-        trials = dict.fromkeys(statement_for(view, is_local=True) for view in views)
         tried = (f"{_TRY}; {trial}; {_CHECK_ALL}; {_TAKE_BACK}" for trial in trials)
-        return "; ".join([*tried, first]), names
+        return "; ".join([*tried, trials[0]]), names
 
     def _take_marks(self) -> dict[int, _Mark]:
         """Delete the rows, and return the marks that no rollback has removed, by their numbers."""
