@@ -45,7 +45,7 @@ _CAUGHT: Final = (
 _ELSEWHERE: Final = (
     "Django uses another connection than the step's, in a thread or through its asynchronous ORM, "
     "so it would {}: call asynchronous code with asgiref's async_to_sync, and use the ORM only in "
-    "the handler's thread"
+    "the handler's thread, without create_connection"
 )
 
 

@@ -266,7 +266,7 @@ def test_a_delay_does_not_count_as_latency(define) -> None:
 
 @either
 def test_a_deadline_that_passes_while_the_work_waits_for_its_trial_aborts_nothing(define) -> None:
-    bench, keys = FlowBench(define()), [str(number) for number in range(1, 21)]
+    bench, keys = FlowBench(define(), open_max=80), [str(number) for number in range(1, 21)]
     bench.silent = {"lock"}
     for key in keys:
         tick(bench, key, int(key))
@@ -283,7 +283,7 @@ async def pays_what_it_read(tx, _) -> None:
 
 
 @pytest.mark.parametrize("saga", [flow_of(pays_what_it_read), as_saga()])
-def test_values_that_change_during_an_outage_park_only_a_declared_saga(saga) -> None:
+def test_values_that_change_during_an_outage_replace_the_call(saga) -> None:
     bench = started(saga, silent=["pay"])
     bench.tick(30_500)
     bench.silent = {"lock", "pay"}
@@ -291,9 +291,9 @@ def test_values_that_change_during_an_outage_park_only_a_declared_saga(saga) -> 
     bench.reply(bench.sent[-1], Status.YES, result=encode_plain({"n": 2}))
     if saga.steps:
         bench.reply(bench.sent[-1], Status.NO, code="E_FINGERPRINT")
-    is_stuck = bench.marks() == [("", "E_FINGERPRINT")]
-    assert (bench.stored().decided, is_stuck) == (None, bool(saga.steps))
-    assert ("pay" in bench.steps(Kind.ROLLBACK)) != is_stuck
+    assert bench.stored().decided is None
+    assert bench.marks() != [("", "E_FINGERPRINT")]
+    assert "pay" in bench.steps(Kind.ROLLBACK)
     bench.restart()
     heal(bench)
 
