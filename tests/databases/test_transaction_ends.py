@@ -1,7 +1,10 @@
 """What belongs to one of the app's transactions ends with it, or the step fails for good."""
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from contextvars import Context
+from threading import Thread
 from uuid import uuid4
 
 import psycopg
@@ -138,6 +141,42 @@ def test_settings_under_which_nothing_was_written_need_no_table_of_marks(url, st
         steps.run(work)
         steps.run(lambda db: run(db, "SET LOCAL timezone = 'Asia/Tokyo'", "TABLE orders"))
         assert steps.commit() == ["aX", "bY"]
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_the_apps_own_two_phase_commit_is_refused(url, steps_of, driver):
+    def work(_):
+        with Session(engine, twophase=True) as session, session.begin():
+            run(session, NOTE("a"))
+
+    steps = steps_of(service_on(engine := new_engine(url, driver)))
+    assert_refused(steps.attempt(work), "two-phase")
+    assert not steps.other.execute("SELECT FROM pg_prepared_xacts WHERE gid ~ '^_sa_'").rowcount
+    assert steps.abort() == []
+
+
+@pytest.mark.parametrize(
+    "work", [lambda db: db.tpc_begin("own"), lambda db: db.execute("PREPARE TRANSACTION 'own'")]
+)
+def test_psycopgs_two_phase_commit_is_refused(url, steps_of, work):
+    assert_refused((steps := steps_of(Plain(url))).attempt(work), "two-phase")
+    assert steps.abort() == []
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_ending_a_released_savepoint_raises_the_databases_error(url, steps_of, end):
+    def work(_):
+        with engine.connect() as own:
+            nested = own.begin_nested()
+            run(own, "RELEASE SAVEPOINT sa_savepoint_1")
+            with pytest.raises(sa.exc.DBAPIError, match="sa_savepoint_1"):
+                getattr(nested, end)()
+            own.rollback()
+            run(own, NOTE("a"))
+            own.commit()
+
+    (steps := steps_of(service_on(engine := new_engine(url, "psycopg")))).run(work)
+    assert steps.commit() == ["a"]
 
 
 def test_psycopgs_commits_and_blocks_end_their_settings(url, steps_of):
@@ -311,6 +350,25 @@ def write_on_a_second_connection():
         second.cursor().execute(NOTE("a"))
 
 
+def turn_autocommit_off():
+    transaction.set_autocommit(False, "east")
+
+
+def write_and_close():
+    with suppress(psycopg.Error), closing(connections["east"]):
+        django(NOTE("a"))
+
+
+def write_in_a_thread():
+    (thread := Thread(target=write_and_close)).start()
+    thread.join()
+
+
+def write_in_a_pool():
+    with ThreadPoolExecutor() as pool:
+        pool.submit(write_and_close)
+
+
 async def elsewhere(statement):
     with suppress(psycopg.Error):
         await sync_to_async(django)(statement)
@@ -322,15 +380,29 @@ async def elsewhere(statement):
     [
         (swallow_an_error, "caught a database error"),
         (lambda: transaction.commit("east"), "forbidden"),
+        (turn_autocommit_off, "use `with transaction.atomic"),
         (close_inside_a_block, "cannot discard"),
         (lambda: asyncio.run(elsewhere(NOTE("a"))), "async_to_sync"),
         (lambda: (django(NOTE("a")), asyncio.run(elsewhere("TABLE notes"))), "miss the flow's"),
         (write_on_a_second_connection, "outside"),
+        (write_in_a_thread, "outside"),
+        (write_in_a_pool, "outside"),
     ],
 )
 def test_django_code_that_cannot_join_fails_for_good(site, misuse, words):
     assert_refused(site.attempt(lambda _: misuse()), words)
     assert site.abort() == []
+
+
+def test_a_pool_that_a_handler_has_started_may_still_write_for_others(site):
+    def work(_):
+        pool.submit(int).result()
+        # A new context stands for code that has nothing to do with the step.
+        Context().run(pool.submit, write_and_close).result()
+
+    with ThreadPoolExecutor(1) as pool:
+        site.run(work)
+    assert site.abort() == ["a"]
 
 
 def test_asynchronous_django_code_joins_through_async_to_sync(site):

@@ -3,11 +3,13 @@
 import traceback
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import fields, is_dataclass
 from functools import cache, partial, wraps
+from threading import Thread
 from types import MethodType, SimpleNamespace
 from typing import Any, Final, NoReturn
 
@@ -38,6 +40,12 @@ from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
 
 _LAZY: Final = (QuerySet, RawQuerySet, Iterator)
 _IS_LENT: Final = ContextVar("raytx_django", default=False)
+# Unlike `LOAN`, this also reaches the threads to which a handler gives work.
+_WATCHED: Final[ContextVar[Loan | None]] = ContextVar("raytx_django_watched", default=None)
+_MANUAL: Final = (
+    "this is forbidden in a step, which is always in a transaction: use `with "
+    "transaction.atomic():` instead of set_autocommit(), commit() and rollback()"
+)
 _CAUGHT: Final = (
     "the handler caught a database error and continued, or called set_rollback: put the "
     "statement that may fail in `with transaction.atomic():`, or return Refused"
@@ -73,6 +81,7 @@ def django_on(db: psycopg.Connection[Any], alias: str = "default") -> Iterator[N
 
 def adapt_to_django(service: Any) -> None:
     _watch_other_connections()
+    _watch_threads()
     for name, method in methods_with_connection(service):
         kind = class_of_connection(method)
         # Each ORM would undo the savepoints of the other, and Django changes how JSON is read.
@@ -125,7 +134,7 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
         ):
             callbacks = _Callbacks(service, wrapper, loan) if loan else None
             with _with_permanent_misuse(wrapper, loan):
-                result = _evaluated(method(service, db, *arguments, **options))
+                result = _evaluated(_watching(loan, method, service, db, *arguments, **options))
                 if wrapper.needs_rollback and not isinstance(result, Refused):
                     raise TransactionManagementError(_CAUGHT)
             if callbacks and not isinstance(result, Refused):
@@ -161,23 +170,55 @@ def _with_permanent_misuse(wrapper: Any, loan: Loan | None) -> Iterator[None]:
             loan.fail_after_error(_CAUGHT)
         elif loan and not loan.failure:
             stack = traceback.extract_tb(error.__traceback__)
-            loan.failure = UnsupportedCodeError(str(error), stack)
+            is_manual = stack[-1].name == "validate_no_atomic_block"
+            loan.failure = UnsupportedCodeError(_MANUAL if is_manual else str(error), stack)
         raise
 
 
 @cache
 def _watch_other_connections() -> None:
-    """Check Django's other connections in the threads that have a copy of a handler's context."""
+    """Check Django's other connections while a handler runs."""
     own = CursorWrapper._execute_with_wrappers  # noqa: SLF001 - `execute_wrapper` is per thread
 
     @wraps(own)
     def execute(cursor: Any, sql: object, *values: Any, **options: Any) -> Any:
-        loan = LOAN.get()
-        if loan and _IS_LENT.get() and cursor.db.connection is not loan.link.driver:
+        loan = _WATCHED.get()
+        if loan and cursor.db.connection is not loan.link.driver:
             _check_elsewhere(loan, text_of(sql))
         return own(cursor, sql, *values, **options)
 
     CursorWrapper._execute_with_wrappers = execute  # noqa: SLF001
+
+
+@cache
+def _watch_threads() -> None:
+    """Pass `_WATCHED` on to the threads that a handler starts, and to its jobs in a pool."""
+    own_start = Thread.start
+    own_submit: Callable[..., Any] = ThreadPoolExecutor.submit
+
+    @wraps(own_start)
+    def start(thread: Any) -> None:
+        if (loan := _WATCHED.get()) and not loan.has_ended:
+            thread.run = partial(_watching, loan, thread.run)
+        own_start(thread)
+
+    @wraps(own_submit)
+    def submit(pool: Any, job: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+        if (loan := _WATCHED.get()) is None:
+            return own_submit(pool, job, *values, **options)
+        # The pool may start a thread now, which will also run the jobs of other code.
+        return _watching(None, own_submit, pool, _watching, loan, job, *values, **options)
+
+    Thread.start = start  # type: ignore[method-assign,assignment]
+    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
+
+
+def _watching(loan: Loan | None, call: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+    token = _WATCHED.set(loan)
+    try:
+        return call(*values, **options)
+    finally:
+        _WATCHED.reset(token)
 
 
 def _check_elsewhere(loan: Loan, text: str) -> None:

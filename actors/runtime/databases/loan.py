@@ -45,6 +45,10 @@ _CAUGHT: Final = (
     "the handler caught a database error and continued: put the statement that may fail in a "
     "nested transaction, such as `with db.transaction():` or `with db.begin_nested():`"
 )
+_TWO_PHASE: Final = (
+    "a step cannot run a two-phase commit of its own: use an ordinary transaction, and give each "
+    "database a service of its own"
+)
 _LATE_LOCK: Final = (
     "LOCK TABLE cannot protect a step at {}, because raytx's own queries have already fixed the "
     'snapshot: set transaction_isolation = "READ COMMITTED" on the service, or lock a row instead'
@@ -136,6 +140,9 @@ class Loan:
         self.failure = self.failure or error
         raise error
 
+    def refuse_two_phase(self, *_: object, **__: object) -> NoReturn:
+        self.refuse(_TWO_PHASE)
+
     def fail_after_error(self, message: str) -> None:
         """Fail a step that has gone on after an error: for good, unless that error may pass."""
         error, stack = self.last_error or (None, None)
@@ -173,6 +180,8 @@ class Loan:
         statement = values[0] if values else options.get("query")
         text, parameters = text_of(statement), values[1:]
         effects = self.mentions.note(statement, parameters) if self.mentions else effects_of(text)
+        if Effect.PREPARES in effects:
+            self.refuse_two_phase()
         sender = borrower or self.unmanaged or Borrower()
         if borrower or self.unmanaged:
             self.use(sender, effects)
@@ -309,6 +318,7 @@ class PlainConnection:
                 rollback=self.rollback,
                 close=self.rollback,
                 transaction=self.transaction,
+                tpc_begin=self._loan.refuse_two_phase,
                 cursor_factory=watched(vars(driver)["cursor_factory"]),
                 raytx_send=self.send,
                 _start_query=self._start_query,

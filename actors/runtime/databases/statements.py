@@ -21,6 +21,7 @@ class Effect(Flag):
     FIRES_TRIGGERS = auto()
     NESTS = auto()
     UNDOES = auto()
+    PREPARES = auto()
     SETS = SETS_LOCAL | SETS_SESSION
 
 
@@ -50,6 +51,7 @@ _PATTERNS: Final = {
     ),
     Effect.FIRES_TRIGGERS: "^set constraints all immediate",
     Effect.NESTS: r"(?:^|;)\s*(?:savepoint|release|rollback)\s",
+    Effect.PREPARES: r"(?:^|;)\s*prepare transaction\b(?!\s*(?:as\b|\())",
     Effect.UNDOES: r"(?:^|;)\s*rollback\s",
 }
 _TESTS: Final = [(effect, re.compile(pattern).search) for effect, pattern in _PATTERNS.items()]

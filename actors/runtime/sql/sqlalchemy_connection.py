@@ -50,6 +50,8 @@ class LentConnection(Proxy):
             return lambda function: found(lambda real: function(AsyncDriver(real, lent=self)))
         if name in ("_connection", "driver_connection"):
             return AsyncDriver(found, lent=self)
+        if name == "tpc_begin":
+            return self.loan.refuse_two_phase
         if name == "set_session":
             return self._set_session
         return partial(DriverBlock, self) if name == "transaction" else found
@@ -176,7 +178,9 @@ class LentConnection(Proxy):
             self._check(self._level)
             if not commits and (vars(self).get("read_only") or vars(self).get("readonly")):
                 borrower.is_read_only = True
-            if found := _NESTING.fullmatch(text):
+            found = _NESTING.fullmatch(text)
+            # For an unknown savepoint, the server raises the error that the app would get anyway.
+            if found and (not found[1] or found[2] in borrower.nested):
                 ends = {"RELEASE ": savepoints.commit, "ROLLBACK TO ": loan.rollback}
                 borrower.is_open = True
                 return ends.get(found[1], savepoints.begin_nested)(borrower, found[2])
