@@ -154,7 +154,7 @@ class Logged(msgspec.Struct, gc=False):
     # Whether the transaction sleeps before its first step, which a saga can do too.
     is_delayed: bool = False
     # When a saga replaced each of these steps.
-    replaced_ms: dict[str, int] = {}
+    replaced_ms: dict[str, int] | None = None
 
     @property
     def committed(self) -> bool:
@@ -169,11 +169,11 @@ class Logged(msgspec.Struct, gc=False):
 
         From that time on, the step may be rolled back without a decision.
         """
-        return (self.flow.abandoned_ms if self.flow else self.replaced_ms).get(step, 0)
+        return (self.flow.abandoned_ms if self.flow else self.replaced_ms or {}).get(step, 0)
 
     def commits(self, step: str) -> bool:
         """Return whether the step must take effect; an abandoned step must not."""
-        is_kept = step in self.flow.commits if self.flow else step not in self.replaced_ms
+        is_kept = step in self.flow.commits if self.flow else not self.abandoned_ms(step)
         return self.committed and is_kept
 
     def __str__(self) -> str:
@@ -319,7 +319,8 @@ class _Reading:
     def _flow_record(self, known: Logged, record: Staged | Woken | Signalled) -> str:
         """Apply a flow's record; return the reason if the record is illegal."""
         if known.flow is None and isinstance(record, Staged) and record.replaces:
-            known.replaced_ms |= dict.fromkeys(record.abandoned, record.at_ms)
+            added = dict.fromkeys(record.abandoned, record.at_ms)
+            known.replaced_ms = (known.replaced_ms or {}) | added
             return "" if known.decision is None else f"its transaction is already {known}"
         if known.flow is None:
             is_delay = known.is_delayed and not isinstance(record, Signalled)
