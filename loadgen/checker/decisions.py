@@ -210,7 +210,7 @@ class DecisionCheck:
         Only a carried vote may precede Begun, and a ledger row does not say which kind it had.
         """
         if logged.flow is None:
-            return logged.is_delayed or logged.saga in self._never_early
+            return logged.stages.is_delayed or logged.saga in self._never_early
         # A step that does not commit may have voted in an execution before the flow's first stage.
         return row.state == "COMMITTED" and logged.flow.stages > 0
 

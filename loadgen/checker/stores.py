@@ -131,6 +131,16 @@ class FlowFacts(msgspec.Struct):
         return ""
 
 
+class OwnStages(msgspec.Struct, frozen=True):
+    """The stages that a saga can have too: a delay, and when it has replaced each step."""
+
+    is_delayed: bool = False
+    replaced_ms: dict[str, int] = {}
+
+
+_NO_STAGES = OwnStages()
+
+
 class Logged(msgspec.Struct, gc=False):
     """One transaction, as the log's records describe it.
 
@@ -151,10 +161,8 @@ class Logged(msgspec.Struct, gc=False):
     # Whether the transaction ended while the stores were being opened.
     moving: bool = False
     flow: FlowFacts | None = None
-    # Whether the transaction sleeps before its first step, which a saga can do too.
-    is_delayed: bool = False
-    # When a saga replaced each of these steps.
-    replaced_ms: dict[str, int] | None = None
+    # Most transactions share this one object, which saves memory.
+    stages: OwnStages = _NO_STAGES
 
     @property
     def committed(self) -> bool:
@@ -169,7 +177,7 @@ class Logged(msgspec.Struct, gc=False):
 
         From that time on, the step may be rolled back without a decision.
         """
-        return (self.flow.abandoned_ms if self.flow else self.replaced_ms or {}).get(step, 0)
+        return (self.flow.abandoned_ms if self.flow else self.stages.replaced_ms).get(step, 0)
 
     def commits(self, step: str) -> bool:
         """Return whether the step must take effect; an abandoned step must not."""
@@ -278,7 +286,7 @@ class _Reading:
         business_key = record.key if record.business_key == record.key else record.business_key
         logged = Logged(transaction, record.key, saga, business_key, stored.at_ms)
         logged.flow = FlowFacts() if record.is_flow else None
-        logged.is_delayed = record.start_ms > 0
+        logged.stages = OwnStages(is_delayed=True) if record.start_ms else _NO_STAGES
         other = self.found.by_key.setdefault(record.key, logged)
         if other is not logged:
             text = f"key {record.key!r} is bound to {other.transaction} and to {transaction}"
@@ -320,10 +328,10 @@ class _Reading:
         """Apply a flow's record; return the reason if the record is illegal."""
         if known.flow is None and isinstance(record, Staged) and record.replaces:
             added = dict.fromkeys(record.abandoned, record.at_ms)
-            known.replaced_ms = (known.replaced_ms or {}) | added
+            known.stages = OwnStages(known.stages.is_delayed, known.stages.replaced_ms | added)
             return "" if known.decision is None else f"its transaction is already {known}"
         if known.flow is None:
-            is_delay = known.is_delayed and not isinstance(record, Signalled)
+            is_delay = known.stages.is_delayed and not isinstance(record, Signalled)
             return "" if is_delay else "its transaction is not a flow"
         if isinstance(record, Woken):
             self._report.counts["woken_by_event" if record.by_event else "woken_without_event"] += 1
