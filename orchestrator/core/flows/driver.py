@@ -136,6 +136,9 @@ class FlowDriver(Driver[Transaction]):
         if flow.unreleased:
             self._roll_back(txn)
         records, flow.due_ms = flow.ordered_records(), 0
+        if flow.awaits_rollbacks and any(flow.unreleased.values()):
+            return
+        flow.awaits_rollbacks = False
         if (run := flow.run) is not None:
             wakes = run.is_asleep and len(run.stages) == len(records.stages)
             run.forget_unlogged(len(records.stages))
@@ -213,8 +216,8 @@ class FlowDriver(Driver[Transaction]):
             flow.run.note_replacement(record)
             execution_of(txn).thaw()
             txn.note_stale("")
-            # After a serialization failure, the flow queues again for a newer snapshot.
-            (self._executions.restart if record.replaces.stale_at else self.replay)(txn)
+            flow.awaits_rollbacks = is_stale = bool(record.replaces.stale_at)
+            (self._executions.restart if is_stale else self.replay)(txn)
         else:
             self._follow(txn, flow.run.answer([], self._call.wall_ms))
 
@@ -243,6 +246,9 @@ class FlowDriver(Driver[Transaction]):
         flow, service = _flow_of(txn), progress.step.service
         abandoned_steps.note_reply(flow, progress, code)
         if txn.deciding is not None:
+            return
+        if flow.awaits_rollbacks:
+            self.proceed(txn)
             return
         self._roll_back(txn)
         if flow.sleep is not None and not flow.unreleased:

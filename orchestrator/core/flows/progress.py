@@ -69,6 +69,8 @@ class FlowProgress:
         has_new_refusal: whether an awaited step was refused and the function has not seen that yet.
         unreleased: the abandoned steps whose rollback has not been acknowledged, and whether each
             delays later steps at its service.
+        awaits_rollbacks: whether the flow runs again only after those rollbacks. That keeps its
+            next snapshot young after a serialization failure, and its rows unlocked meanwhile.
         released: the steps whose acknowledged rollback the next stage will record.
         sleep: the stage of a wait that is postponed until the abandoned steps are rolled back.
         due_ms: when the flow's timer is due, or 0 if it has none. The flow then sleeps without
@@ -91,7 +93,7 @@ class FlowProgress:
         self.released: list[str] = []
         self.sleep: Staged | None = None
         self.unanswered_calls: frozenset[str] = frozenset()
-        self.has_reached_limit = False
+        self.has_reached_limit = self.awaits_rollbacks = False
 
     def ordered_records(self) -> FlowRecords:
         """Return the records, without any events that may be out of the log's order."""
@@ -103,6 +105,7 @@ class FlowProgress:
         if self.run is not None:
             self.run.close()
         self.run, self.staging, self.sleep, self.due_ms = None, None, None, 0
+        self.awaits_rollbacks = False
         if self.unanswered:
             self.unanswered_calls |= {name for name, answer in self.answers.items() if not answer}
         self.answers = {}
