@@ -371,7 +371,7 @@ def test_a_script_that_cannot_confirm_is_told_to_pass_yes(client, data) -> None:
 KEPT = {
     *("transaction", "key", "fingerprint", "saga", "traceparent", "outline", "commits", "code"),
     *("name", "step", "service", "operation", "abandoned", "released", "event", "who"),
-    *("any_of", "schedule", "target", "relies_on", "lane", "undone", "unsettled"),
+    *("any_of", "schedule", "target", "relies_on", "lane", "undone", "unsettled", "stale_at"),
     # These are derived from keys, and from the names of sagas and fields.
     *("identity", "doubted_sagas", "served", "marks"),
     # The log removes carried votes from a decision before it stores the record.
