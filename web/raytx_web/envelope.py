@@ -1,0 +1,252 @@
+"""The messages of the wire protocol: a signed envelope of requests, and the answer to it."""
+
+import base64
+import binascii
+import enum
+import hashlib
+import hmac
+import json
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+PATH: Final = "/_raytx/v1"
+BYTES_MAX: Final = 4 << 20
+DURATION_MS_MAX: Final = 60_000
+REQUESTS_MAX: Final = 100
+SECRET_BYTES_MIN: Final = 24
+
+_TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
+_TARGET: Final = re.compile(r"/[!-~]*")
+_HEADER_VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
+_SQL_TEXT: Final = re.compile(r"[^\x00\ud800-\udfff]*")
+_NUMBER: Final = re.compile(r"[0-9]{1,19}")
+_INT_MAX: Final = 2**31 - 1
+
+T = TypeVar("T")
+Headers = Sequence[tuple[str, str]]
+# The keys and indexes that lead to a value in a JSON document.
+Place = tuple[str | int, ...]
+
+
+class MalformedError(Exception):
+    """A signed envelope does not follow the protocol. Nothing has run."""
+
+
+class CannotJoinError(Exception):
+    """A request cannot be part of a flow, and sending it again would not help."""
+
+
+class Outcome(enum.StrEnum):
+    PREPARED = "prepared"
+    ROLLED_BACK = "rolled_back"
+    CONFLICT = "conflict"
+    UNCLAIMED = "unclaimed"
+    REFUSED = "refused"
+    ERROR = "error"
+
+
+@dataclass(frozen=True, slots=True)
+class Reference:
+    """Copies a field of an earlier response to a path segment (a number) or into the JSON body."""
+
+    response: int
+    field: Place
+    into: int | Place
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    method: str
+    target: str
+    headers: Headers
+    body: bytes
+    references: Sequence[Reference] = ()
+
+    def __str__(self) -> str:
+        """The query is left out, because it may contain credentials."""
+        return f"{self.method} {self.target.partition('?')[0]}"
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    status: int
+    headers: Headers
+    body: bytes
+
+    @property
+    def is_success(self) -> bool:
+        return 200 <= self.status < 300  # noqa: PLR2004
+
+
+@dataclass(frozen=True, slots=True)
+class Prepare:
+    """`receipt` has the store, the identity, the transaction, the execution and the number."""
+
+    name: str
+    role: str
+    schema: str
+    receipt: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Envelope:
+    claim: int
+    session: str
+    lock_timeout_ms: int
+    timeout_ms: int
+    prepare: Prepare | None
+    requests: Sequence[Request]
+
+
+@dataclass(frozen=True, slots=True)
+class Answer:
+    outcome: Outcome
+    message: str = ""
+    sqlstate: str = ""
+    responses: Sequence[Response] = ()
+
+    def as_response(self, claim: int) -> Response:
+        responses = [
+            {"status": one.status, "headers": one.headers, "body": _base64(one.body)}
+            for one in self.responses
+        ]
+        fields = {"outcome": self.outcome, "message": self.message, "sqlstate": self.sqlstate}
+        body = json.dumps({**fields, "responses": responses}).encode()
+        return _own_response(200, "application/json", body, ("Raytx-Claim", str(claim)))
+
+
+class Secrets:
+    """Verifies signatures as Standard Webhooks specifies (https://www.standardwebhooks.com)."""
+
+    def __init__(self, secret: object) -> None:
+        """Accept one secret, or several in a list or separated by white space."""
+        given = secret if isinstance(secret, list | tuple) else [secret]
+        texts = [text for one in given for text in (one.split() if isinstance(one, str) else [""])]
+        self._keys = [_key_of(text) for text in texts]
+        if min(map(len, self._keys), default=0) < SECRET_BYTES_MIN:
+            raise ValueError(
+                f"Join: `secret` must be whsec_ followed by at least {SECRET_BYTES_MIN} random "
+                'bytes in base64: make one with `echo "whsec_$(openssl rand -base64 32)"`, and '
+                "give the same one to raytx"
+            )
+
+    def have_signed(self, identity: str, timestamp: str, signatures: str, body: bytes) -> bool:
+        """The timestamp's age does not matter, because the claim turns a late copy away."""
+        signed = f"{identity}.{timestamp}.".encode(errors="replace") + body
+        valid = [f"v1,{_base64(hmac.digest(key, signed, hashlib.sha256))}" for key in self._keys]
+        given = [one for one in signatures.split() if one.isascii()]
+        return any(hmac.compare_digest(one, other) for one in given for other in valid)
+
+
+def rejection(status: int, message: str) -> Response:
+    """Return the response to a message of which nothing has run."""
+    return _own_response(status, "text/plain; charset=utf-8", message.encode(errors="replace"))
+
+
+def parse(body: bytes) -> Envelope:
+    """Raise `MalformedError`, with the name of the field, unless `body` is a valid envelope."""
+    try:
+        fields = _typed(json.loads(body), dict, "the envelope")
+    except (ValueError, RecursionError):
+        raise MalformedError("the envelope is not JSON") from None
+    requests = _typed(fields.get("requests"), list, "requests")
+    if len(requests) > REQUESTS_MAX:
+        raise MalformedError(f"requests has more than {REQUESTS_MAX} elements")
+    return Envelope(
+        _number(fields.get("claim"), "claim", 0, 2**63 - 1),
+        _text(fields.get("session"), _SQL_TEXT, "session"),
+        _number(fields.get("lock_timeout_ms"), "lock_timeout_ms", 1, _INT_MAX),
+        _number(fields.get("timeout_ms"), "timeout_ms", 1, _INT_MAX),
+        None if fields.get("prepare") is None else _prepare(fields["prepare"]),
+        [_request(request, at) for at, request in enumerate(requests)],
+    )
+
+
+def _prepare(value: object) -> Prepare:
+    fields = _typed(value, dict, "prepare")
+    name, role, schema = (
+        _text(fields.get(key), _SQL_TEXT, f"prepare.{key}") for key in ("name", "role", "schema")
+    )
+    columns = (_SQL_TEXT, _SQL_TEXT, _SQL_TEXT, _NUMBER, _NUMBER)
+    given = _typed(fields.get("receipt"), list, "prepare.receipt")
+    if len(given) != len(columns):
+        raise MalformedError(f"prepare.receipt must have {len(columns)} elements")
+    pairs = zip(given, columns, strict=True)
+    return Prepare(name, role, schema, tuple(_text(*pair, "prepare.receipt") for pair in pairs))
+
+
+def _request(value: object, at: int) -> Request:
+    name = f"requests[{at}]"
+    fields = _typed(value, dict, name)
+    try:
+        body = base64.b64decode(_typed(fields.get("body"), str, f"{name}.body"), validate=True)
+    except ValueError:
+        raise MalformedError(f"{name}.body is not base64") from None
+    headers = _typed(fields.get("headers"), list, f"{name}.headers")
+    references = _typed(fields.get("references") or [], list, f"{name}.references")
+    return Request(
+        _text(fields.get("method"), _TOKEN, f"{name}.method"),
+        _text(fields.get("target"), _TARGET, f"{name}.target"),
+        [_header(header, f"{name}.headers") for header in headers],
+        body,
+        [_reference(reference, at, f"{name}.references") for reference in references],
+    )
+
+
+def _header(value: object, name: str) -> tuple[str, str]:
+    match value:
+        case [key, text]:
+            return _text(key, _TOKEN, name).lower(), _text(text, _HEADER_VALUE, name)
+    raise MalformedError(f"{name} must contain pairs of a name and a value")
+
+
+def _reference(value: object, at: int, name: str) -> Reference:
+    fields = _typed(value, dict, name)
+    response = _number(fields.get("response"), f"{name}: response", 0, at - 1)
+    field = _place(fields.get("field"), f"{name}: field")
+    if fields.get("segment") is None:
+        return Reference(response, field, _place(fields.get("json"), f"{name}: json"))
+    return Reference(response, field, _number(fields["segment"], f"{name}: segment", 0, _INT_MAX))
+
+
+def _place(value: object, name: str) -> Place:
+    keys = tuple(_typed(value, list, name))
+    if not all(type(key) in (str, int) for key in keys):
+        raise MalformedError(f"{name} must contain only strings and integers")
+    return keys
+
+
+def _typed(value: Any, kind: type[T], name: str) -> T:
+    if type(value) is not kind:
+        raise MalformedError(f"{name} must be a {kind.__name__}, not {type(value).__name__}")
+    return value
+
+
+def _number(value: object, name: str, lowest: int, highest: int) -> int:
+    if not lowest <= (number := _typed(value, int, name)) <= highest:
+        raise MalformedError(f"{name} must be from {lowest} to {highest}, not {number}")
+    return number
+
+
+def _text(value: object, pattern: re.Pattern[str], name: str) -> str:
+    if not pattern.fullmatch(text := _typed(value, str, name)):
+        raise MalformedError(f"{name} is empty, or has a character that is not allowed there")
+    return text
+
+
+def _key_of(secret: str) -> bytes:
+    try:
+        return base64.b64decode(secret.removeprefix("whsec_"), validate=True)
+    except (binascii.Error, ValueError):
+        return b""
+
+
+def _base64(data: bytes) -> str:
+    return base64.b64encode(data).decode()
+
+
+def _own_response(status: int, media_type: str, body: bytes, *more: tuple[str, str]) -> Response:
+    headers = [("Content-Type", media_type), ("Content-Length", str(len(body)))]
+    return Response(status, [*headers, ("Raytx-Version", "1"), *more], body)
