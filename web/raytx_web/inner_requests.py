@@ -66,10 +66,10 @@ class _Buffer:
         self._budget.spend(len(part))
         self._body += part
 
-    def fail(self) -> None:
-        """Record the exception that is being handled, unless the budget has caused it."""
+    def fail(self, error: Exception) -> None:
+        """Record an exception of the app, unless the budget has caused it."""
         self._budget.spend(0)
-        _logger.exception("%s raised an exception within a flow", self._request)
+        _logger.error("%s raised an exception within a flow", self._request, exc_info=error)
         self.head = None
 
     def response(self) -> Response:
@@ -95,8 +95,8 @@ def call_wsgi(app: WsgiApp, outer: dict[str, Any], request: Request, budget: Bud
         finally:
             if hasattr(parts, "close"):
                 parts.close()
-    except Exception:  # noqa: BLE001 - it is logged
-        buffer.fail()
+    except Exception as error:  # noqa: BLE001 - it is logged
+        buffer.fail(error)
     return buffer.response()
 
 
@@ -122,8 +122,8 @@ async def call_asgi(app: AsgiApp, outer: Message, request: Request, budget: Budg
     try:
         async with asyncio.timeout(budget.left_s):
             await app(_scope(outer, request), receive, send)
-    except Exception:  # noqa: BLE001 - it is logged
-        buffer.fail()
+    except Exception as error:  # noqa: BLE001 - it is logged
+        buffer.fail(error)
     if not is_complete.is_set():
         buffer.head = None
     return buffer.response()
@@ -142,7 +142,8 @@ def _environ(outer: dict[str, Any], request: Request) -> dict[str, Any]:
             environ[key] = environ[key] + comma + value if key in environ else value
     path, _, query = request.target.partition("?")
     uri = quote(outer.get("SCRIPT_NAME", ""), encoding="latin-1") + request.target
-    return environ | {
+    return {
+        **environ,
         "REQUEST_METHOD": request.method,
         "PATH_INFO": unquote(path, "latin-1"),
         "QUERY_STRING": query,

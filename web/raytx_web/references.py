@@ -64,8 +64,8 @@ def _with_value(request: Request, body: bytes, place: Place, value: object) -> b
 
 def _at(document: Any, place: Place) -> Any:
     for key in place:
-        if not isinstance(document, list if isinstance(key, int) else dict):
-            raise LookupError(key)  # noqa: TRY004 - the place does not exist
+        if (type(document), type(key)) not in ((list, int), (dict, str)):
+            raise LookupError(key)
         document = document[key]
     return document
 
