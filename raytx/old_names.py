@@ -100,6 +100,15 @@ MOVED = {
     # These modules moved after commit 2847c9d.
     "orchestrator.app_code.clauses": "orchestrator.compatibility.clauses",
     "orchestrator.runtime.client_loops": "orchestrator.compatibility.client_loops",
+    # These modules moved after commit f4e22ed.
+    "actors.runtime.databases.constraints": "lending.constraints",
+    "actors.runtime.databases.engine_links": "lending.engine_links",
+    "actors.runtime.databases.escapes": "lending.escapes",
+    "actors.runtime.databases.loan": "lending.loan",
+    "actors.runtime.databases.session_state": "lending.session_state",
+    "actors.runtime.sql.sqlalchemy_connection": "lending.sqlalchemy_connection",
+    "orchestrator.storage.postgres.app_savepoints": "lending.app_savepoints",
+    "orchestrator.storage.postgres.link": "lending.link",
     **{
         f"actors.runtime.{name}": f"actors.runtime.{folder}.{name}"
         for folder, names in _RUNTIME_FOLDERS.items()

@@ -74,6 +74,7 @@ PURE_OWN = frozenset(
 # A folder or file imports only from itself and from the entries before it.
 LAYERS = (
     "old_names",
+    "lending",
     "orchestrator.version",
     "orchestrator.errors",
     "orchestrator.limits",
@@ -145,7 +146,7 @@ DRIVEN_BY_HAND = {
         *("core/flows/run", "core/flows/what_if"),
     )
 }
-ENGINE = frozenset({"orchestrator", "actors.runtime"})
+ENGINE = frozenset({"orchestrator", "actors.runtime", "lending"})
 RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/launcher.py")
 # The benchmarks compare raytx with plain Ray actors.
 RIVALS = "benchmarks"
@@ -165,7 +166,12 @@ def sources() -> list[Source]:
 
 
 def sample(path: str, text: str) -> Source:
-    return PurePosixPath(path), ast.parse(text), text
+    tree = ast.parse(text)
+    # This folder is part of two packages, so it needs relative imports.
+    for node in ast.walk(tree) if path.startswith("raytx/lending/") else ():
+        if isinstance(node, ast.ImportFrom) and node.level == 1:
+            node.module, node.level = f"lending.{node.module}", 0
+    return PurePosixPath(path), tree, text
 
 
 def imported(tree: ast.Module) -> Iterator[str]:

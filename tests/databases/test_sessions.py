@@ -19,9 +19,9 @@ from polling import until
 from postgres.pgbouncer import pgbouncer
 from raytx import DjangoService
 from raytx.actors.runtime.databases.connection import DatabaseConnection
-from raytx.actors.runtime.databases.constraints import checks_by_name
 from raytx.actors.runtime.databases.jobs import FailureCause
-from raytx.orchestrator.storage.postgres.link import PsycopgLink
+from raytx.lending.constraints import checks_by_name
+from raytx.lending.link import PsycopgLink
 
 LEDGER = """CREATE TABLE ledger (tenant text, amount int);
 CREATE FUNCTION check_sum() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN

@@ -9,8 +9,8 @@ from inspect import isfunction, signature
 from typing import Any, Final
 
 from raytx.actors.runtime.handlers.operation import Refused
+from raytx.lending.own_sql import ISOLATION_LEVELS
 
-ISOLATION_LEVELS: Final = ("read uncommitted", "read committed", "repeatable read", "serializable")
 QUERIES_MAX: Final = 4
 WORKERS_MAX: Final = 64
 

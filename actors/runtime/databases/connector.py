@@ -20,7 +20,7 @@ import psycopg
 
 from raytx.actors.runtime.databases.attributes import value_of
 from raytx.actors.runtime.databases.connection import link_to, name_of, options_of_parts
-from raytx.actors.runtime.databases.errors import ReadOnlySessionError
+from raytx.actors.runtime.databases.handler_loop import handler_loop
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.sql.sql_methods import (
     check_sqlalchemy,
@@ -28,10 +28,11 @@ from raytx.actors.runtime.sql.sql_methods import (
     is_async,
     methods_with_connection,
 )
-from raytx.orchestrator.app_code.user_code import location_of
+from raytx.lending.driver_errors import ReadOnlySessionError
+from raytx.lending.link import Link
+from raytx.orchestrator.app_code.user_code import describe_failure, location_of
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.postgres.connection import with_defaults
-from raytx.orchestrator.storage.postgres.link import Link
 
 _DRIVERS: Final = ("psycopg", "psycopg2", "asyncpg")
 _IDENTITY: Final = (
@@ -195,8 +196,9 @@ def _handlers(service: Any) -> Iterator[tuple[str, type]]:
 
 
 def _opener(engine: Any, *, is_named: bool) -> Callable[[], Link]:
-    from raytx.actors.runtime.databases.engine_links import open_engine_link
     from raytx.actors.runtime.sql.sqlalchemy_adapter import install_hooks
+    from raytx.lending.engine_links import open_engine_link
 
     install_hooks()
-    return partial(open_engine_link, engine, is_named=is_named)
+    loop = handler_loop() if engine.dialect.is_async else None
+    return partial(open_engine_link, engine, loop, describe_failure, is_named=is_named)

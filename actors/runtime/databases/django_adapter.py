@@ -25,9 +25,7 @@ from psycopg.adapt import AdaptersMap
 
 from raytx.actors.runtime.databases.connection import LIBPQ_OPTIONS
 from raytx.actors.runtime.databases.django_blocks import OutermostBlocks
-from raytx.actors.runtime.databases.loan import LOAN, Loan, watched
-from raytx.actors.runtime.databases.session_state import only_reads, statement_for, without_own
-from raytx.actors.runtime.databases.statements import Effect, text_of
+from raytx.actors.runtime.databases.plain_connection import watched
 from raytx.actors.runtime.handlers.binding import definition_error
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.sql.sql_methods import (
@@ -35,8 +33,11 @@ from raytx.actors.runtime.sql.sql_methods import (
     is_async,
     methods_with_connection,
 )
+from raytx.lending.app_errors import UnsupportedCodeError
+from raytx.lending.loan import LOAN, Loan
+from raytx.lending.session_state import only_reads, statement_for, without_own
+from raytx.lending.statements import Effect, text_of
 from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
 
 _LAZY: Final = (QuerySet, RawQuerySet, Iterator)
 _IS_LENT: Final = ContextVar("raytx_django", default=False)

@@ -6,8 +6,8 @@ from typing import Any, SupportsIndex
 
 from psycopg.pq import TransactionStatus
 
-from raytx.actors.runtime.databases.loan import Loan
-from raytx.orchestrator.storage.postgres.app_savepoints import Borrower
+from raytx.lending.app_savepoints import Borrower
+from raytx.lending.loan import Loan
 
 
 class OutermostBlocks(list[Any]):

@@ -6,17 +6,14 @@ All lanes of a process share it, because the app's clients and locks each belong
 import asyncio
 import os
 import threading
-from collections.abc import Awaitable, Callable, Generator
-from concurrent.futures import Future
+from collections.abc import Awaitable, Generator
 from functools import cache, partial
 from types import coroutine
 from typing import Any, Final, TypeVar
 
-from sqlalchemy.util import greenlet_spawn
-
+from raytx.lending.app_tasks import new_task
 from raytx.orchestrator.app_code import cpu_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
-from raytx.orchestrator.storage.postgres.app_tasks import new_task
 
 T = TypeVar("T")
 
@@ -24,26 +21,9 @@ _STARTING: Final = threading.Lock()
 _NAME: Final = "database-handlers"
 
 
-def call_on_loop(function: Callable[[], T]) -> T:
-    """Call a function that may use SQLAlchemy's `await_only`, in a copy of the current context."""
-    if is_on_loop():
-        return function()
-    outcome: Future[T] = Future()
-
-    async def run() -> None:
-        try:
-            outcome.set_result(await greenlet_spawn(function))
-        except BaseException as error:  # noqa: BLE001 - a SystemExit would stop the loop
-            outcome.set_exception(error)
-
+def handler_loop() -> asyncio.AbstractEventLoop:
     with _STARTING:
-        loop = _loop_of(os.getpid())
-    asyncio.run_coroutine_threadsafe(run(), loop).result()
-    return outcome.result()
-
-
-def is_on_loop() -> bool:
-    return threading.current_thread().name == _NAME
+        return _loop_of(os.getpid())
 
 
 async def with_time_limit(query: Awaitable[T]) -> T:

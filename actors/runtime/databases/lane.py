@@ -17,15 +17,7 @@ from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.attributes import ignored_attributes, isolation_of, refusal_for
 from raytx.actors.runtime.databases.connection import DatabaseConnection
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.actors.runtime.databases.constraints import Deferrables
-from raytx.actors.runtime.databases.errors import (
-    chain_of,
-    database_error,
-    is_nowait,
-    is_permanent,
-    unwrapped,
-)
-from raytx.actors.runtime.databases.escapes import EscapedWriteError
+from raytx.actors.runtime.databases.errors import is_nowait
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.databases.requirements import without_votes
 from raytx.actors.runtime.databases.session import AppSession
@@ -36,6 +28,10 @@ from raytx.actors.runtime.handlers.invocation import (
     read_request,
 )
 from raytx.actors.runtime.handlers.operation import Operation, Refused
+from raytx.lending.app_errors import UnsupportedCodeError
+from raytx.lending.constraints import Deferrables
+from raytx.lending.driver_errors import chain_of, database_error, is_permanent, unwrapped
+from raytx.lending.escapes import EscapedWriteError
 from raytx.orchestrator.app_code.user_code import (
     app_line,
     describe_failure,
@@ -46,7 +42,6 @@ from raytx.orchestrator.app_code.user_code import (
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres import app_transaction as app
-from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
 from raytx.orchestrator.storage.postgres.connection import describe, may_pass
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.values.redaction import redact

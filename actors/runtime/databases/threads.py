@@ -8,7 +8,6 @@ from contextvars import copy_context
 from queue import SimpleQueue
 from typing import Any, Literal
 
-from raytx.actors.runtime.databases.constraints import Deferrables
 from raytx.actors.runtime.databases.jobs import (
     FINISH_LANE,
     Begin,
@@ -21,6 +20,7 @@ from raytx.actors.runtime.databases.jobs import (
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.handlers.suspects import mark_of
+from raytx.lending.constraints import Deferrables
 from raytx.orchestrator.storage.postgres.app_transaction import TransactionLostError
 from raytx.orchestrator.telemetry.watchdog import ProgressCounter, Watchdog
 

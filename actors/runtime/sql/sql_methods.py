@@ -93,7 +93,7 @@ def _connection_classes() -> tuple[type[Any], type[Any]]:
     with from_extra("postgres", "a handler with a database"):
         from psycopg import Connection
 
-        from raytx.orchestrator.storage.postgres.link import Link
+        from raytx.lending.link import Link
 
     return Link, Connection
 

@@ -5,39 +5,40 @@ service's engine gets `LentConnection`s instead. A service that names no engine 
 """
 
 import sys
-import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
-from functools import cache, partial, wraps
+from functools import cache, partial
 from inspect import isawaitable
 from typing import Any, Final
-from weakref import WeakKeyDictionary, WeakSet, ref
+from weakref import WeakKeyDictionary, ref
 
 import psycopg
 from psycopg.types import TypeInfo
 from psycopg.types.hstore import register_hstore
 from pydantic import BaseModel
-from sqlalchemy import Connection, Engine, NullPool, Pool, create_engine, event, inspect
+from sqlalchemy import Connection, Engine, NullPool, create_engine, inspect
 from sqlalchemy.exc import DBAPIError
-from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import await_only
 
-from raytx.actors.runtime.databases.engine_links import EngineLink
-from raytx.actors.runtime.databases.errors import unwrapped, without_values
+from raytx.actors.runtime.databases.errors import without_values
 from raytx.actors.runtime.databases.handler_loop import with_time_limit
-from raytx.actors.runtime.databases.loan import HAS_RETURNED, LOAN, Loan
+from raytx.actors.runtime.databases.lender import SERVICE
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
 from raytx.actors.runtime.sql.dropped_writes import report_dropped_writes
-from raytx.actors.runtime.sql.sqlalchemy_connection import LentConnection, turns_of
+from raytx.lending.app_errors import whole_stack
+from raytx.lending.app_savepoints import SharedSavepoints
+from raytx.lending.driver_errors import unwrapped
+from raytx.lending.engine_links import EngineLink
+from raytx.lending.link import PsycopgLink
+from raytx.lending.loan import HAS_RETURNED, LOAN, Loan
+from raytx.lending.sqlalchemy_connection import LentConnection, turns_of
+from raytx.lending.sqlalchemy_sessions import JoinedSessions, hook_into_sqlalchemy
 from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.storage.postgres.app_errors import whole_stack
-from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
-from raytx.orchestrator.storage.postgres.link import PsycopgLink
 from raytx.orchestrator.telemetry.event_log import log_event
 
 # An engine holds the cache of compiled statements, and what it has learned about its database.
 _ENGINES: Final[WeakKeyDictionary[psycopg.Connection[Any], Engine]] = WeakKeyDictionary()
-_INSTALLING: Final = threading.Lock()
 
 
 def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
@@ -45,8 +46,9 @@ def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
     install_hooks()
     if (loan := LOAN.get()) is not None:
         with loan.for_orm():
-            return loan.link.call(partial(_sessions_of(loan).call, kind, handler))
-    loan = Loan(link := PsycopgLink(db), SharedSavepoints(link))
+            loan.orm = loan.orm or StepSessions(loan)
+            return loan.link.call(partial(loan.orm.call, kind, handler))
+    loan = Loan(SERVICE, link := PsycopgLink(db), SharedSavepoints(link))
     try:
         with without_values():
             return loan.run(partial(call_with, kind, db, handler), _is_kept)
@@ -57,20 +59,16 @@ def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
 
 def install_hooks() -> None:
     """Hook into all pools and sessions. The hooks do nothing outside a step."""
-    with _INSTALLING:
-        _install_hooks()
+    hook_into_sqlalchemy(StepSessions)
 
 
-class StepSessions:
+class StepSessions(JoinedSessions):
     """The sessions and connections that take part in one step."""
 
     def __init__(self, loan: Loan) -> None:
-        self._loan = loan
-        # Those that raytx has passed to the handler, and those that the app has opened.
+        super().__init__(loan)
+        # Those that raytx has passed to the handler.
         self._given: list[Session | Connection] = []
-        self._joined: WeakSet[Session] = WeakSet()
-        # A session that the app drops must go away, unless it still has a transaction.
-        self._busy: dict[Session, Borrower | None] = {}
 
     def call(self, kind: type, handler: Callable[[Any], Any]) -> Any:
         link = self._loan.link
@@ -85,15 +83,6 @@ class StepSessions:
         if is_async and not self._loan.is_query:
             turns_of(self._loan).await_stragglers()
         return result
-
-    def join(self, session: Session, borrower: Borrower | None = None) -> None:
-        self._joined.add(session)
-        self._busy[session] = borrower or self._busy.get(session)
-        if borrower and "close" in vars(session):
-            borrower.is_bound = True
-
-    def leave(self, session: Session) -> None:
-        self._busy.pop(session, None)
 
     def note_commit(self, session: Session) -> None:
         """Keep a session with `bind=db` from rolling back what it has committed.
@@ -124,26 +113,11 @@ class StepSessions:
                     vars(session)["close"] = partial(self._close_bound, ref(session))
 
     def finish(self, result: object) -> None:
-        loan = self._loan
         _load(result)
-        with loan.link.turn():
-            if loan.plain is not None:
-                loan.savepoints.commit(loan.plain)
-            is_named = isinstance(loan.link, EngineLink) and loan.link.is_named
-            if is_named and loan.savepoints.discard_open() and loan.warn:
-                loan.warn(
-                    "a handler returned while a session had written or locked rows without a "
-                    "commit, so that session was rolled back: commit or close it"
-                )
-            loan.savepoints.finish()
+        super().finish(result)
 
-    def close(self) -> None:
-        """End the sessions, because a `scoped_session` would carry its objects into later steps."""
-        # A task that the handler has left behind may be in the middle of a statement.
-        with self._loan.link.turn():
-            used = [*self._joined, *reversed(self._given)]
-        for db in used:
-            db.close()
+    def _used(self) -> list[Session | Connection]:
+        return [*super()._used(), *reversed(self._given)]
 
     def _commit(self, db: Session | Connection, result: object) -> None:
         if isinstance(db, Session) and next(_objects_in(result, set()), None) is not None:
@@ -190,63 +164,6 @@ class StepSessions:
         db = kind(db, join_transaction_mode="control_fully", expire_on_commit=False)
         self._given.append(db.sync_session)
         return db, db.sync_session
-
-
-@cache
-def _install_hooks() -> None:
-    own_connect, own_initialize = Pool.connect, Session.__init__
-
-    @wraps(own_connect)
-    def connect(pool: Pool) -> Any:
-        loan = LOAN.get()
-        if loan and isinstance(loan.link, EngineLink) and pool is loan.link.engine.pool:
-            _sessions_of(loan)
-            pool = loan.link.pool
-        return own_connect(pool)
-
-    @wraps(own_initialize)
-    def initialize(session: Session, /, *arguments: Any, **options: Any) -> None:
-        own_initialize(session, *arguments, **options)
-        if (loan := LOAN.get()) and loan.orm:
-            loan.orm.separate(session)
-
-    # Copies of an engine share its pool, and `dispose` replaces the pool, so the class is changed.
-    Pool.connect = connect  # type: ignore[method-assign,assignment]
-    Session.__init__ = initialize  # type: ignore[method-assign,assignment]
-    event.listen(Session, "after_transaction_create", _on_transaction)
-    event.listen(Session, "after_begin", _on_connection)
-    event.listen(Session, "after_commit", _on_commit)
-    event.listen(Session, "after_transaction_end", _on_end)
-
-
-def _on_transaction(session: Session, _transaction: SessionTransaction) -> None:
-    if (loan := LOAN.get()) is None:
-        return
-    link = loan.link
-    binds = filter(None, (session.bind, *getattr(session, "binds", {}).values()))
-    if isinstance(link, EngineLink) and any(bind.engine.pool is link.engine.pool for bind in binds):
-        _sessions_of(loan).join(session)
-
-
-def _on_connection(session: Session, _transaction: SessionTransaction, used: Connection) -> None:
-    if (loan := LOAN.get()) and hasattr(used.connection, "borrower"):
-        _sessions_of(loan).join(session, used.connection.borrower)
-
-
-def _on_commit(session: Session) -> None:
-    if (loan := LOAN.get()) and loan.orm:
-        loan.orm.note_commit(session)
-
-
-def _on_end(session: Session, transaction: SessionTransaction) -> None:
-    if (loan := LOAN.get()) and loan.orm and transaction.parent is None:
-        loan.orm.leave(session)
-
-
-def _sessions_of(loan: Loan) -> StepSessions:
-    sessions: StepSessions = loan.orm or StepSessions(loan)
-    loan.orm = sessions
-    return sessions
 
 
 @cache

@@ -14,6 +14,10 @@ import psycopg
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import TransactionStatus
 
+from raytx.lending.driver_errors import text_of as text_of
+from raytx.lending.own_sql import FORBID_COMMIT, INITIALLY_IMMEDIATE, RESET
+from raytx.lending.own_sql import MUST_NOT_END as MUST_NOT_END
+from raytx.lending.own_sql import ROLLBACK as ROLLBACK
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, user_error
 from raytx.orchestrator.storage.postgres.snapshot import PostgresSnapshot
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
@@ -27,49 +31,19 @@ _READ_WRITE: Final = "READ WRITE"
 _NO_TIMEOUTS: Final = """SET idle_in_transaction_session_timeout = 0;
 SELECT set_config('transaction_timeout', '0', false)
 WHERE current_setting('transaction_timeout', true) IS NOT NULL"""
-MUST_NOT_END: Final = "must not end the transaction: return to keep the changes, raise to undo them"
 # Default to read-only, because statements after a handler's own ROLLBACK would commit at once.
 BEGIN: Final = "BEGIN; SET default_transaction_read_only = on; COMMIT; BEGIN {mode}"
-ROLLBACK: Final = "ROLLBACK; RESET default_transaction_read_only"
-# COMMIT evaluates every cursor WITH HOLD, and this cursor fails when evaluated. That prevents any
-# commit until `finish` allows it.
-FORBID_COMMIT: Final = (
-    "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
-)
-# Together with `RELEASE`, this script replaces DISCARD ALL. DISCARD ALL cannot run in a
-# transaction, and would drop psycopg's prepared statements.
-RESET: Final = (
-    "CLOSE ALL; RESET SESSION AUTHORIZATION; RESET ROLE; RESET ALL; UNLISTEN *; DISCARD TEMP"
-)
 # This query releases the session state that survives a rollback, and returns any statements that
 # must still be run.
 RELEASE: Final = """DISCARD SEQUENCES;
 SELECT pg_advisory_unlock_all(), string_agg(format('DEALLOCATE %I', name), ';')
 FROM pg_prepared_statement() WHERE from_sql"""
-# PostgreSQL has no statement that restores the declared timing of constraints. All constraints are
-# therefore deferred, and those that this query selects are then made immediate by name. A
-# constraint can be named only if the role has access to its schema and no deferred constraint has
-# the same name.
-INITIALLY_IMMEDIATE: Final = """
-SELECT string_agg(DISTINCT format('%s.%I', connamespace::regnamespace, conname), ', ')
-        FILTER (WHERE has_name),
-    string_agg(oid::text, ', ') FILTER (WHERE NOT has_name AND contype = 't')
-FROM (
-    SELECT oid, conname, connamespace, contype, condeferred,
-        has_schema_privilege(connamespace, 'USAGE')
-            AND NOT bool_or(condeferred) OVER (PARTITION BY connamespace, conname) AS has_name
-    FROM pg_constraint WHERE condeferrable
-        AND connamespace <> pg_my_temp_schema() AND NOT pg_is_other_temp_schema(connamespace)
-) deferrables WHERE NOT condeferred"""
 _TRIGGER_ON_WRITTEN_TABLE: Final = """
 SELECT format('%I on %s', conname, conrelid::regclass) FROM pg_constraint
 JOIN pg_locks ON relation = conrelid AND pid = pg_backend_pid() AND mode = 'RowExclusiveLock'
 WHERE oid IN ({triggers})"""
 _SAVEPOINT: Final = "SAVEPOINT raytx_handler"
 _ENDING_METHODS: Final = ("commit", "rollback", "close")
-# SQLSTATE prefixes of errors whose first line names objects but quotes no values. The text of P0
-# (RAISE) is written by the app itself.
-_WITHOUT_VALUES: Final = ("0A", "21", "23", "25", "3", "40", "42", "53", "54", "55", "57", "P0")
 
 
 class Timeouts(NamedTuple):
@@ -286,17 +260,3 @@ def without_values() -> Iterator[None]:
 def _is_copy_of_cause(error: BaseException) -> bool:
     """Whether an ORM has raised psycopg's error again under a class of its own, as Django does."""
     return isinstance(error.__cause__, psycopg.Error) and error.args == error.__cause__.args
-
-
-def text_of(error: psycopg.Error) -> str:
-    """Return the text of a database error without any values that it quotes."""
-    state = error.sqlstate
-    # A syntax error without a position is about a value, such as the argument of `to_tsquery`.
-    of_value = isinstance(error, psycopg.errors.SyntaxError) and not error.diag.statement_position
-    if (
-        of_value
-        or isinstance(error, psycopg.DataError)
-        or (state and not state.startswith(_WITHOUT_VALUES))
-    ):
-        return f"SQLSTATE {state or '22000'}; its text is left out, since it may quote a value"
-    return error.diag.message_primary or str(error)

@@ -18,6 +18,8 @@ from psycopg.adapt import Dumper, Loader
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Format
 
+from raytx.lending.driver_errors import PASSING
+from raytx.lending.driver_errors import may_pass as may_pass
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
 from raytx.orchestrator.storage.postgres.pooler import refuse_shared_session
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
@@ -51,9 +53,6 @@ WHERE current_setting(name, true) IS NOT NULL;
 SELECT set_config('synchronous_commit', 'on', false)
 WHERE current_setting('synchronous_commit') <> 'remote_apply'
 """
-# SQLSTATE prefixes of transient errors: connection failure, read-only server, idle session,
-# deadlock, out of disk or memory, lock, shutdown or cancel, and I/O.
-_PASSING: Final = ("08", "25006", "25P03", "40", "53", "55P03", "57", "58")
 # Errors that only a successor can get past: a bad value, which is dropped with its batch, and a
 # missing schema, table or function, which an opening recreates or reports as damage.
 _FOR_SUCCESSOR: Final = ("22", "3F000", "42P01", "42883")
@@ -149,16 +148,9 @@ def array(kind: str, values: Sequence[Any]) -> Array:
     return Array(b"".join(parts))
 
 
-def may_pass(error: psycopg.Error) -> bool:
-    """Whether the same call may succeed later, on a new connection."""
-    if error.sqlstate is None:
-        return isinstance(error, psycopg.OperationalError)
-    return error.sqlstate.startswith(_PASSING)
-
-
 def is_rejection(error: psycopg.Error) -> bool:
     """Whether the server will reject the statement until an administrator changes something."""
-    return error.sqlstate is not None and not error.sqlstate.startswith(_PASSING + _FOR_SUCCESSOR)
+    return error.sqlstate is not None and not error.sqlstate.startswith(PASSING + _FOR_SUCCESSOR)
 
 
 def describe(error: psycopg.Error) -> str:

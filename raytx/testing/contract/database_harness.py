@@ -20,12 +20,12 @@ from raytx.actors.runtime.databases.connection import link_to
 from raytx.actors.runtime.databases.connector import has_engine, has_url, usable_engine
 from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
 from raytx.actors.runtime.databases.lane import PostgresLane, Shared
-from raytx.actors.runtime.databases.loan import LOAN
 from raytx.actors.runtime.databases.requirements import check_database
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
+from raytx.lending.loan import LOAN
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error

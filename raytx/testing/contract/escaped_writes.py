@@ -13,7 +13,7 @@ import psycopg
 from psycopg.conninfo import make_conninfo
 
 from raytx.actors.runtime.under_test.blocked_connections import exempting
-from raytx.orchestrator.storage.postgres.link import Link
+from raytx.lending.link import Link
 
 # Every write gives a row another transaction id, or removes the row.
 _DIGESTS: Final = """SET lock_timeout = 100;

@@ -5,25 +5,24 @@
 import asyncio
 import os
 import socket
+import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, closing, contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-import psycopg
-from psycopg.pq import TransactionStatus
 from sqlalchemy import Engine, NullPool, event
 from sqlalchemy.util import await_only
 
-from raytx.actors.runtime.databases.errors import ReadOnlySessionError, database_error
-from raytx.actors.runtime.databases.handler_loop import call_on_loop, is_on_loop
-from raytx.actors.runtime.databases.loan import LOAN
-from raytx.actors.runtime.sql.proxies import CursorProxy, Proxy, let_psycopg2_take_proxies
-from raytx.actors.runtime.sql.sqlalchemy_connection import LentConnection
-from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.storage.postgres.link import Link, Note, PsycopgLink, split_statements
+from .driver_errors import IN_FAILED_TRANSACTION, ReadOnlySessionError, as_psycopg_errors
+from .greenlets import call_on, is_on
+from .link import Link, Note, Psycopg2Link, PsycopgLink, as_text, split_statements
+from .loan import LOAN
+from .proxies import CursorProxy, Proxy
+from .psycopg_names import Error, TransactionStatus
+from .sqlalchemy_connection import LentConnection
 
 T = TypeVar("T")
 
@@ -34,12 +33,25 @@ _INITIALIZING: Final = threading.Lock()
 _INITIALIZED: Final[WeakSet[Engine]] = WeakSet()
 
 
-def open_engine_link(engine: Engine, *, is_named: bool) -> "EngineLink":
-    """`is_named` says that the engine is the app's, and not one that raytx has made."""
-    kinds: dict[str, type[EngineLink]] = {"psycopg2": _Psycopg2Link, "asyncpg": _AsyncpgLink}
-    open_link = partial(kinds.get(engine.dialect.driver, _Psycopg3Link), engine, is_named=is_named)
-    with _as_psycopg_errors():
-        link = call_on_loop(open_link) if engine.dialect.is_async else open_link()
+def open_engine_link(
+    engine: Engine,
+    loop: asyncio.AbstractEventLoop | None,
+    describe: Callable[[BaseException], str],
+    *,
+    is_named: bool,
+) -> "EngineLink":
+    """Open a connection of an engine.
+
+    Args:
+        engine: the synchronous form of the engine.
+        loop: runs an asynchronous driver in another thread; None for a synchronous one.
+        describe: gives the text for an error in one of the engine's listeners.
+        is_named: whether the engine is the app's, and not one that raytx has made.
+    """
+    kind = _AsyncpgLink if engine.dialect.driver == "asyncpg" else _LibpqLink
+    open_link = partial(kind, engine, loop, describe, is_named=is_named)
+    with as_psycopg_errors(describe):
+        link = call_on(loop, open_link) if loop else open_link()
     # After a failover, a connection to a standby would otherwise be kept for good.
     if link.rows("SHOW transaction_read_only") == [["on"]]:
         link.close()
@@ -50,8 +62,16 @@ def open_engine_link(engine: Engine, *, is_named: bool) -> "EngineLink":
 class EngineLink(Link):
     """A link outside the engine's pool. `real` is the connection as SQLAlchemy sees it."""
 
-    def __init__(self, engine: Engine, *, is_named: bool) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        loop: asyncio.AbstractEventLoop | None,
+        describe: Callable[[BaseException], str],
+        *,
+        is_named: bool,
+    ) -> None:
         super().__init__()
+        self._loop, self._describe = loop, describe
         self.engine, self.is_named, self.is_async = engine, is_named, engine.dialect.is_async
         pool = NullPool(engine.pool._creator, dialect=engine.dialect, reset_on_return=None)
         opened: Any = pool.connect()
@@ -73,7 +93,7 @@ class EngineLink(Link):
         return pool
 
     def set_up(self, note: Note, /) -> str:
-        with ExitStack() as stack, _as_psycopg_errors():
+        with ExitStack() as stack, as_psycopg_errors(self._describe):
             if self.engine not in _INITIALIZED:
                 stack.enter_context(_INITIALIZING)
             level = self.call(partial(self._run_listeners, note))
@@ -82,11 +102,11 @@ class EngineLink(Link):
         return (level if chosen == "AUTOCOMMIT" else str(chosen)).lower().replace("_", " ")
 
     def call(self, function: Callable[[], T]) -> T:
-        return call_on_loop(function) if self.is_async else function()
+        return call_on(self._loop, function) if self._loop else function()
 
     @contextmanager
     def turn(self) -> Iterator[None]:
-        if not (self.is_async and is_on_loop()):
+        if not (self._loop and is_on(self._loop)):
             with self._lock:
                 yield
             return
@@ -135,7 +155,7 @@ class EngineLink(Link):
     def _lend(self) -> Any:
         loan = LOAN.get()
         assert loan is not None
-        if self.is_async and not is_on_loop():
+        if self._loop and not is_on(self._loop):
             loan.refuse("an AsyncEngine needs an `async def` handler that awaits its code")
         return LentConnection(loan, self.real, autocommit=self._autocommits)
 
@@ -148,15 +168,18 @@ class EngineLink(Link):
         self.engine.pool.dispatch.checkin(lent if is_usable else None, record)
 
 
-class _Psycopg3Link(EngineLink):
+class _LibpqLink(EngineLink):
     def _adopt(self) -> int:
-        native = self.driver = self._native
-        native.prepare_threshold = None
-        if self.is_async:
-            self.driver = psycopg.Connection(native.pgconn)
-            self.driver.autocommit = True
-        self._plain = PsycopgLink(self.driver)
-        self.pid = self._plain.pid
+        native = self._native
+        if self.engine.dialect.driver == "psycopg2":
+            self._plain: Link = Psycopg2Link(native)
+        else:
+            driver, native.prepare_threshold = native, None
+            if self.is_async:
+                driver = sys.modules["psycopg"].Connection(native.pgconn)
+                driver.autocommit = True
+            self._plain = PsycopgLink(driver)
+        self.pid, self.driver = self._plain.pid, self._plain.driver
         return int(native.fileno())
 
     def rows(self, statements: str) -> list[list[str]]:
@@ -167,25 +190,6 @@ class _Psycopg3Link(EngineLink):
 
     def close(self) -> None:
         self._plain.close()
-
-
-class _Psycopg2Link(EngineLink):
-    def _adopt(self) -> int:
-        let_psycopg2_take_proxies()
-        self.pid = self.real.get_backend_pid()
-        return int(self.real.fileno())
-
-    def rows(self, statements: str) -> list[list[str]]:
-        plain = self.engine.dialect.loaded_dbapi.extensions.cursor
-        with _as_psycopg_errors(), closing(self.real.cursor(cursor_factory=plain)) as cursor:
-            cursor.execute(statements)
-            return _as_text(cursor if cursor.description else ())
-
-    def status(self) -> TransactionStatus:
-        return TransactionStatus(self.real.info.transaction_status)
-
-    def close(self) -> None:
-        self.real.close()
 
 
 class _AsyncpgLink(EngineLink):
@@ -208,10 +212,10 @@ class _AsyncpgLink(EngineLink):
 
     def rows(self, statements: str) -> list[list[str]]:
         self.may_have_failed = True
-        with _as_psycopg_errors():
+        with as_psycopg_errors(self._describe):
             rows = self.call(lambda: await_only(self._fetch(statements)))
         self.may_have_failed = False
-        return _as_text(rows)
+        return as_text(rows)
 
     def status(self) -> TransactionStatus:
         if self._native.is_closed():
@@ -219,10 +223,9 @@ class _AsyncpgLink(EngineLink):
         try:
             if self.may_have_failed:
                 self.rows("SELECT")
-        except psycopg.errors.InFailedSqlTransaction:
-            return TransactionStatus.INERROR
-        except psycopg.Error:
-            return TransactionStatus.UNKNOWN
+        except Error as error:
+            has_failed = error.sqlstate == IN_FAILED_TRANSACTION
+            return TransactionStatus.INERROR if has_failed else TransactionStatus.UNKNOWN
         is_open = self._native.is_in_transaction()
         return TransactionStatus.INTRANS if is_open else TransactionStatus.IDLE
 
@@ -254,30 +257,6 @@ class _AsyncpgLink(EngineLink):
         with self._native.query_logger(lambda logged: note(logged.query, logged.args)):
             execute = partial(send, self.real.cursor().execute)
             yield Proxy(self.real, cursor=cursor, execute=execute)
-
-
-@contextmanager
-def _as_psycopg_errors() -> Iterator[None]:
-    try:
-        yield
-    except psycopg.Error:
-        raise
-    except Exception as error:  # noqa: BLE001 - a listener or a socket may raise anything
-        raise _own_error(error) from None
-
-
-def _own_error(error: Exception) -> psycopg.Error:
-    found = None if isinstance(error, OSError) else database_error(error)
-    return found or psycopg.OperationalError(describe_failure(error))
-
-
-def _as_text(rows: Iterable[Iterable[object]]) -> list[list[str]]:
-    def text_of(value: object) -> str:
-        if isinstance(value, bool):
-            return "t" if value else "f"
-        return "" if value is None else str(value)
-
-    return [list(map(text_of, row)) for row in rows]
 
 
 def _detect_silence(descriptor: int) -> None:

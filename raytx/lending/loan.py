@@ -8,28 +8,24 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, NoReturn, TypeVar
 
-import psycopg
-from psycopg.pq import TransactionStatus
-from psycopg.sql import Identifier
-
-from raytx.actors.runtime.databases.constraints import Deferrables
-from raytx.actors.runtime.databases.errors import (
+from .app_errors import UnsupportedCodeError, whole_stack
+from .app_savepoints import Borrower, SharedSavepoints
+from .constraints import Deferrables
+from .driver_errors import (
+    IN_FAILED_TRANSACTION,
     RERUN_STATES,
     database_error,
     is_permanent,
     unwrapped,
 )
-from raytx.actors.runtime.databases.session_state import KEEP_LOCKS, Mentions, only_reads
-from raytx.actors.runtime.databases.shared_settings import SharedSettings
-from raytx.actors.runtime.databases.statements import Effect, effects_of, text_of
-from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError, whole_stack
-from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
-from raytx.orchestrator.storage.postgres.app_transaction import MUST_NOT_END, guarded
-from raytx.orchestrator.storage.postgres.link import Link
+from .link import Link
+from .psycopg_names import DatabaseError, Error, TransactionStatus
+from .session_state import KEEP_LOCKS, Mentions, only_reads
+from .shared_settings import SharedSettings
+from .statements import Effect, effects_of, text_of
 
 T = TypeVar("T")
 
@@ -51,8 +47,25 @@ _TWO_PHASE: Final = (
 )
 _LATE_LOCK: Final = (
     "LOCK TABLE cannot protect a step at {}, because raytx's own queries have already fixed the "
-    'snapshot: set transaction_isolation = "READ COMMITTED" on the service, or lock a row instead'
+    "snapshot: {}, or lock a row instead"
 )
+
+
+@dataclass(frozen=True, slots=True)
+class Lender:
+    """What differs between a step of a service and a request to the middleware.
+
+    Attributes:
+        locate: describes the app's last line in a stack, as a suffix for a message.
+        misuse: the error for code that has ended the database transaction.
+        isolation_advice: says how to choose the isolation level that takes the place of `{}`.
+        rerun_states: the SQLSTATEs that fail the handler, even if it catches the error.
+    """
+
+    locate: Callable[[traceback.StackSummary], str]
+    misuse: Callable[[str], Exception]
+    isolation_advice: str
+    rerun_states: tuple[str, ...] = RERUN_STATES
 
 
 @dataclass(eq=False)
@@ -66,7 +79,7 @@ class Loan:
         callbacks: the functions to call after the flow's commit.
         failure: an error that fails the step, even if the handler has caught it.
         postponed: the borrower whose `copy` or `stream` has not sent its statement yet.
-        orm: the handler's `StepSessions`, once it has used SQLAlchemy.
+        orm: the handler's `JoinedSessions`, once it has used SQLAlchemy.
         turns: the handler's `TransactionTurns`, once it has used SQLAlchemy.
         early_check: surrounds a statement that fires the deferred triggers.
         settings: None for a `SqlService`.
@@ -75,6 +88,7 @@ class Loan:
         last_error: the error of the latest statement that has failed, and its stack.
     """
 
+    lender: Lender
     link: Link
     savepoints: SharedSavepoints
     mentions: Mentions | None = None
@@ -95,7 +109,7 @@ class Loan:
     settings: SharedSettings | None = None
     unmanaged: Borrower | None = None
     closed: list[Borrower] = field(default_factory=list)
-    last_error: tuple[psycopg.Error, traceback.StackSummary] | None = None
+    last_error: tuple[Error, traceback.StackSummary] | None = None
     thread: threading.Thread = field(default_factory=threading.current_thread)
 
     def __post_init__(self) -> None:
@@ -113,7 +127,7 @@ class Loan:
             if self.mentions and not self.failure and keeps(result) and self._has_failed():
                 self.fail_after_error(_CAUGHT)
         except Exception as error:
-            is_caught = isinstance(unwrapped(error), psycopg.errors.InFailedSqlTransaction)
+            is_caught = getattr(unwrapped(error), "sqlstate", None) == IN_FAILED_TRANSACTION
             if is_caught and self.mentions and not self.failure:
                 self.fail_after_error(_CAUGHT)
             if self.failure is None:
@@ -235,7 +249,8 @@ class Loan:
         """Record a statement that is about to be sent, or refuse it."""
         comes_first = Effect.LOCKS_OUT_WRITERS in effects and not borrower.has_snapshot
         if comes_first and not (self.is_query or self.isolation.startswith("read ")):
-            self.refuse(_LATE_LOCK.format(self.isolation.upper()))
+            advice = self.lender.isolation_advice.format("READ COMMITTED")
+            self.refuse(_LATE_LOCK.format(self.isolation.upper(), advice))
         borrower.is_open = True
         borrower.has_snapshot |= Effect.QUERIES in effects
         borrower.is_read_only |= Effect.SETS_READ_ONLY in effects
@@ -262,7 +277,9 @@ class Loan:
             return True
         try:
             self.link.rows("; ".join(["SAVEPOINT raytx_keys", *checks]))
-        except psycopg.IntegrityError:
+        except DatabaseError as error:
+            if not (error.sqlstate or "").startswith("23"):
+                raise
             return False
         finally:
             self.link.rows("ROLLBACK TO raytx_keys; RELEASE raytx_keys")
@@ -275,10 +292,10 @@ class Loan:
         except BaseException as error:
             self.link.may_have_failed = True
             if self.mentions and (cause := database_error(error)):
-                if not isinstance(cause, psycopg.errors.InFailedSqlTransaction):
+                if cause.sqlstate != IN_FAILED_TRANSACTION:
                     self.last_error = cause, whole_stack()
                 # The app's own retry would stay in the same transaction, where it cannot succeed.
-                self.failure = cause if cause.sqlstate in RERUN_STATES else self.failure
+                self.failure = cause if cause.sqlstate in self.lender.rerun_states else self.failure
             raise
         finally:
             self.is_sending = False
@@ -299,109 +316,4 @@ class Loan:
 
     def _warn(self, text: str) -> None:
         if self.warn:
-            self.warn(text + app_line(whole_stack()))
-
-
-class PlainConnection:
-    """The methods that a psycopg connection has in place of its own while a handler runs."""
-
-    def __init__(self, loan: Loan, driver: psycopg.Connection[Any]) -> None:
-        self._loan, self._driver = loan, driver
-        # Whether the app's code believes that no transaction is open, and how many blocks are.
-        self._is_idle, self._blocks = True, 0
-
-    def lend(self, handler: Callable[[Any], T]) -> T:
-        self._loan.plain = self._loan.add_db(Borrower())
-        with guarded(self._driver) as driver:
-            vars(driver).update(
-                commit=self.commit,
-                rollback=self.rollback,
-                close=self.rollback,
-                transaction=self.transaction,
-                tpc_begin=self._loan.refuse_two_phase,
-                cursor_factory=watched(vars(driver)["cursor_factory"]),
-                raytx_send=self.send,
-                _start_query=self._start_query,
-                # After a handler's own ROLLBACK, psycopg then begins a transaction that never ends.
-                _autocommit=not self._loan.is_pooled,
-            )
-            return handler(driver)
-
-    def send(self, method: Callable[..., T], /, *values: Any, **options: Any) -> T:
-        loan = self._loan
-        with loan.link.turn():
-            if loan.is_sending:
-                return method(*values, **options)
-            self._is_idle = False
-            return loan.send(loan.plain, method, *values, **options)
-
-    def commit(self) -> None:
-        loan = self._loan
-        if loan.plain and loan.current().has_failed(loan.plain):
-            # So does PostgreSQL's COMMIT.
-            self.rollback()
-        else:
-            self._end(partial(loan.commit, execute=loan.link.rows))
-
-    def rollback(self) -> None:
-        self._loan.current()
-        self._end(self._loan.rollback)
-
-    @contextmanager
-    def transaction(self, *values: Any, **options: Any) -> Iterator[psycopg.Transaction]:
-        commits = self._is_idle and self._loan.plain is not None
-        block = self.send(partial(type(self._driver).transaction, self._driver, *values, **options))
-        self._blocks += 1
-        try:
-            with block as opened:
-                name = Identifier(opened.savepoint_name or "").as_string()
-                savepoints = self._loan.savepoints
-                with savepoints.inside(name) if self._loan.plain else nullcontext():
-                    yield opened
-        finally:
-            self._blocks -= 1
-            self._is_idle = commits
-            if self._loan.settings and self._loan.plain and not self._loan.has_ended:
-                self._loan.settings.note_undo(self._loan.plain)
-        if commits:
-            self.commit()
-
-    def _start_query(self) -> Any:
-        """Every cursor calls this before a statement, even one that the app has built itself."""
-        loan, driver = self._loan, self._driver
-        if loan.plain and not (loan.is_sending or loan.has_ended or driver.pgconn.pipeline_status):
-            borrower, loan.postponed = loan.postponed or loan.plain, None
-            borrower.queries = None
-            loan.use(borrower)
-        return type(driver)._start_query(driver)  # noqa: SLF001 - psycopg has no public hook
-
-    def _end(self, end: Callable[[Borrower], None]) -> None:
-        loan = self._loan
-        if loan.plain is None or self._blocks:
-            raise UnsupportedCodeError(f"an atomic block {MUST_NOT_END}")
-        with loan.link.turn():
-            loan.current().claim_step(loan.plain)
-            try:
-                end(loan.plain)
-            finally:
-                self._is_idle = True
-                # The next statement may come from a cursor that is not watched.
-                loan.use(loan.plain, Effect.NONE)
-
-
-@cache
-def watched(kind: Any) -> Any:
-    """Return a class of psycopg cursors whose statements pass through the `PlainConnection`."""
-
-    def through_loan(name: str) -> Callable[..., Any]:
-        def method(cursor: Any, /, *values: Any, **options: Any) -> Any:
-            own = partial(getattr(kind, name), cursor, *values, **options)
-            send = getattr(cursor.connection, "raytx_send", None)
-            # The other two methods return before their statement has run.
-            shown = values if name.startswith("execute") else ()
-            return send(lambda *_: own(), *shown) if send else own()
-
-        return method
-
-    names = ("execute", "executemany", "copy", "stream")
-    return type(kind.__name__, (kind,), {name: through_loan(name) for name in names})
+            self.warn(text + self.lender.locate(whole_stack()))

@@ -7,9 +7,8 @@ from functools import cache
 from typing import Any, Final
 from weakref import WeakSet
 
-from raytx.actors.runtime.databases.loan import LOAN, Loan
-from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.storage.postgres.app_errors import whole_stack
+from .app_errors import whole_stack
+from .loan import LOAN, Loan
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
 _WRITE: Final = re.compile(
@@ -82,7 +81,7 @@ def _has_written(connection: Any) -> bool:
 
 def _report(loan: Loan, connection: Any) -> None:
     what = "a handler commits a write outside its step, which an abort would not undo"
-    what += app_line(whole_stack())
+    what += loan.lender.locate(whole_stack())
     if getattr(loan.link, "is_named", False):
         # SQLAlchemy rolls back after a failed prepare, but not after a failed commit.
         with suppress(connection.dialect.dbapi.ProgrammingError):

@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from functools import partial
 from itertools import count
 from typing import Any, Final, Self
 
-import psycopg
-from sqlalchemy.util import await_only, greenlet_spawn
-
-from raytx.actors.runtime.sql.proxies import SENDERS, Proxy
+from .greenlets import await_only, greenlet_spawn
+from .proxies import SENDERS, Proxy
 
 _ASYNCPG_SENDERS: Final = ("execute", "fetch", "copy_")
 _numbers: Final = count(1)
@@ -41,7 +40,8 @@ class DriverBlock:
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
         self.connection.end_block(self._nested, keeps=not (error or self.force_rollback))
-        return isinstance(error, psycopg.Rollback) and vars(error)["transaction"] in (None, self)
+        rollback = getattr(sys.modules.get("psycopg"), "Rollback", ())
+        return isinstance(error, rollback) and vars(error)["transaction"] in (None, self)
 
     async def __aenter__(self) -> Self:
         return await greenlet_spawn(self.__enter__)

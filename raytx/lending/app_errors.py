@@ -3,12 +3,11 @@
 import sys
 import traceback
 
-import psycopg
+from .app_tasks import lineage, stack_of
+from .psycopg_names import ProgrammingError
 
-from raytx.orchestrator.storage.postgres.app_tasks import lineage, stack_of
 
-
-class UnsupportedCodeError(psycopg.ProgrammingError):
+class UnsupportedCodeError(ProgrammingError):
     """A retry cannot help. The text says what to change, and `stack` shows where."""
 
     def __init__(self, message: str, stack: traceback.StackSummary | None = None) -> None:

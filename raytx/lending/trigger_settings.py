@@ -9,22 +9,14 @@ deferred trigger switches the settings for the triggers behind it. No mark is ev
 
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-import psycopg
-
-from raytx.actors.runtime.databases.connection import literal
-from raytx.actors.runtime.databases.session_state import (
-    Changes,
-    Settings,
-    assignments,
-    difference,
-    statement_for,
-    without_own,
-)
-from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
-from raytx.orchestrator.storage.postgres.link import Link
+from .app_errors import UnsupportedCodeError
+from .link import Link
+from .own_sql import literal
+from .psycopg_names import DatabaseError
+from .session_state import Changes, Settings, assignments, difference, statement_for, without_own
 
 _CREATE: Final = """CREATE UNLOGGED TABLE raytx_marks (number int NOT NULL);
 CREATE OR REPLACE FUNCTION raytx_marks() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN
@@ -40,6 +32,8 @@ SELECT (SELECT format('%s.%I', relnamespace::regnamespace, relname)
     AND has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'INSERT')
     AND has_table_privilege(c.oid, 'DELETE') LIMIT 1),
 to_regclass('raytx_marks') IS NULL AND has_schema_privilege(current_schema(), 'CREATE')"""
+_NOT_CREATED: Final = ("23", "25", "2B", "2D", "3F", "42", "P0", "XX")
+_READ_ONLY_TRANSACTION: Final = "25006"
 _OWN_ROLE: Final = "SELECT pg_catalog.set_config('role', NULL, true)"
 _FOR_MARKS: Final = ("enable_seqscan", "role")
 _CHECK_ALL: Final = "SET CONSTRAINTS ALL IMMEDIATE"
@@ -84,8 +78,11 @@ def marks_table(link: Link) -> str:
     ((name, can_create),) = link.rows(_USABLE_TABLE)
     if can_create == "t":
         # Another process may be creating it, or the server may restrict DDL in other ways.
-        with suppress(psycopg.ProgrammingError, psycopg.IntegrityError, psycopg.InternalError):
+        try:
             link.rows(_CREATE)
+        except DatabaseError as error:
+            if not (error.sqlstate or "").startswith(_NOT_CREATED):
+                raise
         ((name, _),) = link.rows(_USABLE_TABLE)
     return name
 
@@ -157,7 +154,9 @@ class TriggerSettings:
         own = {name: settings.get(name) for name in _FOR_MARKS}
         try:
             self._link.rows(f"{statement_for(own, is_local=True)}; {preparation}")
-        except psycopg.errors.ReadOnlySqlTransaction:
+        except DatabaseError as error:
+            if error.sqlstate != _READ_ONLY_TRANSACTION:
+                raise
             raise UnsupportedCodeError(f"a deferred trigger writes{self.advice()}") from None
         yield
         present = {name: settings.get(name) for name in (*names, "role")}

@@ -10,18 +10,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from psycopg.pq import TransactionStatus
-
-from raytx.actors.runtime.databases.session_state import (
-    Changes,
-    Mentions,
-    Settings,
-    difference,
-    statement_for,
-)
-from raytx.actors.runtime.databases.statements import Effect, session_names
-from raytx.orchestrator.storage.postgres.app_savepoints import Borrower, SharedSavepoints
-from raytx.orchestrator.storage.postgres.link import Link
+from .app_savepoints import Borrower, SharedSavepoints
+from .link import Link
+from .psycopg_names import TransactionStatus
+from .session_state import Changes, Mentions, Settings, difference, statement_for
+from .statements import Effect, session_names
 
 
 class _Change(NamedTuple):

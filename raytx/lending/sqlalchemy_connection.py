@@ -7,19 +7,14 @@ from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, Final, Self
 
-from psycopg.pq import TransactionStatus
-
-from raytx.actors.runtime.databases.attributes import ISOLATION_LEVELS
-from raytx.actors.runtime.databases.loan import Loan
-from raytx.actors.runtime.databases.statements import Effect, effects_of, text_of
-from raytx.actors.runtime.databases.turns import TransactionTurns
-from raytx.actors.runtime.sql.driver_calls import AsyncDriver, DriverBlock
-from raytx.actors.runtime.sql.proxies import CursorProxy, Proxy
-from raytx.orchestrator.storage.postgres.app_savepoints import Borrower
-from raytx.orchestrator.storage.postgres.app_transaction import (
-    MUST_NOT_END,
-    TransactionMisusedError,
-)
+from .app_savepoints import Borrower
+from .driver_calls import AsyncDriver, DriverBlock
+from .loan import Loan
+from .own_sql import ISOLATION_LEVELS, MUST_NOT_END
+from .proxies import CursorProxy, Proxy
+from .psycopg_names import TransactionStatus
+from .statements import Effect, effects_of, text_of
+from .turns import TransactionTurns
 
 # The properties of a transaction, which the drivers set by an attribute or by a `set_` method.
 _PROPERTIES: Final = ("autocommit", "isolation_level", "read_only", "readonly", "deferrable")
@@ -206,13 +201,14 @@ class LentConnection(Proxy):
 
     def _check(self, level: str) -> None:
         if self.loan.link.status() is TransactionStatus.IDLE:
-            raise TransactionMisusedError(MUST_NOT_END)
+            raise self.loan.lender.misuse(MUST_NOT_END)
         actual = self.loan.isolation
         if level in ISOLATION_LEVELS[ISOLATION_LEVELS.index(actual) + 1 :]:
             wanted = level.upper()
+            advice = self.loan.lender.isolation_advice.format(wanted)
             self.loan.refuse(
-                f"the code asks for {wanted}, but the step's transaction is {actual.upper()}: use "
-                f'a DatabaseService with transaction_isolation = "{wanted}"'
+                f"the code asks for {wanted}, but the step's transaction is {actual.upper()}: "
+                f"{advice}"
             )
 
     def _execute(self, statement: str) -> None:

@@ -15,19 +15,11 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final
 
-from sqlalchemy.util import await_only
-
-from raytx.actors.runtime.databases.loan import Loan
-from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
-from raytx.orchestrator.storage.postgres.app_savepoints import Borrower
-from raytx.orchestrator.storage.postgres.app_tasks import (
-    Lineage,
-    is_awaiting,
-    lineage,
-    stack_of,
-    unfinished_tasks,
-)
+from .app_errors import UnsupportedCodeError
+from .app_savepoints import Borrower
+from .app_tasks import Lineage, is_awaiting, lineage, stack_of, unfinished_tasks
+from .greenlets import await_only
+from .loan import Loan
 
 # How long the connection may be idle before a turn is given up, without and with a lock.
 IDLE_S_MAX, LOCKED_IDLE_S_MAX = 1.0, 5.0
@@ -111,7 +103,9 @@ class TransactionTurns:
             if task := next(iter(self._users.intersection(tasks)), None):
                 raise UnsupportedCodeError(_NOT_AWAITED, stack_of(task))
             if tasks and self._loan.warn:
-                self._loan.warn(_OUTLASTS.format(STRAGGLER_S_MAX, app_line(stack_of(tasks[0]))))
+                self._loan.warn(
+                    _OUTLASTS.format(STRAGGLER_S_MAX, self._loan.lender.locate(stack_of(tasks[0])))
+                )
 
     def _wait(self, claim: _Claim) -> None:
         try:

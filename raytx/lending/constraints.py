@@ -6,8 +6,8 @@ that restores the declared timing of all constraints.
 
 from typing import Final, NamedTuple
 
-from raytx.orchestrator.storage.postgres.app_transaction import INITIALLY_IMMEDIATE
-from raytx.orchestrator.storage.postgres.link import Link
+from .link import Link
+from .own_sql import INITIALLY_IMMEDIATE
 
 _KINDS: Final = """
 SELECT bool_or(condeferred AND contype <> 't'), bool_or(contype = 't'), bool_or(NOT condeferred)

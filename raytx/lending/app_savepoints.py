@@ -8,15 +8,13 @@ writes fails the handler instead.
 
 import itertools
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
-import psycopg
-from psycopg.pq import TransactionStatus
-
-from raytx.orchestrator.storage.postgres.app_errors import UnsupportedCodeError
-from raytx.orchestrator.storage.postgres.link import Link
+from .app_errors import UnsupportedCodeError
+from .link import Link
+from .psycopg_names import DatabaseError, TransactionStatus
 
 # A transaction or savepoint gets an id when it or a savepoint in it first writes, and locks that id
 # until it ends. The innermost savepoint has therefore written if every level holds such a lock.
@@ -27,6 +25,7 @@ _ONE_TRANSACTION: Final = (
     "All sessions and connections of a handler share one database transaction: commit or close "
     "each one before another one writes"
 )
+_DIVISION_BY_ZERO: Final = "22012"
 _numbers: Final = itertools.count(1)
 
 
@@ -80,6 +79,7 @@ class SharedSavepoints:
     name the newest of them, if nothing has happened since it was set.
 
     Attributes:
+        conflict: set once a rollback would have undone the writes of another borrower.
         undos: counts the rollbacks, each of which may have changed the session's settings.
         only_reads: tells whether some queries are sure to write nothing.
     """
@@ -88,7 +88,7 @@ class SharedSavepoints:
         self._link, self._levels, self._step = link, levels, step
         self._stack: list[_Savepoint] = []
         self._abandoned: list[Borrower] = []
-        self._conflict: UnsupportedCodeError | None = None
+        self.conflict: UnsupportedCodeError | None = None
         self.undos = 0
         self.only_reads: Callable[[set[str]], bool] = lambda _: False
 
@@ -193,7 +193,7 @@ class SharedSavepoints:
             for savepoint in self._stack
             if savepoint.owner is borrower and savepoint.number > since
         ]
-        if not own or self._conflict:
+        if not own or self.conflict:
             return
         if not self._has_failed():
             self._drop_unwritten(unless_of=borrower)
@@ -254,8 +254,11 @@ class SharedSavepoints:
             # Fail the transaction again, so that the app gets the usual error from its own driver.
             borrower.has_failed = False
             self.use(borrower)
-            with suppress(psycopg.DataError):
+            try:
                 self._link.rows("SELECT 1 / 0")
+            except DatabaseError as error:
+                if error.sqlstate != _DIVISION_BY_ZERO:
+                    raise
 
     def _depth(self) -> int:
         return self._levels + sum(not savepoint.of_step for savepoint in self._stack)
@@ -289,12 +292,12 @@ class SharedSavepoints:
     def _check_conflict(self) -> None:
         while self._abandoned:
             self.rollback(self._abandoned.pop())
-        if self._conflict:
-            raise self._conflict
+        if self.conflict:
+            raise self.conflict
 
     def _note_conflict(self) -> None:
         """Report this later, because the handler may be about to fail or refuse anyway."""
-        self._conflict = self._conflict or UnsupportedCodeError(
+        self.conflict = self.conflict or UnsupportedCodeError(
             "a session or connection was rolled back or closed, which would also undo the "
             f"later writes of another one. {_ONE_TRANSACTION}"
         )

@@ -9,15 +9,9 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from raytx.actors.runtime.databases.connection import literal
-from raytx.actors.runtime.databases.statements import (
-    Effect,
-    calls_in,
-    effects_of,
-    fired_names,
-    text_of,
-)
-from raytx.orchestrator.storage.postgres.link import Link
+from .link import Link
+from .own_sql import literal
+from .statements import Effect, calls_in, effects_of, fired_names, text_of
 
 Settings = Mapping[str, str]
 # None stands for a setting's default.

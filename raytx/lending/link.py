@@ -1,15 +1,22 @@
 """A connection on which raytx sends statements of its own between those of the app."""
 
+from __future__ import annotations
+
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
+from importlib import import_module
 from threading import RLock
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import psycopg
-from psycopg.errors import error_from_result
-from psycopg.pq import ExecStatus, TransactionStatus
+from .driver_errors import as_psycopg_errors
+from .proxies import let_psycopg2_take_proxies
+from .psycopg_names import OperationalError, TransactionStatus
+
+if TYPE_CHECKING:
+    import psycopg
+
 
 T = TypeVar("T")
 # A function that receives the text and the parameters of a statement.
@@ -68,13 +75,15 @@ class PsycopgLink(Link):
     driver: psycopg.Connection[Any]
 
     def __init__(self, driver: psycopg.Connection[Any]) -> None:
+        import psycopg  # noqa: PLC0415 - the app may have another driver
+
         super().__init__()
-        self.driver, self.pid = driver, driver.pgconn.backend_pid
+        self.driver, self.pid, self._psycopg = driver, driver.pgconn.backend_pid, psycopg
 
     def rows(self, statements: str) -> list[list[str]]:
         if self.driver.pgconn.pipeline_status:
             # A handler's pipeline takes only single statements, and an inner block waits for them.
-            cursor = psycopg.Cursor(self.driver)
+            cursor = self._psycopg.Cursor(self.driver)
             for statement in split_statements(statements):
                 with self.driver.pipeline():
                     cursor.execute(statement.encode())
@@ -83,9 +92,9 @@ class PsycopgLink(Link):
         else:
             # libpq's blocking call takes the interpreter lock once, whereas a cursor polls.
             result = self.driver.pgconn.exec_(statements.encode())
-        if result.status == ExecStatus.FATAL_ERROR:
-            error = error_from_result(result)
-            raise error if error.sqlstate else psycopg.OperationalError(str(error))
+        if result.status == self._psycopg.pq.ExecStatus.FATAL_ERROR:
+            error = self._psycopg.errors.error_from_result(result)
+            raise error if error.sqlstate else OperationalError(str(error))
         columns = range(result.nfields)
         return [
             [(result.get_value(row, at) or b"").decode(errors="replace") for at in columns]
@@ -97,6 +106,34 @@ class PsycopgLink(Link):
 
     def close(self) -> None:
         self.driver.close()
+
+
+class Psycopg2Link(Link):
+    def __init__(self, real: Any) -> None:
+        super().__init__()
+        let_psycopg2_take_proxies()
+        self._real, self.pid = real, real.get_backend_pid()
+        self._plain = import_module("psycopg2.extensions").cursor
+
+    def rows(self, statements: str) -> list[list[str]]:
+        with as_psycopg_errors(repr), closing(self._real.cursor(cursor_factory=self._plain)) as own:
+            own.execute(statements)
+            return as_text(own if own.description else ())
+
+    def status(self) -> TransactionStatus:
+        return TransactionStatus(self._real.info.transaction_status)
+
+    def close(self) -> None:
+        self._real.close()
+
+
+def as_text(rows: Iterable[Iterable[object]]) -> list[list[str]]:
+    def text_of(value: object) -> str:
+        if isinstance(value, bool):
+            return "t" if value else "f"
+        return "" if value is None else str(value)
+
+    return [list(map(text_of, row)) for row in rows]
 
 
 def split_statements(script: str) -> list[str]:

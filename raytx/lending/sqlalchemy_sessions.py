@@ -1,0 +1,131 @@
+"""Makes an engine hand out `LentConnection`s during a loan, and ends the sessions that use them."""
+
+import threading
+from collections.abc import Callable
+from functools import cache, partial, wraps
+from typing import Any, Final
+from weakref import WeakSet
+
+from sqlalchemy import Connection, Pool, event
+from sqlalchemy.orm import Session, SessionTransaction
+
+from .app_savepoints import Borrower
+from .engine_links import EngineLink
+from .loan import LOAN, Loan
+
+_INSTALLING: Final = threading.Lock()
+_Kind = Callable[[Loan], "JoinedSessions"]
+
+
+class JoinedSessions:
+    """The sessions that the app's code has opened during one loan."""
+
+    def __init__(self, loan: Loan) -> None:
+        self._loan = loan
+        self._joined: WeakSet[Session] = WeakSet()
+        # A session that the app drops must go away, unless it still has a transaction.
+        self._busy: dict[Session, Borrower | None] = {}
+
+    def join(self, session: Session, borrower: Borrower | None = None) -> None:
+        self._joined.add(session)
+        self._busy[session] = borrower or self._busy.get(session)
+        if borrower and "close" in vars(session):
+            borrower.is_bound = True
+
+    def leave(self, session: Session) -> None:
+        self._busy.pop(session, None)
+
+    def separate(self, session: Session) -> None:
+        """Called for each new session."""
+
+    def note_commit(self, session: Session) -> None:
+        """Called after each commit of a session."""
+
+    def finish(self, _result: object, /) -> None:
+        loan = self._loan
+        with loan.link.turn():
+            if loan.plain is not None:
+                loan.savepoints.commit(loan.plain)
+            is_named = isinstance(loan.link, EngineLink) and loan.link.is_named
+            if is_named and loan.savepoints.discard_open() and loan.warn:
+                loan.warn(
+                    "a handler returned while a session had written or locked rows without a "
+                    "commit, so that session was rolled back: commit or close it"
+                )
+            loan.savepoints.finish()
+
+    def close(self) -> None:
+        """End the sessions, because a `scoped_session` would carry its objects into later steps."""
+        # A task that the handler has left behind may be in the middle of a statement.
+        with self._loan.link.turn():
+            used = self._used()
+        for db in used:
+            db.close()
+
+    def _used(self) -> list[Session | Connection]:
+        return list(self._joined)
+
+
+def hook_into_sqlalchemy(kind: _Kind) -> None:
+    """Hook into all pools and sessions, and give each loan that uses them an instance of `kind`."""
+    with _INSTALLING:
+        _install_hooks(kind)
+
+
+@cache
+def _install_hooks(kind: _Kind) -> None:
+    own_connect, own_initialize = Pool.connect, Session.__init__
+
+    @wraps(own_connect)
+    def connect(pool: Pool) -> Any:
+        loan = LOAN.get()
+        if loan and isinstance(loan.link, EngineLink) and pool is loan.link.engine.pool:
+            _sessions_of(loan, kind)
+            pool = loan.link.pool
+        return own_connect(pool)
+
+    @wraps(own_initialize)
+    def initialize(session: Session, /, *arguments: Any, **options: Any) -> None:
+        own_initialize(session, *arguments, **options)
+        if (loan := LOAN.get()) and loan.orm:
+            loan.orm.separate(session)
+
+    # Copies of an engine share its pool, and `dispose` replaces the pool, so the class is changed.
+    Pool.connect = connect  # type: ignore[method-assign,assignment]
+    Session.__init__ = initialize  # type: ignore[method-assign,assignment]
+    event.listen(Session, "after_transaction_create", partial(_on_transaction, kind))
+    event.listen(Session, "after_begin", partial(_on_connection, kind))
+    event.listen(Session, "after_commit", _on_commit)
+    event.listen(Session, "after_transaction_end", _on_end)
+
+
+def _on_transaction(kind: _Kind, session: Session, _transaction: SessionTransaction) -> None:
+    if (loan := LOAN.get()) is None:
+        return
+    link = loan.link
+    binds = filter(None, (session.bind, *getattr(session, "binds", {}).values()))
+    if isinstance(link, EngineLink) and any(bind.engine.pool is link.engine.pool for bind in binds):
+        _sessions_of(loan, kind).join(session)
+
+
+def _on_connection(
+    kind: _Kind, session: Session, _transaction: SessionTransaction, used: Connection
+) -> None:
+    if (loan := LOAN.get()) and hasattr(used.connection, "borrower"):
+        _sessions_of(loan, kind).join(session, used.connection.borrower)
+
+
+def _on_commit(session: Session) -> None:
+    if (loan := LOAN.get()) and loan.orm:
+        loan.orm.note_commit(session)
+
+
+def _on_end(session: Session, transaction: SessionTransaction) -> None:
+    if (loan := LOAN.get()) and loan.orm and transaction.parent is None:
+        loan.orm.leave(session)
+
+
+def _sessions_of(loan: Loan, kind: _Kind) -> JoinedSessions:
+    sessions: JoinedSessions = loan.orm or kind(loan)
+    loan.orm = sessions
+    return sessions
