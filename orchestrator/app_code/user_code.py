@@ -313,7 +313,7 @@ def is_own_file(file: str) -> bool:
 
 
 def _is_raytx(file: str) -> bool:
-    return file.startswith(_OWN)
+    return file.startswith(_OWN) or "/raytx_web/" in file
 
 
 def _is_standard(file: str) -> bool:

@@ -4,7 +4,8 @@
 
 import asyncio
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import Context, ContextVar, copy_context
 from types import FrameType
 from typing import Any, Final
 from weakref import WeakKeyDictionary
@@ -13,15 +14,26 @@ from weakref import WeakKeyDictionary
 Lineage = tuple[Any, ...]
 
 _ANCESTORS: Final[WeakKeyDictionary[Any, Lineage]] = WeakKeyDictionary()
+_OWNER: Final[ContextVar[Sequence[Any]]] = ContextVar("raytx_task", default=())
 # These coroutines wait for tasks through a future of their own.
 _WAITING: Final = frozenset({"wait", "wait_for", "TaskGroup.__aexit__"})
 
 
 def new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
     """A loop's task factory."""
-    task = asyncio.Task(work, loop=loop, **options)
-    if parents := lineage():
-        _ANCESTORS[task] = tuple(parent for parent in parents if not parent.done())
+    return _noted(plain_task(loop, work, **options))
+
+
+def plain_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
+    return asyncio.Task(work, loop=loop, **options)
+
+
+def task_with_threads(create: Callable[..., Any], context: Context | None) -> Any:
+    """Create a task whose lineage also applies in the threads that get a copy of its context."""
+    owner: list[Any] = []
+    if context is None:
+        (context := copy_context()).run(_OWNER.set, owner)
+    owner.append(task := _noted(create(context=context)))
     return task
 
 
@@ -29,7 +41,7 @@ def lineage() -> Lineage:
     try:
         task = asyncio.current_task()
     except RuntimeError:
-        return ()
+        task = next(iter(_OWNER.get()), None)
     return (task, *_ANCESTORS.get(task, ())) if task else ()
 
 
@@ -58,6 +70,12 @@ def is_awaiting(task: Any, line: Lineage) -> bool:
 def stack_of(task: Any) -> traceback.StackSummary:
     """Return where a suspended task is waiting."""
     return traceback.StackSummary.extract((frame, frame.f_lineno) for frame in _frames_of(task))
+
+
+def _noted(task: asyncio.Task[Any]) -> asyncio.Task[Any]:
+    if parents := lineage():
+        _ANCESTORS[task] = tuple(parent for parent in parents if not parent.done())
+    return task
 
 
 def _frames_of(task: Any) -> Iterator[FrameType]:

@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 from .app_errors import whole_stack
 from .loan import LOAN, Loan
+from .watched_threads import WATCHED
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
 _WRITE: Final = re.compile(
@@ -17,6 +18,12 @@ _WRITE: Final = re.compile(
     re.IGNORECASE | re.MULTILINE,
 )
 _COMMIT: Final = re.compile(r"(?:^|;)\s*commit\b|^\s*end\b", re.IGNORECASE)
+_FOR_NAMED: Final = "use the service's `engine`, or give the other database a service of its own"
+_FOR_UNNAMED: Final = "name the engine in the attribute `engine` of a DatabaseService"
+_FOR_REQUEST: Final = (
+    "use the engine that Join has received, hand work to threads with asyncio.to_thread or "
+    "contextvars.copy_context().run, or postpone it with raytx_web.after_commit"
+)
 _WRITERS: Final[WeakSet[Any]] = WeakSet()
 
 
@@ -64,6 +71,8 @@ def _before_commit(connection: Any) -> None:
 
 def _bypassed_loan(connection: Any) -> Loan | None:
     loan = LOAN.get()
+    if loan is None and (watched := WATCHED.get()) and watched.lender.is_request:
+        loan = watched
     if loan is None or loan.warn is None or connection.invalidated:
         return None
     return None if hasattr(connection.connection, "borrower") else loan
@@ -82,13 +91,12 @@ def _has_written(connection: Any) -> bool:
 def _report(loan: Loan, connection: Any) -> None:
     what = "a handler commits a write outside its step, which an abort would not undo"
     what += loan.lender.locate(whole_stack())
-    if getattr(loan.link, "is_named", False):
+    is_request = loan.lender.is_request
+    if not loan.has_ended if is_request else getattr(loan.link, "is_named", False):
         # SQLAlchemy rolls back after a failed prepare, but not after a failed commit.
         with suppress(connection.dialect.dbapi.ProgrammingError):
             connection.connection.rollback()
-        loan.failure = EscapedWriteError(
-            f"{what}: use the service's `engine`, or give the other database a service of its own"
-        )
+        loan.failure = EscapedWriteError(f"{what}: {_FOR_REQUEST if is_request else _FOR_NAMED}")
         raise loan.failure
     assert loan.warn is not None
-    loan.warn(f"{what}: name the engine in the attribute `engine` of a DatabaseService")
+    loan.warn(f"{what}: {_FOR_REQUEST if is_request else _FOR_UNNAMED}")

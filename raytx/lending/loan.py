@@ -13,6 +13,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from .app_errors import UnsupportedCodeError, whole_stack
 from .app_savepoints import Borrower, SharedSavepoints
+from .app_tasks import Lineage
 from .constraints import Deferrables
 from .driver_errors import (
     IN_FAILED_TRANSACTION,
@@ -60,12 +61,14 @@ class Lender:
         misuse: the error for code that has ended the database transaction.
         isolation_advice: says how to choose the isolation level that takes the place of `{}`.
         rerun_states: the SQLSTATEs that fail the handler, even if it catches the error.
+        is_request: whether the handler is a whole web app, which has no `db` from raytx.
     """
 
     locate: Callable[[traceback.StackSummary], str]
     misuse: Callable[[str], Exception]
     isolation_advice: str
     rerun_states: tuple[str, ...] = RERUN_STATES
+    is_request: bool = False
 
 
 @dataclass(eq=False)
@@ -84,6 +87,7 @@ class Loan:
         early_check: surrounds a statement that fires the deferred triggers.
         settings: None for a `SqlService`.
         unmanaged: stands for the transaction of an ORM that sets its own savepoints.
+        line: the task of a request to an ASGI app, whose threads all work for some task.
         closed: the borrowers that have been closed since the last statement.
         last_error: the error of the latest statement that has failed, and its stack.
     """
@@ -103,6 +107,8 @@ class Loan:
     postponed: Borrower | None = None
     is_query: bool = False
     has_ended: bool = False
+    is_used: bool = False
+    line: Lineage = ()
     is_sending: bool = False
     turns: Any = None
     early_check: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -176,7 +182,7 @@ class Loan:
 
     def use(self, borrower: Borrower, effects: Effect = Effect.QUERIES) -> None:
         """Give the connection to a borrower, for statements with these effects."""
-        savepoints, settings = self.current(), self.settings
+        savepoints, settings, self.is_used = self.current(), self.settings, True
         while self.closed:
             if (closed := self.closed.pop(0)) and settings:
                 settings.close(closed)

@@ -1,4 +1,4 @@
-"""What SQLAlchemy gets in a step when it asks for a new connection of its driver."""
+"""What SQLAlchemy, or Django in a request, gets when it asks for a new connection of its driver."""
 
 import re
 import threading
@@ -79,8 +79,13 @@ class LentConnection(Proxy):
         return cursor
 
     def commit(self) -> None:
+        loan = self.loan
         with self._ending():
-            self.loan.commit(self.borrower, self._execute)
+            # PostgreSQL's COMMIT rolls a failed transaction back. A step fails instead.
+            if loan.lender.is_request and loan.current().has_failed(self.borrower):
+                loan.rollback(self.borrower)
+            else:
+                loan.commit(self.borrower, self._execute)
 
     def rollback(self) -> None:
         if self.loan.has_ended:

@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 import traceback
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
@@ -20,12 +20,14 @@ from .app_savepoints import Borrower
 from .app_tasks import Lineage, is_awaiting, lineage, stack_of, unfinished_tasks
 from .greenlets import await_only
 from .loan import Loan
+from .watched_threads import running_job
 
 # How long the connection may be idle before a turn is given up, without and with a lock.
 IDLE_S_MAX, LOCKED_IDLE_S_MAX = 1.0, 5.0
 STRAGGLER_S_MAX = 1.0
 _TICK_S: Final = 0.01
-_WAITS: Final = frozenset({"wait", "join", "_wait_for_tstate_lock", "select"})
+_WAITS: Final = frozenset({"wait", "join", "_wait_for_tstate_lock", "select", "_worker"})
+_WAITING_MODULES: Final = ("threading", "selectors", "concurrent.futures.thread")
 _STARTS: Final = frozenset({"Thread.start", "ThreadPoolExecutor.submit"})
 _NO_TURN: Final = (
     "a task cannot get its turn on the step's connection, because another task holds a lock and "
@@ -51,11 +53,14 @@ class _Claim:
     wake: Any = None
     is_granted: bool = False
     gives_way: bool = False
+    thread: threading.Thread = field(default_factory=threading.current_thread)
+    job: threading.Event | None = field(default_factory=running_job)
 
 
 class TransactionTurns:
     def __init__(self, loan: Loan) -> None:
-        self._loan, self._has_tasks = loan, getattr(loan.link, "is_async", False)
+        self._loan, self._is_async = loan, getattr(loan.link, "is_async", False)
+        self._has_tasks = self._is_async or bool(loan.line)
         self._open: dict[Borrower, _Claim] = {}
         self._waiting: list[_Claim] = []
         # The tasks that have used the database.
@@ -70,13 +75,17 @@ class TransactionTurns:
         """Wait until a borrower may send a statement. `locks` says that it takes a lock."""
         if self._loan.is_query:
             return
-        line = lineage() if self._has_tasks else (threading.current_thread(), self._loan.thread)
+        line = (
+            (lineage() or self._loan.line)
+            if self._has_tasks
+            else (threading.current_thread(), self._loan.thread)
+        )
         claim = _Claim(borrower, line, locks)
         with self._lock:
             self._users.update(line)
             if self._grant(claim):
                 return
-            claim.wake = asyncio.Event() if self._has_tasks else threading.Event()
+            claim.wake = asyncio.Event() if self._is_async else threading.Event()
             if not self._waiting:
                 self._idle_s, self._ticked_s = 0.0, time.monotonic()
             self._waiting.append(claim)
@@ -95,10 +104,10 @@ class TransactionTurns:
         """Like `end`, but for any thread. The next tick wakes those who wait."""
         self._open.pop(borrower, None)
 
-    def await_stragglers(self) -> None:
+    async def await_stragglers(self) -> None:
         """Give the tasks that the handler has not awaited some time to finish their writes."""
         if self._has_tasks and (tasks := unfinished_tasks()):
-            await_only(asyncio.wait(tasks, timeout=STRAGGLER_S_MAX))
+            await asyncio.wait(tasks, timeout=STRAGGLER_S_MAX)
             tasks = unfinished_tasks()
             if task := next(iter(self._users.intersection(tasks)), None):
                 raise UnsupportedCodeError(_NOT_AWAITED, stack_of(task))
@@ -109,7 +118,7 @@ class TransactionTurns:
 
     def _wait(self, claim: _Claim) -> None:
         try:
-            if self._has_tasks:
+            if self._is_async:
                 self._start_timer()
                 await_only(claim.wake.wait())
             else:
@@ -178,7 +187,12 @@ class TransactionTurns:
             return bool(thread.is_alive())
         # A task that ends leaves its open transaction to its parent.
         owner = next((task for task in held.line if not task.done()), claim.line[0])
-        return owner is not claim.line[0] and not is_awaiting(owner, claim.line)
+        if owner is not claim.line[0] and not is_awaiting(owner, claim.line):
+            return True
+        # One task may run several threads at once.
+        if held.job and held.job is not claim.job and not held.job.is_set():
+            return True
+        return held.locks and held.thread is not claim.thread and not _is_waiting(held.thread)
 
 
 def _is_waiting(thread: threading.Thread) -> bool:
@@ -186,7 +200,7 @@ def _is_waiting(thread: threading.Thread) -> bool:
     frame = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - documented
     calls = [one for one, _ in islice(traceback.walk_stack(frame), 4)] if frame else []
     return not calls or (
-        calls[0].f_globals.get("__name__") in ("threading", "selectors")
+        calls[0].f_globals.get("__name__") in _WAITING_MODULES
         and calls[0].f_code.co_name in _WAITS
         and not any(call.f_code.co_qualname in _STARTS for call in calls)
     )

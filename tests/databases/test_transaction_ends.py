@@ -385,13 +385,23 @@ async def elsewhere(statement):
         (lambda: asyncio.run(elsewhere(NOTE("a"))), "async_to_sync"),
         (lambda: (django(NOTE("a")), asyncio.run(elsewhere("TABLE notes"))), "miss the flow's"),
         (write_on_a_second_connection, "outside"),
-        (write_in_a_thread, "outside"),
-        (write_in_a_pool, "outside"),
     ],
 )
 def test_django_code_that_cannot_join_fails_for_good(site, misuse, words):
     assert_refused(site.attempt(lambda _: misuse()), words)
     assert site.abort() == []
+
+
+@pytest.mark.parametrize(
+    "write",
+    [write_in_a_thread, write_in_a_pool, lambda: asyncio.run(asyncio.to_thread(write_and_close))],
+)
+def test_a_handlers_own_thread_still_writes_outside_its_step_but_with_a_warning(site, write):
+    site.run(lambda _: write())
+    assert site.abort() == ["a"]
+    (warning,) = site.shared.warnings
+    assert "writes outside its step" in warning
+    assert "test_transaction_ends.py, line" in warning
 
 
 def test_a_pool_that_a_handler_has_started_may_still_write_for_others(site):
@@ -402,7 +412,7 @@ def test_a_pool_that_a_handler_has_started_may_still_write_for_others(site):
 
     with ThreadPoolExecutor(1) as pool:
         site.run(work)
-    assert site.abort() == ["a"]
+    assert (site.abort(), site.shared.warnings) == (["a"], [])
 
 
 def test_asynchronous_django_code_joins_through_async_to_sync(site):

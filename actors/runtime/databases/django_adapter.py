@@ -3,13 +3,11 @@
 import traceback
 from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from copy import copy
 from dataclasses import fields, is_dataclass
 from functools import cache, partial, wraps
-from threading import Thread
 from types import MethodType, SimpleNamespace
 from typing import Any, Final, NoReturn
 
@@ -18,7 +16,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 from django.db.backends.signals import connection_created
-from django.db.backends.utils import CursorWrapper
 from django.db.models.query import QuerySet, RawQuerySet
 from django.db.transaction import TransactionManagementError, atomic
 from psycopg.adapt import AdaptersMap
@@ -34,15 +31,15 @@ from raytx.actors.runtime.sql.sql_methods import (
     methods_with_connection,
 )
 from raytx.lending.app_errors import UnsupportedCodeError
+from raytx.lending.django_escapes import watch_other_connections
 from raytx.lending.loan import LOAN, Loan
-from raytx.lending.session_state import only_reads, statement_for, without_own
-from raytx.lending.statements import Effect, text_of
+from raytx.lending.session_state import statement_for, without_own
+from raytx.lending.statements import Effect
+from raytx.lending.watched_threads import watching
 from raytx.orchestrator.errors import config_error
 
 _LAZY: Final = (QuerySet, RawQuerySet, Iterator)
 _IS_LENT: Final = ContextVar("raytx_django", default=False)
-# Unlike `LOAN`, this also reaches the threads to which a handler gives work.
-_WATCHED: Final[ContextVar[Loan | None]] = ContextVar("raytx_django_watched", default=None)
 _MANUAL: Final = (
     "this is forbidden in a step, which is always in a transaction: use `with "
     "transaction.atomic():` instead of set_autocommit(), commit() and rollback()"
@@ -50,11 +47,6 @@ _MANUAL: Final = (
 _CAUGHT: Final = (
     "the handler caught a database error and continued, or called set_rollback: put the "
     "statement that may fail in `with transaction.atomic():`, or return Refused"
-)
-_ELSEWHERE: Final = (
-    "Django uses another connection than the step's, in a thread or through its asynchronous ORM, "
-    "so it would {}: call asynchronous code with asgiref's async_to_sync, and use the ORM only in "
-    "the handler's thread, without create_connection"
 )
 
 
@@ -81,8 +73,7 @@ def django_on(db: psycopg.Connection[Any], alias: str = "default") -> Iterator[N
 
 
 def adapt_to_django(service: Any) -> None:
-    _watch_other_connections()
-    _watch_threads()
+    watch_other_connections()
     for name, method in methods_with_connection(service):
         kind = class_of_connection(method)
         # Each ORM would undo the savepoints of the other, and Django changes how JSON is read.
@@ -135,7 +126,7 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
         ):
             callbacks = _Callbacks(service, wrapper, loan) if loan else None
             with _with_permanent_misuse(wrapper, loan):
-                result = _evaluated(_watching(loan, method, service, db, *arguments, **options))
+                result = _evaluated(watching(loan, method, service, db, *arguments, **options))
                 if wrapper.needs_rollback and not isinstance(result, Refused):
                     raise TransactionManagementError(_CAUGHT)
             if callbacks and not isinstance(result, Refused):
@@ -174,65 +165,6 @@ def _with_permanent_misuse(wrapper: Any, loan: Loan | None) -> Iterator[None]:
             is_manual = stack[-1].name == "validate_no_atomic_block"
             loan.failure = UnsupportedCodeError(_MANUAL if is_manual else str(error), stack)
         raise
-
-
-@cache
-def _watch_other_connections() -> None:
-    """Check Django's other connections while a handler runs."""
-    own = CursorWrapper._execute_with_wrappers  # noqa: SLF001 - `execute_wrapper` is per thread
-
-    @wraps(own)
-    def execute(cursor: Any, sql: object, *values: Any, **options: Any) -> Any:
-        loan = _WATCHED.get()
-        if loan and cursor.db.connection is not loan.link.driver:
-            _check_elsewhere(loan, text_of(sql))
-        return own(cursor, sql, *values, **options)
-
-    CursorWrapper._execute_with_wrappers = execute  # noqa: SLF001
-
-
-@cache
-def _watch_threads() -> None:
-    """Pass `_WATCHED` on to the threads that a handler starts, and to its jobs in a pool."""
-    own_start = Thread.start
-    own_submit: Callable[..., Any] = ThreadPoolExecutor.submit
-
-    @wraps(own_start)
-    def start(thread: Any) -> None:
-        if (loan := _WATCHED.get()) and not loan.has_ended:
-            thread.run = partial(_watching, loan, thread.run)
-        own_start(thread)
-
-    @wraps(own_submit)
-    def submit(pool: Any, job: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
-        if (loan := _WATCHED.get()) is None:
-            return own_submit(pool, job, *values, **options)
-        # The pool may start a thread now, which will also run the jobs of other code.
-        return _watching(None, own_submit, pool, _watching, loan, job, *values, **options)
-
-    Thread.start = start  # type: ignore[method-assign,assignment]
-    ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
-
-
-def _watching(loan: Loan | None, call: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
-    token = _WATCHED.set(loan)
-    try:
-        return call(*values, **options)
-    finally:
-        _WATCHED.reset(token)
-
-
-def _check_elsewhere(loan: Loan, text: str) -> None:
-    """Allow only a query that gives the same rows as in the step."""
-    if loan.has_ended:
-        return
-    effects = loan.effects_of(text)
-    with loan.link.turn():
-        writes = Effect.WRITES in effects and Effect.NESTS not in effects
-        if writes or Effect.LOCKS in effects or not only_reads(loan.link, {text}):
-            loan.refuse(_ELSEWHERE.format("write or lock outside the flow"))
-        if loan.link.rows("SELECT txid_current_if_assigned() IS NULL") != [["t"]]:
-            loan.refuse(_ELSEWHERE.format("miss the flow's writes"))
 
 
 class _Callbacks:

@@ -81,7 +81,7 @@ class StepSessions(JoinedSessions):
         if not (isinstance(own, Connection) and own.closed):
             self._commit(own, result)
         if is_async and not self._loan.is_query:
-            turns_of(self._loan).await_stragglers()
+            await_only(turns_of(self._loan).await_stragglers())
         return result
 
     def note_commit(self, session: Session) -> None:

@@ -1,0 +1,75 @@
+"""Notices the statements that Django sends on another connection than the lent one."""
+
+import threading
+from functools import cache, wraps
+from typing import Any, Final
+
+from asgiref.sync import SyncToAsync
+from django.db.backends.utils import CursorWrapper
+
+from .app_errors import whole_stack
+from .loan import LOAN, Loan
+from .session_state import only_reads
+from .statements import Effect, text_of
+from .watched_threads import WATCHED, watch_threads
+
+_ELSEWHERE: Final = (
+    "Django uses another connection than the step's, in a thread or through its asynchronous ORM, "
+    "so it would {}: call asynchronous code with asgiref's async_to_sync, and use the ORM only in "
+    "the handler's thread, without create_connection"
+)
+_OTHER_ALIAS: Final = (
+    "Django would write to the database alias {!r}, which an abort would not undo: do that in a "
+    "callback after the commit, or in a service of its own"
+)
+_IN_THREAD: Final = (
+    "a thread that a handler has started writes outside its step, which an abort would not "
+    "undo{}: use the ORM in the handler's own thread, or in an on_commit callback"
+)
+
+
+@cache
+def watch_other_connections() -> None:
+    """Check Django's other connections wherever `WATCHED` is set."""
+    own = CursorWrapper._execute_with_wrappers  # noqa: SLF001 - `execute_wrapper` is per thread
+
+    @wraps(own)
+    def execute(cursor: Any, sql: object, *values: Any, **options: Any) -> Any:
+        if loan := WATCHED.get():
+            used = cursor.db.connection
+            if used is not loan.link.driver and not hasattr(used, "borrower"):
+                _check(loan, cursor.db.alias, text_of(sql))
+        return own(cursor, sql, *values, **options)
+
+    CursorWrapper._execute_with_wrappers = execute  # noqa: SLF001
+    watch_threads()
+
+
+def _check(loan: Loan, alias: str, text: str) -> None:
+    effects, is_request = loan.effects_of(text), loan.lender.is_request
+    writes = Effect.WRITES in effects and Effect.NESTS not in effects
+    # Nothing is left to refuse after the end, and services of release 0.4.0 may rely on threads.
+    if loan.has_ended or not (is_request or _is_without_own_thread(loan)):
+        if writes and loan.warn and (is_request or not loan.has_ended):
+            loan.warn(_IN_THREAD.format(loan.lender.locate(whole_stack())))
+    elif alias == getattr(loan.link, "alias", alias):
+        _check_same_rows(loan, text, changes=writes or Effect.LOCKS in effects)
+    elif writes:
+        loan.refuse(_OTHER_ALIAS.format(alias))
+
+
+def _is_without_own_thread(loan: Loan) -> bool:
+    """Whether this is the handler's thread, or the one in which its asynchronous ORM calls run."""
+    is_of_asgiref = LOAN.get() is loan and hasattr(SyncToAsync.threadlocal, "main_event_loop")
+    return is_of_asgiref or threading.current_thread() is loan.thread
+
+
+def _check_same_rows(loan: Loan, text: str, *, changes: bool) -> None:
+    """Allow only a query that gives the same rows as in the step."""
+    with loan.link.turn():
+        if loan.has_ended:
+            return
+        if changes or not only_reads(loan.link, {text}):
+            loan.refuse(_ELSEWHERE.format("write or lock outside the flow"))
+        if loan.link.rows("SELECT txid_current_if_assigned() IS NULL") != [["t"]]:
+            loan.refuse(_ELSEWHERE.format("miss the flow's writes"))

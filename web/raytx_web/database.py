@@ -1,0 +1,112 @@
+"""What the middleware needs from an ORM, and the connections that it keeps for envelopes."""
+
+import os
+import time
+from asyncio import AbstractEventLoop
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+from typing import Final, Protocol, TypeVar
+
+from .lending.app_errors import UnsupportedCodeError
+from .lending.constraints import Deferrables
+from .lending.driver_errors import RERUN_STATES
+from .lending.link import Link
+from .lending.loan import Lender, Loan
+from .lending.psycopg_names import Error, TransactionStatus
+from .lending.session import LentSession
+from .reports import app_line, warn_once
+
+T = TypeVar("T")
+# None under WSGI.
+Loop = AbstractEventLoop | None
+
+CONFLICT_STATES: Final = (*RERUN_STATES, "55P03")
+ENDED: Final = (
+    "the app has ended the flow's transaction with SQL of its own: use the commit() and rollback() "
+    "of the ORM or the driver"
+)
+IDLE_CONNECTIONS_MAX: Final = 8
+# A connection reads the schema's constraints and functions only once, and a migration changes them.
+CONNECTION_AGE_S_MAX: Final = 60
+
+
+class Database(Protocol):
+    isolation_advice: str
+
+    def open(self, loop: Loop) -> Link:
+        """Open a connection with the app's settings, outside the app's pool."""
+
+    def lending(self, loan: Loan) -> AbstractContextManager[None]:
+        """Surround a request, so that the ORM uses the loan."""
+
+    def calling_back(self, loop: Loop) -> AbstractContextManager[None]:
+        """Surround the callbacks of an envelope, and release the connections that they use."""
+
+
+class Connection(LentSession):
+    def __init__(self, database: Database, loop: Loop) -> None:
+        self.loop, self.opened_s = loop, time.monotonic()
+        advice = database.isolation_advice
+        lender = Lender(app_line, _misuse, advice, CONFLICT_STATES, is_request=True)
+        link = database.open(loop)
+        try:
+            super().__init__(link, lender, warn_once)
+            self.deferrables = Deferrables.of(link)
+        except BaseException:
+            link.close()
+            raise
+
+    def close(self) -> None:
+        # An asynchronous driver can do nothing once its loop has stopped.
+        if self.loop is None or self.loop.is_running() or not getattr(self.link, "is_async", False):
+            with suppress(Error):
+                self.link.close()
+
+
+class Connections:
+    """A pool without a limit, so that no envelope waits for ordinary requests, or they for it."""
+
+    def __init__(self, database: Database) -> None:
+        self._database, self._pid = database, os.getpid()
+        self._idle: list[Connection] = []
+
+    def take(self, loop: Loop, first: Callable[[Connection], T]) -> tuple[Connection, T]:
+        """Call `first` with a connection, and again with another one if that was broken."""
+        while True:
+            idle = self._take_idle(loop)
+            connection = idle or Connection(self._database, loop)
+            try:
+                return connection, first(connection)
+            except BaseException as error:
+                is_broken = connection.link.status() is TransactionStatus.UNKNOWN
+                connection.close()
+                if not (idle and is_broken and isinstance(error, Error)):
+                    raise
+
+    def give_back(self, connection: Connection) -> None:
+        is_clean = connection.link.status() is TransactionStatus.IDLE
+        if is_clean and len(self._idle) < IDLE_CONNECTIONS_MAX:
+            self._idle.append(connection)
+        else:
+            connection.close()
+
+    def close(self) -> None:
+        with suppress(IndexError):
+            while True:
+                self._idle.pop().close()
+
+    def _take_idle(self, loop: Loop) -> Connection | None:
+        if self._pid != os.getpid():
+            # These belong to the process that has forked this one.
+            self._idle, self._pid = [], os.getpid()
+        with suppress(IndexError):
+            while True:
+                found = self._idle.pop()
+                if found.loop is loop and time.monotonic() - found.opened_s < CONNECTION_AGE_S_MAX:
+                    return found
+                found.close()
+        return None
+
+
+def _misuse(_: str) -> Exception:
+    return UnsupportedCodeError(ENDED)

@@ -1,0 +1,125 @@
+"""The middleware's constructor, which chooses between WSGI and ASGI."""
+
+# ruff: noqa: PLC0415 - an app has only one of the ORMs
+
+import inspect
+from typing import TYPE_CHECKING, Any
+
+from .asgi import AsgiEndpoint
+from .callbacks import hold_background_tasks
+from .database import Database
+from .envelope import BYTES_MAX, DURATION_MS_MAX, PATH, Secrets
+from .lending.escapes import watch_engines
+from .lending.watched_threads import watch_threads
+from .participant import Participant
+from .reception import Reception
+from .wsgi import serve_wsgi
+
+
+class Join:
+    """Wraps a WSGI or ASGI app, so that a flow's requests commit or roll back with the flow.
+
+    The middleware answers `POST /_raytx/v1`, and passes every other request to the app. Attributes
+    that it does not have come from the app.
+
+    Args:
+        app: the WSGI or ASGI app.
+        secret: the secret that raytx signs with. During a rotation, give both in a list, or
+            separated by a space.
+        engine: the app's SQLAlchemy Engine or AsyncEngine, or a function that returns it.
+        alias: for Django, the key in `DATABASES`. Give either this or `engine`.
+        bytes_max: the largest envelope, and the largest size of its responses together.
+        duration_ms_max: the longest time that an envelope may take, whatever raytx asks for.
+
+    Raises:
+        TypeError, ValueError: an argument is missing or cannot be used.
+    """
+
+    def __new__(cls, app: Any, **_: Any) -> "Join":  # noqa: PYI034 - it returns a subclass
+        """Choose a subclass, because servers recognize ASGI by an `async def __call__`."""
+        return super().__new__(_AsgiJoin if _is_asgi(app) else _WsgiJoin)
+
+    def __init__(
+        self,
+        app: Any,
+        *,
+        secret: str | list[str] | tuple[str, ...],
+        engine: Any = None,
+        alias: str | None = None,
+        bytes_max: int = BYTES_MAX,
+        duration_ms_max: int = DURATION_MS_MAX,
+    ) -> None:
+        for name, value in (("bytes_max", bytes_max), ("duration_ms_max", duration_ms_max)):
+            if type(value) is not int or value < 1:
+                raise ValueError(f"Join: `{name}` must be a positive integer, not {value!r}")
+        self._app, self._reception = app, Reception(Secrets(secret), bytes_max)
+        database = _database(engine, alias, is_asgi=_is_asgi(app))
+        self._participant = Participant(database, bytes_max, duration_ms_max)
+        self._asgi = AsgiEndpoint(app, self._reception, self._participant, is_django=engine is None)
+        watch_threads()
+        watch_engines()
+        hold_background_tasks()
+
+    def __getattr__(self, name: str) -> Any:
+        # Servers recognize an app's interface by special and private attributes.
+        if name.startswith("_"):
+            raise AttributeError(name)
+        return getattr(self._app, name)
+
+    def close(self) -> None:
+        """Wait for the callbacks that are held back, and close the middleware's connections.
+
+        A server's graceful shutdown does this by itself. Do not call it on the app's event loop.
+        """
+        self._participant.close()
+
+    if TYPE_CHECKING:
+
+        def __call__(self, *arguments: Any) -> Any: ...
+
+
+class _WsgiJoin(Join):
+    def __call__(self, environ: Any, start_response: Any) -> Any:
+        if environ.get("PATH_INFO") != PATH:
+            return self._app(environ, start_response)
+        return serve_wsgi(self._app, self._reception, self._participant, environ, start_response)
+
+
+class _AsgiJoin(Join):
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] == "lifespan":
+            await self._asgi.lifespan(scope, receive, send)
+        elif scope["type"] == "http" and scope["path"] in (
+            PATH,
+            scope.get("root_path", "").rstrip("/") + PATH,
+        ):
+            await self._asgi.serve(scope, receive, send)
+        else:
+            await self._app(scope, receive, send)
+
+
+def _is_asgi(app: Any) -> bool:
+    if not callable(app):
+        raise TypeError(f"Join: `app` must be a WSGI or ASGI app, not a {type(app).__name__}")
+    if any(map(inspect.iscoroutinefunction, (app, type(app).__call__))):
+        return True
+    # An ASGI app may also be a plain function that returns a coroutine.
+    try:
+        inspect.signature(app).bind("environ", "start_response")
+    except TypeError:
+        return True
+    return False
+
+
+def _database(engine: Any, alias: str | None, *, is_asgi: bool) -> Database:
+    if (engine is None) == (alias is None):
+        raise TypeError(
+            'Join needs either `engine` for SQLAlchemy, or `alias="default"` for Django'
+        )
+    if alias is not None:
+        from .django_alias import DjangoAlias
+
+        return DjangoAlias(alias)
+    from .sqlalchemy_engine import SqlAlchemyEngine
+
+    return SqlAlchemyEngine(engine, is_asgi=is_asgi)

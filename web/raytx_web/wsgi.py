@@ -1,0 +1,41 @@
+"""Serves an envelope under WSGI, in the server's own thread."""
+
+from collections.abc import Callable
+from http import HTTPStatus
+from typing import Any
+
+from .envelope import Envelope, Request, Response
+from .inner_requests import Budget, WsgiApp, call_wsgi
+from .participant import Participant
+from .reception import Reception
+
+
+def serve_wsgi(
+    app: WsgiApp,
+    reception: Reception,
+    participant: Participant,
+    environ: dict[str, Any],
+    start_response: Callable[..., Any],
+) -> list[bytes]:
+    def header(name: str) -> str:
+        return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
+
+    def call(request: Request, budget: Budget, _loan: object) -> Response:
+        return call_wsgi(app, environ, request, budget)
+
+    body = _read(environ, reception.bytes_max + 1)
+    found = reception.admit(environ["REQUEST_METHOD"], header, body)
+    response = participant.answer(found, call, None) if isinstance(found, Envelope) else found
+    start_response(f"{response.status} {HTTPStatus(response.status).phrase}", [*response.headers])
+    return [response.body]
+
+
+def _read(environ: dict[str, Any], bytes_max: int) -> bytes:
+    length, body = environ.get("CONTENT_LENGTH") or "", bytearray()
+    if length.isdecimal():
+        bytes_max = min(bytes_max, int(length))
+    elif not environ.get("wsgi.input_terminated"):
+        return b""
+    while len(body) < bytes_max and (part := environ["wsgi.input"].read(bytes_max - len(body))):
+        body += part
+    return bytes(body)
