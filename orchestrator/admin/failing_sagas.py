@@ -5,10 +5,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raytx.orchestrator.admin.abort_kinds import AbortKind, abort_kind
+from raytx.orchestrator.errors import ErrorCode
 
 RECENT_MINUTES: Final = 15
 # The same share as in the alert RaytxFailing.
 FAILED_SHARE_MAX: Final = 0.05
+_OUT_OF_TIME: Final = frozenset(
+    {ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE}
+)
 
 
 class FailingSaga(NamedTuple):
@@ -20,6 +24,15 @@ class FailingSaga(NamedTuple):
     # The latest transaction that aborted with that code, and its message if it is known.
     example: str
     message: str = ""
+    # When that transaction began in Unix ms, or 0 if that is not known.
+    began_ms: int = 0
+
+    def is_explained_by_restart(self, restarted_ms: int) -> bool:
+        """Whether the transactions ran out of time, and the latest was open during a restart."""
+        is_outage = abort_kind(self.codes[0], self.message) is AbortKind.OUTAGE
+        return (
+            is_outage and _OUT_OF_TIME.issuperset(self.codes) and 0 < self.began_ms < restarted_ms
+        )
 
 
 def failing_sagas(statuses: Sequence[Mapping[str, Any]], now_ms: int) -> Iterator[FailingSaga]:

@@ -8,7 +8,7 @@ import shutil
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
 from typing import Any, NamedTuple
@@ -17,6 +17,7 @@ from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.failing_sagas import FailingSaga, failing_sagas
 from raytx.orchestrator.admin.failing_steps import Failing, failing_in
 from raytx.orchestrator.admin.number_text import format_duration, plural
+from raytx.orchestrator.admin.refused_sagas import refused_without
 from raytx.orchestrator.admin.schedules import schedule_reports
 from raytx.orchestrator.admin.undone_work import undone_work
 from raytx.orchestrator.admin.waits import awaited, lock_waiters
@@ -28,6 +29,7 @@ from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
+from raytx.orchestrator.storage.processes import is_alive, is_local
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 from raytx.orchestrator.telemetry.metrics import total
@@ -102,19 +104,22 @@ class Observed:
     # See `DeploymentRecord`.
     crash: str = ""
     restarted_ms: int = 0
+    has_lost_guardian: bool = False
+    # The sagas that are refused while a service is down, by service.
+    refused_without: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 def observe(
     place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
 ) -> Observed:
-    now_ms = time.time_ns() // 1_000_000
+    now_ms, guardian = time.time_ns() // 1_000_000, record.guardian
     try:
         with open_log(place) as log:
             backlog, pauses = log.backlog(now_ms), log.pauses()
             reports = filter(None, (actor.get("held_refusals") for actor in actors))
             holders = list(filter(None, (log.stored(report["holder"]) for report in reports)))
             sagas = [
-                saga._replace(message=found.message)
+                saga._replace(message=found.message, began_ms=found.began_ms)
                 if (found := log.lookup(saga.example))
                 else saga
                 for saga in failing_sagas(actors, now_ms)
@@ -143,6 +148,8 @@ def observe(
         deploying=deploying,
         crash=record.crash,
         restarted_ms=record.restarted_ms,
+        has_lost_guardian=bool(guardian and is_local(guardian) and not is_alive(guardian)),
+        refused_without=refused_without(record.definitions, pauses.pins),
         is_inspected=bool(record.all_settings.get("paused")),
     )
 
@@ -267,9 +274,11 @@ def breakers(observed: Observed) -> Iterator[Advice]:
     for service, reports in sorted(reports_of.items()):
         since_ms = min(report["since_ms"] for report in reports)
         since_s = max((observed.now_ms - since_ms) // 1_000, 0)
+        effect = "steps that need it wait, including after-commit steps"
+        if sagas := ", ".join(observed.refused_without.get(service, ())):
+            effect = f"new transactions of {sagas} are refused ({ErrorCode.UNAVAILABLE})"
         yield problem(
-            f"{service} has been down for {since_s} s ({reports[0]['last_error']}): "
-            f"transactions that need it are refused ({ErrorCode.UNAVAILABLE})",
+            f"{service} has been down for {since_s} s ({reports[0]['last_error']}): {effect}",
             f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
             "automatically, and open transactions continue",
             since_ms,
@@ -342,13 +351,18 @@ def aborting(observed: Observed) -> Iterator[Advice]:
     back = "put the previous code back and deploy it"
     if observed.previous_release:
         back = f"`raytx reload --previous` returns to release {observed.previous_release}"
+    ages_ms = (actor.get("serving_ms") for actor in observed.actors)
+    restarted_ms = max((observed.now_ms - age for age in ages_ms if age is not None), default=0)
     for saga in observed.failing_sagas:
+        cause = f"If this began with a deploy, {back}"
+        if saga.is_explained_by_restart(restarted_ms):
+            cause = "It ran out of time during a crash or restart; such orders need a new key"
         example = f" ({clipped(redact(saga.message), MESSAGE_CHARS_SHOWN)})" if saga.message else ""
         yield warning(
             f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
             f"aborted for technical reasons{release}: {saga.codes[0]}{example}"
             + "".join(f", {code}" for code in saga.codes[1:]),
-            f"`raytx show {saga.example}` has the details. If this began with a deploy, {back}",
+            f"`raytx show {saga.example}` has the details. {cause}",
         )
 
 
@@ -534,6 +548,14 @@ def restarting(observed: Observed) -> Iterator[Advice]:
             )
 
 
+def unguarded(observed: Observed) -> Iterator[Advice]:
+    if observed.has_lost_guardian:
+        yield warning(
+            "the guardian process has died, so nothing would restart the supervisor after a crash",
+            "at a quiet time, run `raytx down` and then `raytx up`",
+        )
+
+
 def paused(observed: Observed) -> Iterator[Advice]:
     if observed.is_inspected:
         yield problem(
@@ -587,6 +609,7 @@ RULES = (
     held_keys,
     unfinished,
     restarting,
+    unguarded,
     paused,
     pinned,
     unauthenticated,

@@ -2,6 +2,7 @@
 
 # ruff: noqa: SLF001 - this is part of the client
 
+import multiprocessing.util
 import os
 import sys
 import threading
@@ -69,11 +70,27 @@ class OpenClients:
         for client in clients:
             client.close(0)
 
+    def close_with_worker(self) -> None:
+        """Close the clients when this `multiprocessing` worker ends, which skips `atexit`."""
+        multiprocessing.util.Finalize(None, self._close_last, exitpriority=0)
+
     def leave_to_parent(self) -> None:
         leave_sessions_to_parent()
         for client in {*self._reachable, *self._dropped}:
             client.leave_to_parent()
         self._dropped, self._keepers, self._lock = set(), {}, threading.Lock()
+
+    def _close_last(self) -> None:
+        """Close the clients after the threads that keep the process alive, which may use them."""
+        if _other_threads():
+            threading.Thread(target=self._close_after_threads, name="raytx-exit").start()
+        else:
+            self.close_all()
+
+    def _close_after_threads(self) -> None:
+        while threads := _other_threads():
+            threads[0].join()
+        self.close_all()
 
     def _free(self, client: OpenClient) -> None:
         client._report()
@@ -89,5 +106,15 @@ class OpenClients:
         client._disconnect()
 
 
+def _other_threads() -> list[threading.Thread]:
+    own = (threading.current_thread(), threading.main_thread())
+    alive = (thread for thread in threading.enumerate() if thread.is_alive())
+    return [thread for thread in alive if not thread.daemon and thread not in own]
+
+
 CLIENTS = OpenClients()
 os.register_at_fork(after_in_child=CLIENTS.leave_to_parent)
+multiprocessing.util.register_after_fork(CLIENTS, OpenClients.close_with_worker)
+# This process is a worker that has imported raytx after its start.
+if multiprocessing.parent_process() is not None:
+    CLIENTS.close_with_worker()

@@ -8,10 +8,11 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.errors import IndefiniteError, RaytxError, config_error, unreachable_error
 from raytx.orchestrator.patience import Patience
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
 from raytx.orchestrator.storage.place import Definitions, DeploymentRecord, Place
+from raytx.orchestrator.storage.processes import is_local
 from raytx.orchestrator.telemetry.event_log import log_event
 
 START_S_MAX = 120.0
@@ -66,7 +67,11 @@ def poll(
 
 
 def wait_for_deployment(place: Place) -> DeploymentRecord:
-    """Wait until the deployment is serving and return its record, or raise E_UNREACHABLE."""
+    """Wait until the deployment is serving and return its record.
+
+    Raises E_UNREACHABLE, or E_CONFIG if the deployment runs in another container.
+    """
+    refuse_other_container(place, place.running())
     record = poll(place.running, lambda now: now is None or now.state == "serving", START_S_MAX)
     if record is None:
         advice = (
@@ -83,6 +88,17 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
     if record.state != "serving":
         raise still_starting(place)
     return record
+
+
+def refuse_other_container(place: Place, record: DeploymentRecord | None) -> None:
+    """Raise E_CONFIG for a data directory whose deployment has processes and sockets elsewhere."""
+    if record is not None and not place.is_shared and not is_local(record.owner):
+        raise config_error(
+            f"the deployment on {place.data} is running in another container (host name "
+            f"{record.host}). To reach it, run this program in that container, or in one that "
+            "shares its process and network namespaces. Other programs can use the HTTP API, if "
+            "that container runs `raytx serve`"
+        )
 
 
 def describe_restart(place: Place, record: DeploymentRecord) -> str:

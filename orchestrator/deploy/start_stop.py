@@ -15,13 +15,20 @@ import msgspec
 from raytx.orchestrator.app_code.import_path import import_path, named_import_path
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.deploy.child_process import Child, python_path, read_result, start_child
+from raytx.orchestrator.deploy.foreground import Foreground
 from raytx.orchestrator.deploy.gateway_client import ask
 from raytx.orchestrator.deploy.leftovers import clean_up, may_have_left_actors
 from raytx.orchestrator.deploy.ray_logs import keep_logs
-from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX, poll
+from raytx.orchestrator.deploy.record import KILL_S_MAX, STOP_S_MAX, poll, refuse_other_container
 from raytx.orchestrator.deploy.supervisor import guardian
 from raytx.orchestrator.deploy.supervisor.ray_environment import supervisor_environment
-from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, unreachable_error
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    unreachable_error,
+)
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.runtime.app import not_importable
 from raytx.orchestrator.storage.place import DeploymentRecord, Place, directory_errors
@@ -40,7 +47,7 @@ def bring_up(
     *,
     address: str | None = None,
     dashboard: bool = True,
-    foreground: bool = False,
+    foreground: Foreground | None = None,
     embedded: bool = False,
     code: str = "",
     working_dir: str = "",
@@ -51,7 +58,7 @@ def bring_up(
     The options are described in `supervisor`.
 
     The supervisor outlives this process and logs to `DIR/logs/keeper.log`. With `foreground`, the
-    supervisor shares this terminal and logs to stderr instead. The returned process is the
+    supervisor ends with this process and logs to its stderr instead. The returned process is the
     supervisor's `guardian`, if it has one.
 
     Raises:
@@ -73,6 +80,7 @@ def bring_up(
         address=address,
         embedded=embedded,
         code=code,
+        parent=foreground and os.getpid(),
     )
     # Restarts are left to a service manager in the foreground, and to standbys on a cluster.
     if foreground or (place.is_shared and address and not embedded):
@@ -80,7 +88,9 @@ def bring_up(
     else:
         mode = guardian.DETACH if embedded else guardian.RESTART
         command = [sys.executable, "-I", "-S", guardian.__file__, mode, *command]
-    supervisor, pipe = _start(command, place, foreground=foreground)
+    supervisor, pipe = _start(command, place, foreground=bool(foreground))
+    if foreground:
+        foreground.adopt(supervisor)
     if not _await_serving(supervisor, pipe, progress):
         status, why = supervisor.wait(), "" if foreground else _end_of_log(place)
         # Ray ends every connected process when its raylet fails.
@@ -118,14 +128,17 @@ def supervisor_command(**options: object) -> list[str]:
     return command
 
 
-def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -> bool:
+def bring_down(
+    place: Place, progress: Callable[[str], None] = lambda _: None, *, cluster_is_gone: bool = False
+) -> bool:
     """Stop a deployment, or clean up after a deployment that was killed.
 
-    Returns False if there was nothing to do.
+    Returns False if there was nothing to do. With `cluster_is_gone`, the actors that a killed
+    supervisor had on a cluster are forgotten instead of removed.
 
     Raises:
         DefiniteError: E_DATA_DIR_IN_USE if the deployment is embedded, or another process keeps
-            the data locked.
+            the data locked; E_CONFIG if the deployment runs in another container.
         IndefiniteError: E_UNREACHABLE if the cluster of a killed supervisor does not answer.
     """
     record = place.running()
@@ -135,6 +148,7 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
         progress("waiting for the process that has locked the data")
         record = poll(place.running, lambda now: bool(now) or not place.is_taken(), STOP_S_MAX)
     if record is not None:
+        refuse_other_container(place, record)
         refuse_embedded(place, record)
         if record.on_cluster or not is_local(record.owner):
             from raytx.orchestrator.deploy.remote_control import stop_remotely  # noqa: PLC0415 - psycopg is an extra
@@ -146,14 +160,27 @@ def bring_down(place: Place, progress: Callable[[str], None] = lambda _: None) -
         return False
     lock = place.lock()
     try:
+        last = place.record()
+        # Only the record names the actors, so it must outlast a failure to remove them.
+        if last is not None and may_have_left_actors(last) and not cluster_is_gone:
+            _remove_actors(last)
         left = clean_up(place)
-        if left is not None and may_have_left_actors(left):
-            from raytx.orchestrator.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
-
-            remove_actors(left)
     finally:
         lock.release()
     return record is not None or left is not None
+
+
+def _remove_actors(last: DeploymentRecord) -> None:
+    from raytx.orchestrator.deploy.supervisor.ray_head import remove_actors  # noqa: PLC0415 - Ray takes a second to import
+
+    try:
+        remove_actors(last)
+    except IndefiniteError as error:
+        raise unreachable_error(
+            f"{error.message}. The deployment's actors may still run there, so run `raytx down` "
+            "again when the cluster can be reached. If the cluster no longer exists, run "
+            "`raytx down --cluster-is-gone`"
+        ) from None
 
 
 def _stop_here(record: DeploymentRecord, progress: Callable[[str], None]) -> None:
@@ -184,13 +211,6 @@ def refuse_embedded(place: Place, record: DeploymentRecord) -> None:
         f"the deployment on {place.data} was started by a program, and stops when the last "
         f"program that uses it exits: stop those programs{pids and f' (pid {pids})'}",
     )
-
-
-def forward_signals(supervisor: Child) -> int:
-    """Forward SIGTERM and SIGINT to a supervisor until it exits, and return its exit code."""
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: supervisor.terminate())
-    return supervisor.wait()
 
 
 def _start(command: list[str], place: Place, *, foreground: bool) -> tuple[Child, BinaryIO]:

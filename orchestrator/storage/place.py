@@ -19,7 +19,7 @@ import msgspec
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.owner_lock import read_holder, try_lock
-from raytx.orchestrator.storage.processes import ProcessId, is_alive, this_process
+from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
 from raytx.orchestrator.storage.restores import (
     CLOSED_LOSSES,
     RESTORES,
@@ -486,8 +486,16 @@ class Place(ABC):
         return record
 
     def _has_owner(self, record: DeploymentRecord) -> bool:
+        if not is_local(record.owner):
+            # The processes of another container are invisible, but its lock is not.
+            return self._lock_holder() == record.owner and self.is_taken()
         # If the owner's pid may have been reused, the lock shows whether the owner still runs.
         return is_alive(record.owner) and (record.owner.is_exact or self.is_taken())
+
+    def _lock_holder(self) -> ProcessId | None:
+        with contextlib.suppress(OSError), (self.path / "lock").open("rb") as file:
+            return read_holder(file.fileno())
+        return None
 
     def write_record(self, record: DeploymentRecord) -> None:
         """Replace `deployment.json` atomically and durably (0600)."""

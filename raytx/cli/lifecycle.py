@@ -1,8 +1,8 @@
 """`raytx up`, `reload` and `down`: start, update and stop a deployment."""
 
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Annotated, Any
 
 import typer
@@ -28,8 +28,16 @@ from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.deploy.code_copy import add_deployed_code
 from raytx.orchestrator.deploy.drain import DrainReport
 from raytx.orchestrator.deploy.drain import drain as drain_deployment
+from raytx.orchestrator.deploy.foreground import Foreground
+from raytx.orchestrator.deploy.record import refuse_other_container
 from raytx.orchestrator.deploy.reload import check_reload, reload_code
-from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error, invalid_input
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    IndefiniteError,
+    RaytxError,
+    config_error,
+    invalid_input,
+)
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -44,7 +52,7 @@ Address = Annotated[
     typer.Option(help="Join the Ray cluster at host:port, or auto, instead of starting a head."),
 ]
 Dashboard = Annotated[bool, typer.Option(help="Start Ray's dashboard with the Ray head.")]
-Foreground = Annotated[
+InForeground = Annotated[
     bool, typer.Option("--foreground", help="Keep running until SIGTERM or SIGINT.")
 ]
 Paused = Annotated[
@@ -61,6 +69,10 @@ Assignments = Annotated[
     list[str] | None,
     typer.Option("--set", metavar="NAME=VALUE", help="Any other setting; repeatable."),
 ]
+ClusterIsGone = Annotated[
+    bool,
+    typer.Option("--cluster-is-gone", help="Forget the actors on a cluster that no longer exists."),
+]
 DRAIN_S_DEFAULT = 60.0
 _LISTED_MAX = 20
 _LEFT_FIELDS = ("transaction", "saga", "version", "state")
@@ -75,7 +87,7 @@ def up(
     address: Address = None,
     working_dir: WorkingDir = None,
     dashboard: Dashboard = True,
-    foreground: Foreground = False,
+    foreground: InForeground = False,
     log_level: Level = None,
     setting: Assignments = None,
     paused: Paused = False,
@@ -88,7 +100,7 @@ def up(
 
     Example: raytx up --data orders --app shop.orders:app --shards 2
     """
-    place = place_at(data)
+    place, control = place_at(data), Foreground() if foreground else None
     folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
     app_was_chosen = app is not None or place.record() is not None
     chosen = {"shards": shards, "log_level": log_level, "paused": paused}
@@ -103,8 +115,8 @@ def up(
         if place.running() is None:
             mark_as_restored(place)
     began_s = time.monotonic()
-    with output.progress_messages() as progress:
-        record, supervisor = start_stop.bring_up(
+    with _stoppable(control), output.progress_messages() as progress:
+        record, _ = start_stop.bring_up(
             place,
             path,
             settings,
@@ -112,7 +124,7 @@ def up(
             working_dir=folder,
             address=address,
             dashboard=dashboard,
-            foreground=foreground,
+            foreground=control,
             progress=progress,
         )
     result = output.deployment_json(record, place.data) | {
@@ -124,8 +136,19 @@ def up(
             f"this is the example shop, {context.obj}; to deploy your own app, "
             "give --app MODULE:ATTRIBUTE and another --data directory"
         )
-    if foreground:
-        raise typer.Exit(start_stop.forward_signals(supervisor))
+    if control:
+        raise typer.Exit(control.wait())
+
+
+@contextmanager
+def _stoppable(control: Foreground | None) -> Iterator[None]:
+    """A start that SIGTERM has ended is not a failure."""
+    try:
+        yield
+    except IndefiniteError:
+        if control and control.must_stop:
+            raise typer.Exit(control.wait()) from None
+        raise
 
 
 def parse_settings(assignments: list[str], last: dict[str, Any], **chosen: Any) -> Settings:
@@ -218,6 +241,7 @@ def down(
             help="With --drain: wait at most this many seconds.",
         ),
     ] = DRAIN_S_DEFAULT,
+    cluster_is_gone: ClusterIsGone = False,
     as_json: Json = False,
 ) -> None:
     """Stop the deployment on a data directory, and keep its data.
@@ -235,7 +259,7 @@ def down(
     place = place_at(data)
     with output.progress_messages() as progress:
         report = _drain(place, timeout, progress) if drain else None
-        stopped = start_stop.bring_down(place, progress)
+        stopped = start_stop.bring_down(place, progress, cluster_is_gone=cluster_is_gone)
     text = (
         f"stopped the deployment on {place.data}"
         if stopped
@@ -259,8 +283,8 @@ def _drain(place: Place, timeout_s: float, progress: Callable[[str], None]) -> D
     record = place.running()
     if record is None:
         return None
+    refuse_other_container(place, record)
     start_stop.refuse_embedded(place, record)
-
     deployment = attach(place.path)
     try:
         return drain_deployment(deployment, timeout_s, progress)

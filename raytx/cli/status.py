@@ -1,6 +1,6 @@
 """`raytx status` and `raytx metrics`: the state, problems and metrics of a running deployment."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.resources import files
 from pathlib import Path
@@ -76,12 +76,6 @@ def status(
         "version": version and version.raytx,
         "data_format": version and version.data_format,
         "deployment": output.deployment_json(record, place.data),
-        "healthy": is_healthy(observed, advice),
-        "open": None if observed.unreadable else observed.backlog.open,
-        "waiting": [waiting._asdict() for waiting in observed.backlog.waiting],
-        "paused": _pauses_json(place) if observed.paused else [],
-        "pinned": _pins_json(observed),
-        "losses": [loss._asdict() for loss in observed.losses],
         "code": {
             "digest": record.code,
             "changed": changed,
@@ -89,6 +83,29 @@ def status(
             "folders": code.folders if code else [],
             "deploying": observed.deploying,
         },
+        **_state_json(place, observed, advice),
+    }
+    text = Group(
+        output.deployment_text(record, place.data),
+        Text(f"version     {version.describe() if version else 'unknown'}"),
+        *([Text(f"code        {code.describe()}")] if code else []),
+        _state_text(observed, advice),
+    )
+    print_result(result, text, as_json=as_json)
+    is_ready = all(actor["state"] == "serving" for actor in actors)
+    if (check and not result["healthy"]) or (ready and not is_ready):
+        raise typer.Exit(output.EXIT_BAD)
+
+
+def _state_json(place: Place, observed: Observed, advice: Sequence[Advice]) -> dict[str, Any]:
+    actors = observed.actors
+    return {
+        "healthy": is_healthy(observed, advice),
+        "open": None if observed.unreadable else observed.backlog.open,
+        "waiting": [waiting._asdict() for waiting in observed.backlog.waiting],
+        "paused": _pauses_json(place) if observed.paused else [],
+        "pinned": _pins_json(observed),
+        "losses": [loss._asdict() for loss in observed.losses],
         "advice": [item._asdict() for item in advice],
         "actors": [_without_keys(actor) for actor in actors],
         "sleeping": [
@@ -101,16 +118,6 @@ def status(
         "lock_waits": [waiter._asdict() for waiter in lock_waiters(actors)],
         "schedules": [report._asdict() for report in schedule_reports(actors)],
     }
-    text = Group(
-        output.deployment_text(record, place.data),
-        Text(f"version     {version.describe() if version else 'unknown'}"),
-        *([Text(f"code        {code.describe()}")] if code else []),
-        _state_text(observed, advice),
-    )
-    print_result(result, text, as_json=as_json)
-    is_ready = all(actor["state"] == "serving" for actor in actors)
-    if (check and not result["healthy"]) or (ready and not is_ready):
-        raise typer.Exit(output.EXIT_BAD)
 
 
 def _state_text(observed: Observed, advice: Sequence[Advice]) -> RenderableType:
@@ -196,7 +203,7 @@ def backlog_lines(observed: Observed) -> Iterator[str]:
     yield from lock_wait_lines(observed.actors, observed.now_ms)
 
 
-def _without_keys(actor: dict[str, Any]) -> dict[str, Any]:
+def _without_keys(actor: Mapping[str, Any]) -> dict[str, Any]:
     """Remove the lock waits, whose keys are not redacted yet, and the data for other reports."""
     left_out = ("lock_waits", "carried_locks", "recent_decisions")
     return {name: value for name, value in actor.items() if name not in left_out}

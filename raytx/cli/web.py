@@ -200,7 +200,7 @@ def _print_token(access: Access, place: Place) -> None:
     typer.echo(
         f"token: {access.token.text}  (printed only once; it is stored in {path})"
         if access.token.is_new
-        else f"token: see {path}"
+        else f"the token is in {path}"
     )
     if access.any_address and not access.over_tls:
         typer.echo(

@@ -66,14 +66,16 @@ class AccessToken:
                 with closing(REAL_FILES.open(path, create=True)) as file:
                     file.write(secrets.token_urlsafe(_TOKEN_BYTES).encode(), 0)
             elif path.stat().st_mode & 0o077:
-                raise _unusable(path, f"other users can read this token: replace it with {_RENEW}")
+                raise _unusable(
+                    path, f"other users can read this token, so replace it with {_RENEW}"
+                )
             self.text = read_text(path).strip()
         except (OSError, UnreadableFileError) as error:
             raise _unusable(
                 path, f"the console's token cannot be read or written: {error}"
             ) from None
         if len(self.text) < _TOKEN_BYTES:
-            raise _unusable(path, f"the file has no token: create one with {_RENEW}")
+            raise _unusable(path, f"the file has no token, so create one with {_RENEW}")
 
     def matches(self, text: str) -> bool:
         return hmac.compare_digest(text.strip().encode(), self.text.encode())

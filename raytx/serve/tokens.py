@@ -137,7 +137,7 @@ def read_tokens(path: Path) -> list[Token]:
     known = {member.name for member in fields(Token)} - {"name"}
     for name, table in tables.items():
         if not isinstance(table, dict) or "secret" not in table:
-            raise config_error('--tokens: each token is a table: write [NAME] and secret = "..."')
+            raise config_error("--tokens: each token is a table: write [NAME], then its secret")
         if unknown := table.keys() - known:
             hint = did_you_mean(min(unknown), known) or f"; there are {', '.join(sorted(known))}"
             raise config_error(f"token {name!r}: there is no right {min(unknown)!r}{hint}")

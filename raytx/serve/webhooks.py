@@ -337,7 +337,7 @@ def _signers(
         app.saga(saga)
     if ALL_SAGAS not in secrets and (unsigned := urls.keys() - secrets.keys()):
         raise config_error(
-            f"the webhook of {min(unsigned)} has no secret: give it its own, or give one for all "
+            f"the webhook of {min(unsigned)} has no secret. Give it its own, or give one for all "
             "sagas"
         )
     return {saga: Signer(secret) for saga, secret in secrets.items()}

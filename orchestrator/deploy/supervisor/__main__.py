@@ -42,6 +42,7 @@ from raytx.orchestrator.deploy.code_copy import (
     read_code,
     remove_other_code,
 )
+from raytx.orchestrator.deploy.foreground import die_with_parent
 from raytx.orchestrator.deploy.launch import Supervision
 from raytx.orchestrator.deploy.open_votes import finish_votes
 from raytx.orchestrator.deploy.ray_logs import session_of
@@ -75,6 +76,8 @@ CANCEL_S_MAX = 10.0
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a deployment until SIGTERM or SIGINT; returns the exit code."""
     options = _parse(arguments)
+    if options.parent:
+        die_with_parent(options.parent)
     _on_stop_signals(_stop)
     reporter = Reporter(options.report_fd)
     try:
@@ -357,6 +360,7 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         "--lock-fd", type=int, help="the file descriptor that holds the data directory's lock"
     )
     parser.add_argument("--guardian", type=int, help="the pid of this process's guardian")
+    parser.add_argument("--parent", type=int, help="the pid of `raytx up --foreground`")
     parser.add_argument("--crash", default="", help="how the previous run ended, if it crashed")
     parser.add_argument("--users", default="", help="the pids of the previous run's users")
     parser.add_argument("--report-fd", type=int)

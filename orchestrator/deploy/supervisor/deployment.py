@@ -231,16 +231,9 @@ def start_deployment(
         check_deploy, place, app_path, code, import_path(), progress, definitions=definitions
     )
     with contextlib.ExitStack() as undo:
-        if lock is None:
-            lock = place.lock()
-            undo.callback(lock.release)
-        place.acquire(supervision.must_stop)
-        undo.callback(place.release)
+        lock = _take(place, lock, supervision, undo)
         check()
-        last, until_removed = clean_up(place), undo.enter_context(contextlib.ExitStack())
-        if last is not None and may_have_left_actors(last) and not place.is_shared:
-            # Only that record names the actors, so a start that fails must put it back.
-            until_removed.callback(place.write_record, last)
+        last, until_removed = _clean_up_last_run(place, undo)
         manifest = place.create_stores(app.by_service, progress)
         refuse_connected_original(place, app)
         settings = settings or make_settings(**place.settings())
@@ -256,13 +249,41 @@ def start_deployment(
         place.write_record(record)
         _remove_last_run(last, check)
         until_removed.pop_all()
-        undo.callback(kill_actors, record.namespace, actor_names(record))
-        deployment = HostedDeployment(launcher, lock, supervision)
-        launcher.create_all(progress)
-        launcher.await_serving(progress)
-        deployment.serve()
+        deployment = _serve(HostedDeployment(launcher, lock, supervision), undo, progress)
         undo.pop_all()
     atexit.register(deployment.stop)
+    return deployment
+
+
+def _take(
+    place: Place, lock: DirectoryLock | None, supervision: Supervision, undo: contextlib.ExitStack
+) -> DirectoryLock:
+    if lock is None:
+        lock = place.lock()
+        undo.callback(lock.release)
+    place.acquire(supervision.must_stop)
+    undo.callback(place.release)
+    return lock
+
+
+def _clean_up_last_run(
+    place: Place, undo: contextlib.ExitStack
+) -> tuple[DeploymentRecord | None, contextlib.ExitStack]:
+    """Return a killed run's record, and the part of `undo` to drop once its actors are removed."""
+    last, until_removed = clean_up(place), undo.enter_context(contextlib.ExitStack())
+    if last is not None and may_have_left_actors(last) and not place.is_shared:
+        # Only that record names the actors, so a start that fails must put it back.
+        until_removed.callback(place.write_record, last)
+    return last, until_removed
+
+
+def _serve(
+    deployment: HostedDeployment, undo: contextlib.ExitStack, progress: Callable[[str], None]
+) -> HostedDeployment:
+    undo.callback(kill_actors, deployment.record.namespace, actor_names(deployment.record))
+    deployment.launcher.create_all(progress)
+    deployment.launcher.await_serving(progress)
+    deployment.serve()
     return deployment
 
 

@@ -318,7 +318,7 @@ def cluster_id(address: str) -> bytes:
 def _refusal(error: grpc.RpcError) -> str:
     if error.code() is grpc.StatusCode.UNAUTHENTICATED:
         return (
-            "requires an authentication token: set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH "
+            "requires an authentication token. Set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH "
             "to the file that contains the token (Ray's default is ~/.ray/auth_token)"
         )
     return (
@@ -428,8 +428,12 @@ def upload_folder(folder: str) -> str:
 def remove_actors(record: DeploymentRecord) -> None:
     """Remove the actors that a killed supervisor left on a cluster, or raise E_UNREACHABLE."""
     join(record.address, None)
-    kill_run(record)
-    leave()
+    try:
+        kill_run(record)
+        # `kill_run` ignores errors, so check that the head was there to carry it out.
+        cluster_id(record.address)
+    finally:
+        leave()
 
 
 def exposure_warnings(address: str) -> list[str]:

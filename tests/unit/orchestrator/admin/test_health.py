@@ -132,6 +132,7 @@ def test_without_problems_there_is_no_advice() -> None:
             "7 submits refused with E_OVERLOADED since the shards started, the last one 3 s",
             "same key",
         ),
+        ({"has_lost_guardian": True}, "warn", "guardian process has died", "raytx up"),
         ({"deploying": ""}, "warn", "in progress: `raytx reload` is checking", "wait"),
         ({"deploying": "b2", "release": "a1"}, "warn", "b2 is starting beside release a1", "wait"),
         (
@@ -158,7 +159,12 @@ def test_without_problems_there_is_no_advice() -> None:
             "payment has been down for 12 s (no answer)",
             "logs/payment-*",
         ),
-        ({"actors": [shard(payment="half_open")]}, "bad", "E_UNAVAILABLE", "closes automatically"),
+        (
+            {"actors": [shard(payment="half_open")], "refused_without": {"payment": ["order"]}},
+            "bad",
+            "E_UNAVAILABLE",
+            "closes automatically",
+        ),
         (
             {"backlog": Backlog(parked={("payment", "E_VIOLATION"): 2})},
             "warn",

@@ -74,3 +74,22 @@ def test_down_explains_a_lock_that_it_cannot_open(tmp_path):
     (tmp_path / "lock").mkdir()
     with pytest.raises(DefiniteError, match="E_DATA_DIR: "):
         bring_down(DataDirectory(tmp_path))
+
+
+def test_a_failed_down_leaves_the_actors_for_the_next_one(tmp_path, monkeypatch):
+    place = killed_on_a_cluster(tmp_path)
+    record, remove = place.record(), Mock(side_effect=[unreachable_error("no answer"), None])
+    monkeypatch.setattr("raytx.orchestrator.deploy.supervisor.ray_head.remove_actors", remove)
+    with pytest.raises(IndefiniteError, match="no answer") as failed:
+        bring_down(place)
+    assert bring_down(place)
+    remove.assert_called_with(record)
+    assert not bring_down(place)
+    assert "--cluster-is-gone" in failed.value.message
+
+
+def test_down_forgets_the_actors_of_a_cluster_that_is_gone(tmp_path, monkeypatch):
+    place, remove = killed_on_a_cluster(tmp_path), Mock()
+    monkeypatch.setattr("raytx.orchestrator.deploy.supervisor.ray_head.remove_actors", remove)
+    assert bring_down(place, cluster_is_gone=True)
+    assert (place.record().state, remove.called) == ("stopped", False)
