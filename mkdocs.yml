@@ -54,10 +54,12 @@ nav:
           - how-to/use-an-orm.md
           - how-to/serve-http.md
           - how-to/follow-changes.md
+          - how-to/queues.md
           - how-to/in-process.md
           - how-to/test.md
       - Operate:
           - how-to/run.md
+          - how-to/production.md
           - how-to/upgrade.md
           - how-to/roll-back.md
           - how-to/migrate-state.md

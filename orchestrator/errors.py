@@ -479,8 +479,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         is_missing=True,
     ),
     ErrorCode.KEY_ABORTED: CatalogueEntry(
-        "a `tx.start` started nothing, because its key belongs to a transaction that was cancelled "
-        "or aborted",
+        "a `tx.start` or `client.start` started nothing, because its key belongs to a transaction "
+        "that was cancelled or aborted",
         "see `raytx show` for that transaction",
         parked_remedy="the child's key has aborted, so nothing was started: if the child should "
         "still run, submit it with a key of its own; then run `raytx resolve ID STEP`",

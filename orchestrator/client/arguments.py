@@ -10,7 +10,7 @@ from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.client.array_values import as_python, plain
 from raytx.orchestrator.core.admission import check_deadline
 from raytx.orchestrator.definitions.asked import EPOCH, MS
-from raytx.orchestrator.definitions.event import Event
+from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.saga import NAME, check_key, in_ms
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input, wrong_type
 from raytx.orchestrator.limits import (
@@ -19,6 +19,7 @@ from raytx.orchestrator.limits import (
     FLOW_WAIT_DAYS_MAX,
     FLOW_WAIT_MS_MAX,
     clipped,
+    is_encodable,
 )
 from raytx.orchestrator.transaction_log.queries import TransactionQuery, check_query
 from raytx.orchestrator.values.codec import encode_data
@@ -66,6 +67,15 @@ def checked_timeout(timeout_s: float) -> float:
             "timeout_s",
         )
     return timeout_s
+
+
+def checked_item_and_sender(item: str, sender: str) -> tuple[str, str]:
+    item, sender = plain(item), plain(sender)
+    if problem := check_item(item):
+        raise invalid_input(problem, "item")
+    if not isinstance(sender, str) or not is_encodable(sender):
+        raise invalid_input("sender: must be text", "sender")
+    return item, sender
 
 
 def plain_query(query: TransactionQuery) -> TransactionQuery:

@@ -10,9 +10,9 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, overload
+from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, cast, overload
 
 from pydantic import BaseModel
 
@@ -20,9 +20,11 @@ from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.queries.query import query_named_by
 from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.client.arguments import (
+    WAIT_MS_MAX,
     check_size,
     checked_deadline,
     checked_identity,
+    checked_item_and_sender,
     checked_key,
     checked_start,
     checked_timeout,
@@ -41,8 +43,9 @@ from raytx.orchestrator.client.outbox import Outbox
 from raytx.orchestrator.client.query_sender import QUERY_S_DEFAULT, SnapshotQuery
 from raytx.orchestrator.client.series import cancel_series
 from raytx.orchestrator.client.standby import Standby
+from raytx.orchestrator.client.starts import Start, blaming_the_code, is_only_deployed
 from raytx.orchestrator.core.operator_actions import check_act, check_served
-from raytx.orchestrator.definitions.event import Event, check_item
+from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
 from raytx.orchestrator.deploy.app_outline import AppOutline
@@ -252,6 +255,79 @@ class Client:
         handle = self._begin(used, data, key, deadline, trace, wait, value_type, start_ms)
         return self._outbox.add(handle, key)
 
+    @overload
+    def start(
+        self,
+        saga: Flow[InputT, Any],
+        data: InputT | dict[str, Any],
+        *,
+        key: str,
+        at: datetime | None = None,
+        traceparent: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AnswerHandle[str]: ...
+
+    @overload
+    def start(
+        self,
+        saga: str | _PlainSaga,
+        data: BaseModel | dict[str, Any],
+        *,
+        key: str,
+        at: datetime | None = None,
+        traceparent: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AnswerHandle[str]: ...
+
+    def start(
+        self,
+        saga: str | Saga | _PlainSaga,
+        data: BaseModel | dict[str, Any],
+        *,
+        key: str,
+        at: datetime | None = None,
+        traceparent: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AnswerHandle[str]:
+        """Start a transaction without a caller, as `Tx.start` does, which no outage can abort.
+
+        The client keeps trying while the deployment is overloaded, paused or down.
+
+        Args:
+            saga: the `Saga` or `Flow`, or its name.
+            data: the saga's input, as a model or as plain data that fits the input model.
+            key: the idempotency key. During the retention period, repeating it starts nothing.
+            at: when to run the first step, as in `submit`; by default, at once.
+            traceparent: as in `submit`.
+            timeout_s: how long to keep trying, up to 24 h. By default, there is no limit.
+
+        Returns:
+            A handle that returns the transaction's id once the transaction is durable. Await the
+            handle, or call its `answer()`. For the outcome, call `lookup`. The errors below come
+            from either this call or the handle.
+
+        Raises:
+            DefiniteError: the request is wrong, and repeating it cannot help: E_INVALID_INPUT,
+                E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE, E_KEY_CONFLICT, or E_KEY_ABORTED if a
+                submit or a cancel has left the key aborted. It is never a `RefusedForNowError`.
+            IndefiniteError: E_UNREACHABLE: try again with the same key. The time is up, the client
+                is closed, or this program's code differs from the deployed code.
+        """
+        key, trace = checked_key(key), self._place_in_trace(traceparent)
+        start_ms = checked_start(datetime.now(UTC) if at is None else at)
+        timeout_s = None if timeout_s is None else checked_timeout(timeout_s)
+        name, payload = self._encoded_start(saga, data)
+        refuse_green_threads(needs_workers=True)
+        submit = partial(
+            self._connection.request,
+            key,
+            lambda number: SubmitRequest(number, key, name, payload, 0, trace, None, start_ms),
+            self.cancel_handle,
+            wait_ms=WAIT_MS_MAX,
+        )
+        start = Start(cast("Connection", self._connection), self.deployment.place, submit)
+        return self._follow(self._connection.follower.start(partial(start.stored, timeout_s)), key)
+
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
         """Ask for the outcome of an earlier transaction, by key or by id.
 
@@ -335,24 +411,15 @@ class Client:
                 sent.
         """
         key, transaction = checked_identity(key, transaction)
-        item, sender = plain(item), plain(sender)
-        if problem := check_item(item):
-            raise invalid_input(problem, "item")
-        if not isinstance(sender, str) or not is_encodable(sender):
-            raise invalid_input("sender: must be text", "sender")
-        if timeout_s is not None:
-            timeout_s = checked_timeout(timeout_s)
+        item, sender = checked_item_and_sender(item, sender)
+        timeout_s = None if timeout_s is None else checked_timeout(timeout_s)
         name, payload = with_decimal_context(self._decimals(), partial(encoded_event, event), body)
         handle = self._connection.follower.signal(
             lambda number: SignalRequest(number, key, transaction, name, item, payload, sender),
             checked_wait(wait_ms),
             timeout_s,
         )
-        # A pending event keeps its client alive, so that the client can hand it over.
-        handle._source = self  # noqa: SLF001
-        return self._outbox.add(
-            handle, f"event {name}{item and f'/{item}'} for {key or transaction}"
-        )
+        return self._follow(handle, f"event {name}{item and f'/{item}'} for {key or transaction}")
 
     def transactions(
         self, query: TransactionQuery | None = None
@@ -576,6 +643,22 @@ class Client:
         if kind is CancelRequest:
             self._outbox.add(handle, f"cancel of {key or transaction}")
         return handle
+
+    def _follow(self, handle: AnswerHandle[str], name: str) -> AnswerHandle[str]:
+        # A pending request keeps its client alive, so that the client can hand it over.
+        handle._source = self  # noqa: SLF001
+        return self._outbox.add(handle, name)
+
+    def _encoded_start(self, saga: Any, data: Any) -> tuple[str, bytes]:
+        name = saga.name if isinstance(saga, Saga) else saga
+        with blaming_the_code(applies=is_only_deployed(self.deployment, name)):
+            used = self._deployed(saga)
+        if used.check is not None:
+            with blaming_the_code():
+                used.check.check(data)
+        return str.__str__(used.saga.name), with_decimal_context(
+            self._decimals(), used.encode, data
+        )
 
     def _find(self, query: TransactionQuery) -> list[TransactionSummary]:
         try:

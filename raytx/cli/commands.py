@@ -31,6 +31,7 @@ from raytx.cli.reconcile import reconcile
 from raytx.cli.settle import settle
 from raytx.cli.show import show
 from raytx.cli.signal import signal
+from raytx.cli.start import start
 from raytx.cli.status import metrics, status
 from raytx.cli.submit import submit
 from raytx.cli.testing import prove
@@ -56,7 +57,7 @@ def build_cli(default_app: str) -> typer.Typer:
     )
 
     @cli.callback()
-    def start(
+    def prepare(
         context: typer.Context,
         *,
         _version: Annotated[
@@ -96,6 +97,7 @@ _PANELS: dict[str, dict[str, Callable[..., None]]] = {
         "copy": copy,
         "doctor": doctor,
         "submit": submit,
+        "start": start,
         "serve": serve,
     },
     "Inspect": {

@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import datetime
-from functools import cache
+from functools import cache, partial
 from itertools import islice
 from pathlib import Path
 from typing import IO, Annotated, Any, NamedTuple, Self
@@ -69,6 +69,8 @@ _DECOMPRESSORS: dict[str, Callable[[Any], Any]] = {
 }
 
 Progress = Callable[[str, int, int], None]
+# Raises a `DefiniteError` for a transaction that a command cannot accept.
+Check = Callable[["Submission"], None]
 # With more outcomes than this, only the transactions that did not commit are listed.
 ROWS_MAX = 50
 _EXIT_CODES = {
@@ -84,19 +86,23 @@ _TIMER_S_MIN = 0.05
 _RECHECK_S = 1.0
 
 
+File = Annotated[
+    Path,
+    typer.Argument(
+        metavar="FILE", help="JSON: one object, several, or lists of them; - reads stdin."
+    ),
+]
+SagaName = Annotated[
+    str | None,
+    typer.Option(help="Saga for inputs that name none; defaults to the app's first saga."),
+]
+
+
 def submit(
-    file: Annotated[
-        Path,
-        typer.Argument(
-            metavar="FILE", help="JSON: one object, several, or lists of them; - reads stdin."
-        ),
-    ],
+    file: File,
     *,
     data: Data = DATA_DEFAULT,
-    saga: Annotated[
-        str | None,
-        typer.Option(help="Saga for inputs that name none; defaults to the app's first saga."),
-    ] = None,
+    saga: SagaName = None,
     timeout: Annotated[
         float | None,
         typer.Option(
@@ -117,17 +123,12 @@ def submit(
 
     Example: raytx submit orders.json --saga place_order
     """
-    with (
-        _open_twice(file) as stream,
-        open_client(data) as client,
-        Outcomes(keep_all=as_json) as outcomes,
-    ):
-        with output.progress_bar() as progress:
-            count = _check(stream, file, client, saga, progress)
-            stream.seek(0)
-            checked = read_submissions(stream, client.deployment.app, saga, is_known=lambda _: True)
-            found = submit_all(client, islice(checked, count), timeout)
-            missing, why = _collect(found, count, outcomes, progress)
+    with open_client(data) as client, Outcomes(keep_all=as_json) as outcomes:
+        with (
+            checked_file(file, client, saga) as (count, checked),
+            output.progress_bar() as progress,
+        ):
+            missing, why = _collect(submit_all(client, checked, timeout), count, outcomes, progress)
         outcomes.print_all()
     if missing:
         raise IndefiniteError(
@@ -249,16 +250,25 @@ def _collect(
     return count - done, why
 
 
-def _check(
-    stream: IO[bytes], file: Path, client: Client, saga: str | None, progress: Progress
-) -> int:
-    """Check the whole file and return its number of transactions; errors name file and line."""
+@contextmanager
+def checked_file(
+    file: Path, client: Client, saga: str | None, check: Check = lambda _: None
+) -> Iterator[tuple[int, Iterator[Submission]]]:
+    """Check a whole file, and then provide its number of transactions, and the transactions."""
+    with _open_twice(file) as stream:
+        read = partial(read_submissions, stream, client.deployment.app, saga, check=check)
+        with _known_keys(client) as is_known:
+            count = _count(read(is_known), file)
+        stream.seek(0)
+        yield count, islice(read(lambda _: True), count)
+
+
+def _count(submissions: Iterator[Submission], file: Path) -> int:
+    """Read a file to its end; errors name the file and the line."""
     count = 0
-    with _known_keys(client) as is_known:
+    with output.progress_bar() as progress:
         try:
-            for count, _ in enumerate(
-                read_submissions(stream, client.deployment.app, saga, is_known), start=1
-            ):
+            for count, _ in enumerate(submissions, start=1):
                 if count % _PROGRESS_EVERY == 0:
                     progress("checking", count, 0)
         except DefiniteError as error:
@@ -335,6 +345,7 @@ def read_submissions(
     app: App,
     saga: str | None = None,
     is_known: Callable[[str], bool] = lambda _: False,
+    check: Check = lambda _: None,
 ) -> Iterator[Submission]:
     """Yield the checked transactions of a file; errors name the line.
 
@@ -347,6 +358,7 @@ def read_submissions(
         try:
             submission = _submission(line, value, app, default)
             _check_key(submission.key, is_known)
+            check(submission)
         except DefiniteError as error:
             raise DefiniteError(error.code, f"line {line}: {error.message}") from None
         yield submission

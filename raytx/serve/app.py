@@ -27,6 +27,7 @@ from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.connecting import connect
 from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
 from raytx.orchestrator.client.locate import named_directory
+from raytx.orchestrator.client.starts import blaming_the_code, is_only_deployed
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import (
@@ -57,6 +58,7 @@ from raytx.serve.documents import (
     OPEN,
     AcceptedEvent,
     RequestError,
+    Started,
     Transaction,
     answer_to,
     as_document,
@@ -87,8 +89,15 @@ ONGOING_REQUESTS_MAX = 1_000
 SENDER: Final = "HTTP API"
 # The messages of these errors may name a transaction's id, saga, events or reason for aborting.
 _DESCRIBE_TRANSACTION: Final = frozenset(
-    {ErrorCode.TOO_LATE, ErrorCode.UNKNOWN_EVENT, ErrorCode.UNKNOWN_SAGA, ErrorCode.KEY_CONFLICT}
+    {
+        ErrorCode.TOO_LATE,
+        ErrorCode.UNKNOWN_EVENT,
+        ErrorCode.UNKNOWN_SAGA,
+        ErrorCode.KEY_CONFLICT,
+        ErrorCode.KEY_ABORTED,
+    }
 )
+_ABOUT_THE_KEY: Final = (ErrorCode.INVALID_KEY, ErrorCode.KEY_CONFLICT, ErrorCode.KEY_ABORTED)
 _STATUS_OF: Final = {OPEN: HTTPStatus.ACCEPTED, COMMITTED: HTTPStatus.CREATED}
 
 
@@ -213,6 +222,7 @@ class HttpApi:
         self.app = Starlette(
             routes=[
                 self._route("POST", "/v1/sagas/{saga}/transactions", self._submit),
+                self._route("POST", "/v1/sagas/{saga}/starts", self._start),
                 self._route("GET", "/v1/transactions", self._look_up),
                 self._route("GET", "/v1/transactions/search", self._search),
                 self._route("POST", "/v1/transactions/events/{event}", self._signal),
@@ -293,14 +303,34 @@ class HttpApi:
             wait = _Wait(wait_s, _finder(saga, key, data), name, until_applied, may_sleep)
             return await self._outcome(handle, wait)
 
-        try:
+        async with self._key_errors(caller, key):
             found = await _in_either_spelling(submit, data)
+        return _answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
+
+    async def _start(self, request: Request, caller: Caller) -> Response:
+        caller.require("submit", request.path_params["saga"])
+        name, key = request.path_params["saga"], requests.key_of(request)
+        requests.refuse_parameters_except(request, "at")
+        with blaming_the_code(applies=is_only_deployed(self._client.deployment, name)):
+            saga = self._client.deployment.app.saga(name)
+        data = await requests.parsed(partial(_input_of, saga), await requests.body_of(request))
+        at, trace = requests.start_of(request), self._traceparent_of(request)
+        async with self._key_errors(caller, key):
+            transaction = await self._client.start(
+                name, data, key=key, at=at, traceparent=trace, timeout_s=ANSWER_S_MAX
+            )
+        return _answer(request, Started(transaction=transaction, key=key), HTTPStatus.ACCEPTED)
+
+    @asynccontextmanager
+    async def _key_errors(self, caller: Caller, key: str) -> AsyncIterator[None]:
+        """Blame the key's header, and describe its transaction only to a caller who may see it."""
+        try:
+            yield
         except DefiniteError as refusal:
-            if refusal.code not in (ErrorCode.INVALID_KEY, ErrorCode.KEY_CONFLICT):
+            if refusal.code not in _ABOUT_THE_KEY:
                 raise
             error = await self._as_seen_by(caller, {"key": key}, refusal)
             raise DefiniteError(error.code, error.message, field=KEY_HEADER) from None
-        return _answer(request, found, _STATUS_OF.get(found.status, HTTPStatus.OK))
 
     async def _look_up(self, request: Request, caller: Caller) -> Response:
         await self._require_for_transaction(request, caller, "look_up")
@@ -538,7 +568,9 @@ class HttpApi:
         return given if trace_context.parse(given) is not None else None
 
 
-def _answer(request: Request, found: Transaction | AcceptedEvent, status: int) -> Response:
+def _answer(
+    request: Request, found: Transaction | AcceptedEvent | Started, status: int
+) -> Response:
     location = f"{request.scope.get('root_path', '')}/v1/transactions/{found.transaction}"
     return Response(encode(found), status, {"location": location}, "application/json")
 

@@ -64,6 +64,7 @@ _STATUS_OF: Final = {
     ErrorCode.UNKNOWN_SAGA: HTTPStatus.NOT_FOUND,
     ErrorCode.UNKNOWN_EVENT: HTTPStatus.NOT_FOUND,
     ErrorCode.KEY_CONFLICT: HTTPStatus.CONFLICT,
+    ErrorCode.KEY_ABORTED: HTTPStatus.CONFLICT,
     ErrorCode.EVENT_CONFLICT: HTTPStatus.CONFLICT,
     ErrorCode.TOO_LATE: HTTPStatus.GONE,
     ErrorCode.POSITION_EXPIRED: HTTPStatus.GONE,
@@ -180,6 +181,13 @@ class Page(msgspec.Struct, frozen=True, kw_only=True):
     next: Annotated[
         str | None, Meta(description="The value of `after` for the next page; null on the last.")
     ]
+
+
+class Started(msgspec.Struct, frozen=True, kw_only=True):
+    """A transaction that has been stored durably, now or by an earlier request with its key."""
+
+    transaction: Annotated[str, Meta(description="The id.")]
+    key: Annotated[str, Meta(description="The idempotency key.")]
 
 
 class AcceptedEvent(msgspec.Struct, frozen=True, kw_only=True):

@@ -54,6 +54,12 @@ _SUBMIT_STATUSES: Final = {
     "429": "Overloaded: retry after Retry-After seconds.",
     "503": "Unavailable: retry after Retry-After seconds.",
 }
+_START_STATUSES: Final = {
+    "202": "The transaction is durable: look up its outcome at Location.",
+    "409": "The key belongs to another input or saga, or a submit or cancel has left it aborted.",
+    "422": _SUBMIT_STATUSES["422"],
+    "503": "Not confirmed yet: retry after Retry-After seconds.",
+}
 _ANY_ROUTE: Final = {"403": "The token lacks the right.", "default": "Any other refusal."}
 _LOOKUP_STATUSES: Final = {"200": "The transaction.", "404": "No transaction has this id or key."}
 _SIGNAL_STATUSES: Final = {
@@ -110,6 +116,7 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
         documents.Transaction,
         documents.Event,
         documents.AcceptedEvent,
+        documents.Started,
         documents.Page,
         documents.ChangePage,
         documents.Problem,
@@ -117,8 +124,9 @@ def openapi_document(sagas: Mapping[str, Saga], app: App | None = None) -> Json:
     _, own = msgspec.json.schema_components(kinds, ref_template=f"{_SCHEMAS}{_OWN}{{name}}")
     schemas |= {f"{_OWN}{name}": schema for name, schema in own.items()}
     paths = {
-        f"/v1/sagas/{name}/transactions": {"post": _submit(saga, models[saga.input, _IN])}
+        f"/v1/sagas/{name}/{path}": {"post": describe(saga, models[saga.input, _IN])}
         for name, saga in sagas.items()
+        for path, describe in (("transactions", _submit), ("starts", _start))
     }
     return {
         "openapi": "3.1.0",
@@ -279,6 +287,16 @@ def _submit(saga: Saga, schema: Json) -> Json:
         content["example"] = json.loads(example)
     operation["requestBody"] = {"required": True, "content": {"application/json": content}}
     return operation
+
+
+def _start(saga: Saga, schema: Json) -> Json:
+    submit = _submit(saga, schema)
+    return submit | {
+        "summary": f"Start {saga.name} without a caller",
+        "description": "Answers once the transaction is stored. No outage aborts it afterwards.",
+        "parameters": [one for one in submit["parameters"] if one["name"] in (KEY_HEADER, "at")],
+        "responses": _responses("Started", _START_STATUSES),
+    }
 
 
 def _operation(summary: str, parameters: list[Json], wait_s: int, description: str = "") -> Json:

@@ -133,8 +133,7 @@ def item_of(request: Request) -> str:
 
     Misspelt parameters are rejected, because an event cannot be taken back once it is sent.
     """
-    if unknown := request.query_params.keys() - set(EVENT_PARAMETERS):
-        raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
+    refuse_parameters_except(request, *EVENT_PARAMETERS)
     return _single_text(request, "item")
 
 
@@ -143,8 +142,7 @@ def search_of(request: Request) -> TransactionQuery:
 
     Misspelt parameters are rejected, because ignoring a filter would list other customers' data.
     """
-    if unknown := request.query_params.keys() - {"label", "limit", *_SEARCH_TEXTS}:
-        raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
+    refuse_parameters_except(request, "label", "limit", *_SEARCH_TEXTS)
     limit = _limit_of(request, SEARCH_LIMIT)
     texts: dict[str, Any] = {name: _single_text(request, name) or None for name in _SEARCH_TEXTS}
     labels = parse_labels(_texts(request, "label"), "label")
@@ -156,10 +154,14 @@ def changes_of(request: Request) -> tuple[str | None, int]:
 
     A misspelt or empty `after` is rejected, because the feed would otherwise begin again.
     """
-    if unknown := request.query_params.keys() - {"after", "limit", "wait"}:
-        raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
+    refuse_parameters_except(request, "after", "limit", "wait")
     after = _single_text(request, "after") if "after" in request.query_params else None
     return after, _limit_of(request, CHANGES_LIMIT)
+
+
+def refuse_parameters_except(request: Request, *known: str) -> None:
+    if unknown := request.query_params.keys() - set(known):
+        raise _invalid_parameter(clipped(min(unknown), ECHO_CHARS_MAX), "is unknown")
 
 
 def _limit_of(request: Request, default: int) -> int:

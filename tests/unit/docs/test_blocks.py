@@ -47,6 +47,7 @@ RUN_BY = {
     "smoke/test_readme.py": ["python trip.py"],
     "integration/test_demo.py": ["raytx demo\n", "raytx demo  "],
     "system/docs/test_examples.py": ["+from datetime", "use tx.now"],
+    "system/docs/test_production.py": ["[Service]"],
     "system/docs/test_http_page.py": ["POST / HTTP"],
     "system/docs/test_recipes.py": ["case-4711", "sales_report.py"],
     "stored_data/test_manual.py": ["export monday --data orders", "raytx forget", "[desk]"],

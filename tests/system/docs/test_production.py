@@ -1,0 +1,28 @@
+"""systemd accepts the manual's unit."""
+
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from manual import block_with
+
+pytestmark = pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
+UNIT = block_with("[Service]").replace("/opt/shop/venv", sys.prefix)
+
+
+def complaints(unit, folder):
+    (path := folder / "shop.service").write_text(unit)
+    command = ["systemd-analyze", "verify", path]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    # A misspelt option is only a warning, and the machine's other units may have their own.
+    return done.returncode, [line for line in done.stderr.splitlines() if path.name in line]
+
+
+def test_the_unit_is_valid(tmp_path):
+    assert complaints(UNIT, tmp_path) == (0, [])
+
+
+def test_a_misspelt_option_is_noticed(tmp_path):
+    assert complaints(UNIT.replace("KillMode", "KilMode"), tmp_path)[1]
