@@ -77,6 +77,9 @@ class Program:
             with suppress(psutil.NoSuchProcess):
                 process.kill()
         self.process.wait()
+        if self._port:
+            # A child that owns the port may outlive its parent for a moment.
+            until(lambda: _listens(self._port), False)
 
     def _tree(self):
         if self.process.poll() is not None:

@@ -74,7 +74,8 @@ class Start:
     async def _check_earlier_use(self, transaction: str) -> None:
         """Refuse a key that a submit or a cancel has spent, since the work would never be done."""
         handle = self._handle
-        if handle.last_wait or await asyncio.to_thread(self._has_no_caller, transaction):
+        is_asleep = handle.last_wait is not None
+        if is_asleep or await asyncio.to_thread(self._has_no_caller, transaction):
             return
         self._obstacle = f"transaction {transaction}, which a submit began, is still undecided"
         if await handle.waiting() is None and not (outcome := await handle).committed:

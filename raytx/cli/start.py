@@ -9,7 +9,15 @@ import typer
 from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, open_client
 from raytx.cli.output import EXIT_UNREACHABLE, EXIT_WRONG_USE
-from raytx.cli.submit import IN_FLIGHT_MAX, ROWS_MAX, File, SagaName, Submission, checked_file
+from raytx.cli.submit import (
+    IN_FLIGHT_MAX,
+    ROWS_MAX,
+    File,
+    SagaName,
+    Submission,
+    check_file,
+    open_twice,
+)
 from raytx.orchestrator.admin.number_text import plural
 from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.client.handle import AnswerHandle
@@ -40,8 +48,9 @@ def start(
 
     Example: raytx start orders.json --saga place_order
     """
-    counts, failures = dict.fromkeys(_EXIT_CODES, 0), []
-    with open_client(data) as client, checked_file(file, client, saga, _check) as (_, submissions):
+    counts, failures = dict.fromkeys(_EXIT_CODES, 0), list[dict[str, Any]]()
+    with open_twice(file) as stream, open_client(data) as client:
+        _, submissions = check_file(stream, file, client, saga, _check)
         for submission, error in _start_all(client, submissions, timeout):
             status = "rejected" if isinstance(error, DefiniteError) else "unknown"
             counts[status if error else "started"] += 1

@@ -123,11 +123,13 @@ def submit(
 
     Example: raytx submit orders.json --saga place_order
     """
-    with open_client(data) as client, Outcomes(keep_all=as_json) as outcomes:
-        with (
-            checked_file(file, client, saga) as (count, checked),
-            output.progress_bar() as progress,
-        ):
+    with (
+        open_twice(file) as stream,
+        open_client(data) as client,
+        Outcomes(keep_all=as_json) as outcomes,
+    ):
+        count, checked = check_file(stream, file, client, saga)
+        with output.progress_bar() as progress:
             missing, why = _collect(submit_all(client, checked, timeout), count, outcomes, progress)
         outcomes.print_all()
     if missing:
@@ -250,17 +252,15 @@ def _collect(
     return count - done, why
 
 
-@contextmanager
-def checked_file(
-    file: Path, client: Client, saga: str | None, check: Check = lambda _: None
-) -> Iterator[tuple[int, Iterator[Submission]]]:
-    """Check a whole file, and then provide its number of transactions, and the transactions."""
-    with _open_twice(file) as stream:
-        read = partial(read_submissions, stream, client.deployment.app, saga, check=check)
-        with _known_keys(client) as is_known:
-            count = _count(read(is_known), file)
-        stream.seek(0)
-        yield count, islice(read(lambda _: True), count)
+def check_file(
+    stream: IO[bytes], file: Path, client: Client, saga: str | None, check: Check = lambda _: None
+) -> tuple[int, Iterator[Submission]]:
+    """Check a whole file, and return its number of transactions, and the transactions."""
+    read = partial(read_submissions, stream, client.deployment.app, saga, check=check)
+    with _known_keys(client) as is_known:
+        count = _count(read(is_known), file)
+    stream.seek(0)
+    return count, islice(read(lambda _: True), count)
 
 
 def _count(submissions: Iterator[Submission], file: Path) -> int:
@@ -291,7 +291,7 @@ def _known_keys(client: Client) -> Iterator[Callable[[str], bool]]:
 
 
 @contextmanager
-def _open_twice(file: Path) -> Iterator[IO[bytes]]:
+def open_twice(file: Path) -> Iterator[IO[bytes]]:
     """Open a file so that it can be read twice, by copying a pipe or unpacking an archive."""
     with ExitStack() as stack:
         try:

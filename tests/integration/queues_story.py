@@ -34,7 +34,7 @@ OUTAGE_S = 60
 REAL_BOOKS = """
 from pathlib import Path
 from cards import FakeProvider, cards
-from queued_orders import app
+from queued_orders import app  # publishes with to_rabbit.py
 
 FOLDER = Path({folder!r})
 
@@ -164,7 +164,9 @@ def test_500_orders_through_rabbitmq_while_everything_fails(tmp_path, monkeypatc
         assert set(placed) == {(f"placed/{order}", order) for order in good}
         assert {one.body for one in drain("orders.dead")} == set(BAD_MESSAGES)
         assert orders_queue().message_count == 0
-        print(f"{len(good)} commits, {placed.total()} messages, {len(consumers)} consumer runs")
+        sys.stdout.write(
+            f"{len(good)} commits, {placed.total()} messages, {len(consumers)} consumer runs\n"
+        )
 
 
 def test_a_celery_task_is_sent_once_the_broker_is_back(tmp_path, monkeypatch):

@@ -203,7 +203,7 @@ def test_a_compressed_file_and_a_pipe_can_be_read_twice(
     writer.start()
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(packed)))
     for source in (file, pipe, Path("-")):
-        with submitting._open_twice(source) as stream:
+        with submitting.open_twice(source) as stream:
             assert stream.read() == TEXT
             stream.seek(0)
             assert stream.read() == TEXT
@@ -213,7 +213,7 @@ def test_a_compressed_file_and_a_pipe_can_be_read_twice(
 @pytest.mark.parametrize("name", ["absent.json", "", "folder"])
 def test_an_unreadable_file_is_refused(name: str, tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
-    with pytest.raises(RaytxError, match="cannot be read"), submitting._open_twice(tmp_path / name):
+    with pytest.raises(RaytxError, match="cannot be read"), submitting.open_twice(tmp_path / name):
         pass
 
 

@@ -45,7 +45,9 @@ async def test_a_token_that_may_only_submit_gets_403_on_every_other_route(as_tok
             answer = await http.request(method, url, json={}, headers=KEY)
             statuses[path] = answer.status_code, answer.json()["code"]
     assert statuses.pop(PLACE) == (202, "")
-    assert len(statuses) == 14
+    # A start needs the same right, and gets as far as refusing the unknown parameter.
+    assert statuses.pop("/v1/sagas/place/starts") == (400, "E_INVALID_INPUT")
+    assert len(statuses) == 15
     assert set(statuses.values()) == {(403, "E_FORBIDDEN")}
 
 
