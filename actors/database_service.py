@@ -5,7 +5,7 @@
 import os
 from collections.abc import Callable, Iterable, Mapping
 from inspect import isfunction
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from raytx.actors.runtime.databases.actor import DatabaseActor
 from raytx.actors.runtime.databases.attributes import value_of
@@ -20,6 +20,10 @@ from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import StoreSnapshot
+
+if TYPE_CHECKING:
+    from raytx.actors.runtime.databases.connection import DatabaseConnection
+    from raytx.actors.runtime.databases.lane import LaneSession
 
 CONNECTIONS_MAX: Final = 1_000
 
@@ -65,6 +69,8 @@ class DatabaseService(Service):
     """
 
     raytx_kind = ServiceKind.DATABASE
+    # Whether a step prepares its transaction at once, instead of leaving that to the seal.
+    raytx_prepares_early = False
     uses_django = False
     url: Any = None
     # These have no values here, which would hide the attributes of a subclass's other bases.
@@ -153,6 +159,13 @@ class DatabaseService(Service):
     def reader(self, snapshot: StoreSnapshot) -> LedgerReader:
         """Return a reader for the service's store, which has neither state nor ledger rows."""
         return StoreReader(snapshot)
+
+    def _raytx_session(
+        self, connection: "DatabaseConnection", warn: Callable[[str], None], /
+    ) -> "LaneSession":
+        from raytx.actors.runtime.databases.session import AppSession
+
+        return AppSession(connection, warn)
 
     def _own_url(self) -> object:
         try:

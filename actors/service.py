@@ -50,6 +50,7 @@ _KEEP_DATA_ELSEWHERE = (
     "raytx.actors.sql_service",
     "raytx.actors.http_service",
     "raytx.actors.database_service",
+    "raytx.actors.web_service",
 )
 
 

@@ -33,7 +33,7 @@ SECTIONS: Final = {
         Snapshot Change Changes""",
     "Flows": "Flow Tx Event ReceivedEvent Abort StepError StepFailed WaitTimeout RetryPolicy",
     "Services": """SerializableService State Refused TooLittle Hold DatabaseService DjangoService
-        Service Call NotYet RateLimit RateLimited
+        WebService Web Service Call NotYet RateLimit RateLimited
         HttpService SqlService backward_compatible LedgerRow ServiceAudit""",
     "Sagas and apps": "App Schedule Settings Saga Step Context AbortReason RollbackOrder",
     "Errors": """RaytxError DefiniteError RefusedForNowError OverloadedError IndefiniteError

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         TooLittle,
     )
     from raytx.actors.sql_service import SqlService
+    from raytx.actors.web_service import Web, WebService
     from raytx.orchestrator import (
         Abort,
         AbortReason,
@@ -120,6 +121,8 @@ __all__ = [
     "Tx",
     "WaitTimeout",
     "Waiting",
+    "Web",
+    "WebService",
     "backward_compatible",
     "connect",
 ]
@@ -144,6 +147,7 @@ _LATER = {
     ),
     **dict.fromkeys(("DatabaseService", "DjangoService"), "raytx.actors.database_service"),
     **dict.fromkeys(("RateLimit", "RateLimited"), "raytx.actors.runtime.providers.rate_limits"),
+    **dict.fromkeys(("Web", "WebService"), "raytx.actors.web_service"),
     "HttpService": "raytx.actors.http_service",
     "SqlService": "raytx.actors.sql_service",
     "backward_compatible": "raytx.actors.runtime.migrations.state_migrations",

@@ -29,7 +29,7 @@ from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, LockedStep
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
-from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks
+from raytx.orchestrator.telemetry.event_log import Traceback, iso, newest_tracebacks, web_requests
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.erasure import ERASED
@@ -217,6 +217,11 @@ def timeline(data_dir: Path, app: App, transaction: str) -> Timeline:
         log = stack.enter_context(open_log(place))
         carried = _logged_locks(log, transaction)
         found = join_timeline(app, log, ledgers, transaction, notes, carried=carried)
+        stored = log.stored(transaction)
+    # The event logs outlive an erasure, and a path may name a person.
+    if stored and stored.flow and stored.begun.input != ERASED:
+        events = [*found.events, *_request_events(found, place.path / "logs")]
+        found = replace(found, events=sorted(events, key=lambda event: event.at_ms))
     return replace(found, notes=found.notes + _notes_on_losses(found, place.losses()))
 
 
@@ -334,6 +339,14 @@ def _logged_locks(log: LogReader, transaction: str) -> list[tuple[str, LockedSte
         for row in entry.rows
         for step in locked_steps(decode_lock(row))
     ]
+
+
+def _request_events(view: Timeline, logs: Path) -> Iterator[TimelineEvent]:
+    for sent in web_requests(logs, view.transaction, view.began_ms):
+        at_ms, outcome = int(sent.time.timestamp() * 1_000), sent.status.replace("_", " ")
+        for request in sent.requests:
+            what = f"{request} ({outcome})"
+            yield TimelineEvent(at_ms, sent.service, what, sent.step, sent.service, sent.attempt)
 
 
 def _notes_on_losses(view: Timeline, losses: Iterable[Loss]) -> list[str]:

@@ -52,7 +52,9 @@ def finish_votes(place: Place, record: DeploymentRecord) -> None:
     freeze = partial(_call, record, list(map(shard_actor, range(record.shards))), "freeze", _FREEZE)
     freeze()
     await_callbacks(record, freeze)
-    is_quiet, reports = _stop_sealing(record), live_reports(record)
+    is_quiet = _stop_sealing(record)
+    is_quiet &= _release_unsealed(record, databases)
+    reports = live_reports(record)
     _call(record, map(service_actor, reports), "save_mark", b"")
     votes = votes_in(reports)
     known = [name for name in reports if is_quiet and not reports[name]["problem"]]
@@ -128,6 +130,16 @@ def _stop_sealing(record: DeploymentRecord) -> bool:
         if is_quiet or patience.is_over():
             return is_quiet
         time.sleep(POLL_S)
+
+
+def _release_unsealed(record: DeploymentRecord, services: Iterable[str]) -> bool:
+    """Free the rows of the flows that have called a web service, and wait for running requests."""
+    patience, actors = Patience(VOTES_S_MAX), list(map(service_actor, services))
+    while any(_call(record, actors, "release_unsealed", b"")):
+        if patience.is_over():
+            return False
+        time.sleep(POLL_S)
+    return True
 
 
 def _call(

@@ -250,6 +250,10 @@ def configured_proxy() -> str:
     return proxy
 
 
+def proxy_for(url: str) -> str | None:
+    return None if _bypasses_proxy(urlsplit(url).hostname or "") else configured_proxy() or None
+
+
 def _bypasses_proxy(host: str) -> bool:
     listed = os.environ.get(NO_PROXY_VARIABLE, "").lower().replace(",", " ").split()
     return is_local_host(host) or any(
@@ -267,8 +271,7 @@ class _Pool:
     def __init__(self, url: str) -> None:
         import httpx2  # noqa: PLC0415 - as above
 
-        parts = urlsplit(url)
-        proxy = None if _bypasses_proxy(parts.hostname or "") else configured_proxy() or None
+        parts, proxy = urlsplit(url), proxy_for(url)
         # Loading the certificates is slow, and plain HTTP does not need them.
         is_secure = parts.scheme == "https"
         tls = httpx2.create_ssl_context() if is_secure else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -43,6 +43,7 @@ FILE_READ_BYTES_MAX = 16 * 1024 * 1024
 READ_BYTES_MAX = 64 * 1024 * 1024
 _LEVELS = {"DEBUG": 10, "INFO": 20, "WARNING": 30, "ERROR": 40, "CRITICAL": 50}
 _OFF = 100
+WEB_REQUESTS: Final = "web_requests"
 # The fields of every line. Another field with one of these names gets a trailing underscore.
 _DEFAULTS = {"transaction": "", "service": "", "step": "", "status": "", "attempt": 0, "code": ""}
 _FIXED = frozenset({"time", "level", "role", "pid", "event", *_DEFAULTS})
@@ -135,6 +136,7 @@ EVENTS: Final = {
         "recovered": "a shard has recovered its open transactions",
         "partitions_taken": "a shard owns partitions under a new epoch",
         "aborted": "a transaction was aborted",
+        WEB_REQUESTS: "a step has sent requests to a WebService; the timeline shows them",
         "stopped": "a deployment has stopped",
     },
     "DEBUG": {
@@ -391,6 +393,18 @@ class Traceback(NamedTuple):
         return rest[0] if rest else ""
 
 
+class LoggedRequests(msgspec.Struct):
+    """The requests of one envelope to a web service. `status` is the envelope's outcome."""
+
+    time: datetime
+    transaction: str
+    service: str
+    step: str
+    status: str
+    attempt: int
+    requests: list[str]
+
+
 class _Event(msgspec.Struct):
     time: datetime
     transaction: str
@@ -427,6 +441,17 @@ def failed_attempts(
             if event.transaction == transaction and is_wanted:
                 at_ms = round(event.time.timestamp() * 1_000)
                 yield Traceback(event.step, event.attempt, at_ms, event.traceback or event.message)
+
+
+def web_requests(logs: Path, transaction: str, began_ms: int) -> Iterator[LoggedRequests]:
+    for text in _file_ends(logs, began_ms):
+        for line in _lines_with(text, transaction.encode()):
+            # Other events lack a field, and the first line may be incomplete.
+            with contextlib.suppress(msgspec.DecodeError):
+                if (
+                    sent := msgspec.json.decode(line, type=LoggedRequests)
+                ).transaction == transaction:
+                    yield sent
 
 
 def _lines_with(text: bytes, word: bytes) -> Iterator[bytes]:

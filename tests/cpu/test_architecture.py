@@ -107,6 +107,7 @@ LAYERS = (
     "actors.http_service",
     "actors.sql_service",
     "actors.database_service",
+    "actors.web_service",
     "django_orm",
     "orchestrator.deploy",
     "doctor",

@@ -6,12 +6,12 @@ from raytx.actors.runtime.handlers.suspects import CRASHES_MAX
 
 
 def test_only_the_guilty_step_is_refused(rig, monkeypatch):
-    def crash_in_run(lane, command):
-        if command.operation == "run":
-            crashes.append(command.step)
+    def crash_in_run(lane, job):
+        if job.command.operation == "run":
+            crashes.append(job.command.step)
             # In-process, an error outside the handler is the only way to end an actor.
             raise MemoryError
-        return run(lane, command)
+        return run(lane, job)
 
     async def bad(tx):
         await tx.step("east.add", (9, 1))

@@ -64,6 +64,20 @@ class DatabaseActor(ServiceActor):
             await self._save_mark()
         return b""
 
+    async def release_unsealed(self, _: bytes = b"") -> bytes:
+        """Roll back what a web service has prepared early; return a true value until it is done."""
+        if self._state != "serving" or not self._core.prepares_early:
+            return b""
+        self._call(self._core.stop)
+        if not all(map(self._core.is_live, self._core.by_lane.values())):
+            return b"1"
+        # The report must not list the votes that are gone. A running survey may still see them.
+        for _survey in range(2):
+            self._call(self._sweeper.sweep)
+            while self._sweeper.is_surveying:  # noqa: ASYNC110 - no event
+                await asyncio.sleep(TICK_MS / 10_000)
+        return b""
+
     async def has_callbacks(self, _: bytes = b"") -> bytes:
         """Return a true value if ending the service now might lose `on_commit` callbacks."""
         if self._state != "serving":
@@ -81,7 +95,12 @@ class DatabaseActor(ServiceActor):
         self._saved_mark = mark = int(tables.meta(RECEIPT_MARK, 0))
         ticket = first_ticket(tables.epoch)
         self._core = DatabaseCore(
-            service.name, service.connections_max, ticket, mark, self._suspects()
+            service.name,
+            service.connections_max,
+            ticket,
+            mark,
+            self._suspects(),
+            prepares_early=service.raytx_prepares_early,
         )
         self._sweeper, self._has_result = Sweeper(self._core), asyncio.Event()
         await self._learn_losses()

@@ -36,7 +36,7 @@ def refusal_for(service: object, error: BaseException) -> Refused | None:
     """Return the refusal that `refusals` has for the nearest class of an exception."""
     codes = _refusals_of(service)
     code = next((codes[kind] for kind in type(error).__mro__ if kind in codes), None)
-    if _is_code(code):
+    if is_code(code):
         return Refused(str.__str__(code), str(error))
     if isinstance(error, BaseExceptionGroup):
         found = [refusal_for(service, member) for member in error.exceptions]
@@ -51,7 +51,7 @@ def ignored_attributes(service: object) -> Iterator[str]:
         levels = ", ".join(ISOLATION_LEVELS[1:]).upper()
         yield f"`transaction_isolation` is ignored, because {level!r} is not one of {levels}"
     for kind, code in _refusals_of(service).items():
-        if isinstance(kind, type) and not _is_code(code):
+        if isinstance(kind, type) and not is_code(code):
             yield f"`refusals` ignores {kind.__name__}: give it a code such as 'SOLD_OUT'"
     if type(count := getattr(service, "queries_max", None)) is int and count < 1:
         yield "`queries_max` is ignored, because it must be at least 1"
@@ -91,7 +91,7 @@ def _refusals_of(service: object) -> Mapping[Any, Any]:
     return given if isinstance(given, Mapping) else {}
 
 
-def _is_code(code: object) -> bool:
+def is_code(code: object) -> bool:
     with suppress(ValueError):
         return isinstance(code, str) and Refused(code).code == code
     return False

@@ -42,6 +42,7 @@ from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
 CONSTRAINT_ATTEMPTS: Final = 3
 _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
 _CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
+_MAY_HAVE_PREPARED: Final = (FailureCause.LOST, FailureCause.WORKER_LOST)
 _DONE: Final = Answer(NO_FIELDS)
 
 
@@ -63,6 +64,8 @@ class DatabaseCore:
         lost: the period whose commits the log has lost.
         outage: why the database cannot be used, or "".
         reruns: the steps whose flows are told to run again at the next tick, which paces them.
+        prepares_early: whether a step prepares its transaction at once, as a web service does.
+        is_stopping: whether new transactions are turned away, because the deployment is stopping.
     """
 
     def __init__(
@@ -72,7 +75,10 @@ class DatabaseCore:
         first_ticket: int,
         mark: int,
         suspects: Suspects | None = None,
+        *,
+        prepares_early: bool = False,
     ) -> None:
+        self.prepares_early, self.is_stopping = prepares_early, False
         self._suspects = suspects or Suspects(service, "", {}, lambda _: None)
         self.service, self.now_ms, self.retention = service, 0, Retention()
         self.effects = DatabaseEffects([], [], [])
@@ -110,6 +116,13 @@ class DatabaseCore:
     def drop(self, entry: SqlEntry) -> None:
         """Free an entry's lane without finishing any vote, as a restart of the service would."""
         self._end(entry, jobs.Finish(entry.transaction))
+
+    def stop(self) -> None:
+        """Roll back the unsealed transactions. Those of a web service would outlive the process."""
+        self.is_stopping = True
+        for entry in list(self.entries.values()):
+            if not entry.is_sealed:
+                self.drop(entry)
 
     def note_top(self, top: int, mark_before: int) -> None:
         """Compare the highest receipt with the mark from before the database was asked."""
@@ -183,12 +196,22 @@ class DatabaseCore:
         if entry is None or entry.execution < command.execution:
             entry = None
             self._end_before(command)
-        if command.ticket and (entry is None or entry.ticket != command.ticket):
+        if self._needs_rerun(entry, command):
             self._reply(work, Status.DOUBTED)
+        elif entry is None and self.is_stopping:
+            message = f"service {self.service!r} is stopping"
+            self._reply(work, Status.NOT_SERVING, ErrorCode.UNAVAILABLE, message)
         elif entry is None and (problem := self.problem()):
             self._reply(work, Status.NOT_SERVING, *problem)
         else:
             self._add(entry or self._new_entry(work), work)
+
+    def _needs_rerun(self, entry: SqlEntry | None, command: Command) -> bool:
+        """Whether an execution's transaction is gone, or its name may be taken by a lost step."""
+        if entry is not None:
+            return command.ticket not in (0, entry.ticket)
+        vote = Vote(command.transaction, command.execution)
+        return bool(command.ticket) or (self.prepares_early and vote in self.votes)
 
     def _end_before(self, command: Command) -> None:
         """Roll back the earlier executions, which can no longer be decided."""
@@ -236,7 +259,7 @@ class DatabaseCore:
             elif why := self._quarantine(command):
                 self._fail(entry, Failure(FailureCause.MISFIT, ErrorCode.QUARANTINED, why))
             elif entry.past is None:
-                self._start(entry, jobs.Run(command), self._on_ran)
+                self._start(entry, jobs.Run(command, self._early_number()), self._on_ran)
             elif answer := entry.past_answer(command):
                 self._answer(entry, answer)
             else:
@@ -252,8 +275,17 @@ class DatabaseCore:
             first = (
                 None if is_suspect or self.problem() or command.operation in BUILT_IN else command
             )
-            begin = jobs.Begin(entry.ticket, command.identity, first, self.mark, is_suspect)
+            begin = jobs.Begin(
+                entry.ticket, command.identity, first, self.mark, is_suspect, self._early_number()
+            )
             self._start(entry, begin, partial(self._on_began, self.mark))
+
+    def _early_number(self) -> int:
+        return self._next_number() if self.prepares_early else 0
+
+    def _next_number(self) -> int:
+        self._number = max(self._number, self.mark) + 1
+        return self._number
 
     def _quarantine(self, command: Command) -> str:
         """Return why a step must not run, or ""."""
@@ -274,8 +306,10 @@ class DatabaseCore:
         ):
             entry.replay(receipt)
             command = entry.works[0].command
+            if not receipt.steps:
+                self._refuse_second_commit(entry, "answers that it no longer has")
             # An operator's retry accepts another input, if it leads to the same requests.
-            if not (command.retried or entry.repeats_input(OrderName.decode(command.identity))):
+            elif not (command.retried or entry.repeats_input(OrderName.decode(command.identity))):
                 self._refuse_second_commit(entry, "a different input")
 
     def _undo(self, entry: SqlEntry, names: list[str]) -> None:
@@ -297,11 +331,10 @@ class DatabaseCore:
         if entry.past is not None and not entry.repeats_past():
             self._refuse_second_commit(entry, "different steps")
             return
-        self._number = max(self._number, self.mark) + 1
-        order = OrderName.decode(command.identity)
+        order, number = OrderName.decode(command.identity), self._next_number()
         # A lost run of release 0.3.0 may still have this order prepared.
         former = order.former if self.lost.until_ms and entry.receipt is None else ""
-        receipt = Receipt(order.name, *entry.vote, self._number, entry.encoded_steps(order), former)
+        receipt = Receipt(order.name, *entry.vote, number, entry.encoded_steps(order), former)
         self.votes.setdefault(entry.vote, self.now_ms)
         self._start(entry, jobs.Seal(receipt, entry.receipt), self._answer)
 
@@ -349,6 +382,8 @@ class DatabaseCore:
         if cause in _PERMANENT and is_final:
             self._answer(entry, Answer(b"", str(code), message))
             return
+        if self.prepares_early and cause in _MAY_HAVE_PREPARED:
+            self.votes.setdefault(entry.vote, self.now_ms)
         del entry.works[command.position]
         self.report(entry)
         if cause is FailureCause.MISFIT:

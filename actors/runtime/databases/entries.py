@@ -98,7 +98,7 @@ class SqlEntry:
         return next((n for n, at in self.kept.items() if at > first and n not in undone), None)
 
     def replay(self, receipt: Receipt) -> None:
-        self.past = _RECORDED.decode(receipt.steps)
+        self.past = _RECORDED.decode(receipt.steps) if receipt.steps else {}
 
     def repeats_input(self, order: OrderName) -> bool:
         """Whether the receipt is for this input. Release 0.3.0 had the input in the identity."""

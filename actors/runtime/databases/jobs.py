@@ -80,6 +80,14 @@ class Failure(NamedTuple):
     message: str
 
 
+class StepFailedError(Exception):
+    """Ends a handler with a failure that its session has already classified."""
+
+    def __init__(self, failure: Failure) -> None:
+        super().__init__(failure.message)
+        self.failure = failure
+
+
 class Begin(Wire, frozen=True, tag=True):
     """Open a transaction whose session is named by the ticket. The result is a `Began`.
 
@@ -87,6 +95,7 @@ class Begin(Wire, frozen=True, tag=True):
         first: a step to run in the same job, which saves two hand-offs between threads.
         mark: the receipt that the database must not have lost for `first` to run.
         is_suspect: whether one of the flow's steps may have killed a process.
+        number: the `Run.number` of `first`.
     """
 
     ticket: int
@@ -94,11 +103,12 @@ class Begin(Wire, frozen=True, tag=True):
     first: Command | None = None
     mark: int = 0
     is_suspect: bool = False
+    number: int = 0
 
     def then(self, result: object) -> "Run | None":
         """Return the job of the first step, unless the core must see this result first."""
         is_usual = isinstance(result, Began) and not result.receipt and result.top >= self.mark
-        return Run(self.first) if self.first and is_usual else None
+        return Run(self.first, self.number) if self.first and is_usual else None
 
 
 class Began(NamedTuple):
@@ -118,6 +128,8 @@ class Run(Wire, frozen=True, tag=True):
     """Call a handler in a savepoint, which a refusal rolls back. The result is an `Answer`."""
 
     command: Command
+    # The number for the receipt, if the step prepares its transaction at once.
+    number: int = 0
 
 
 class Undo(Wire, frozen=True, tag=True):

@@ -20,7 +20,6 @@ from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.errors import is_nowait
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.databases.requirements import without_votes
-from raytx.actors.runtime.databases.session import AppSession
 from raytx.actors.runtime.handlers.invocation import (
     RefusedRequest,
     encode_result,
@@ -56,6 +55,45 @@ _UNPREPARABLE: Final = (
 )
 
 
+class LaneSession(Protocol):
+    """A connection that runs one execution's steps after another's.
+
+    Methods may raise `psycopg.Error` and `TransactionLostError`.
+    """
+
+    connection: DatabaseConnection
+    deferrables: Deferrables
+
+    def begin(
+        self, ticket: int, identity: str, timeouts: app.Timeouts, isolation: str, /
+    ) -> jobs.Began: ...
+
+    def read(self, timeouts: app.Timeouts, query: Callable[..., T], /, *arguments: Any) -> T: ...
+
+    def enter_step(self, run: jobs.Run) -> None: ...
+
+    def call(self, handler: Callable[[Any], T]) -> T | Refused:
+        """Call the latest step's handler, after which the lane calls `keep` or `undo`."""
+
+    def keep(self) -> None: ...
+
+    def undo(self, position: int) -> None: ...
+
+    def seal(self, seal: jobs.Seal) -> list[Callable[[], object]]:
+        """Turn the steps into a vote, and return the functions to call after its commit."""
+
+    def seal_advice(self) -> str:
+        """Explain why the database may have refused the seal."""
+
+    def rollback(self) -> None:
+        """Undo all steps, unless they have been sealed."""
+
+    def is_waiting(self) -> bool:
+        """Whether a server has yet to answer. Any thread may ask."""
+
+    def close(self) -> None: ...
+
+
 class DatabaseSettings(Protocol):
     """The attributes of a `DatabaseService` that its lanes need."""
 
@@ -63,6 +101,11 @@ class DatabaseSettings(Protocol):
     connections_max: int
     lock_timeout_ms: int
     statement_timeout_ms: int
+    raytx_prepares_early: bool
+
+    def _raytx_session(
+        self, connection: DatabaseConnection, warn: Callable[[str], None], /
+    ) -> LaneSession: ...
 
     def connection_options(self) -> Mapping[str, Any]: ...
 
@@ -124,7 +167,7 @@ class PostgresLane:
 
     def __init__(self, shared: Shared, *, is_common: bool = False) -> None:
         self._shared, self._service, self._is_common = shared, shared.service, is_common
-        self._session: AppSession | None = None
+        self._session: LaneSession | None = None
         self._is_open = self._is_handling = False
 
     @property
@@ -133,7 +176,7 @@ class PostgresLane:
         session = self._session
         if not (self._is_handling and session):
             return False
-        return not session.connection.link.is_waiting()
+        return not session.is_waiting()
 
     def do(self, job: jobs.Job) -> Any:
         try:
@@ -154,7 +197,7 @@ class PostgresLane:
     def read(self, timeouts: app.Timeouts, query: Callable[..., T], *arguments: Any) -> T | Refused:
         """See `AppSession.read`. Raises `TransactionLostError` if the database does not answer."""
 
-        def read_in(session: AppSession) -> T | Refused:
+        def read_in(session: LaneSession) -> T | Refused:
             try:
                 return session.read(timeouts, query, *arguments)
             except Exception as error:
@@ -178,11 +221,11 @@ class PostgresLane:
     def close(self) -> None:
         session, self._session, self._is_open = self._session, None, False
         if session is not None:
-            session.connection.close()
+            session.close()
 
     def _do(self, job: jobs.Job) -> Any:
         if isinstance(job, jobs.Run):
-            return fresh_context().run(self._run, job.command)
+            return fresh_context().run(self._run, job)
         if isinstance(job, jobs.Undo):
             return self._current().undo(job.position)
         if isinstance(job, jobs.Seal):
@@ -193,7 +236,7 @@ class PostgresLane:
             return self._call_back(job.votes)
         return self._connected(lambda session: self._do_alone(session, job))
 
-    def _do_alone(self, session: AppSession, job: jobs.Job) -> Any:
+    def _do_alone(self, session: LaneSession, job: jobs.Job) -> Any:
         """Run a job that needs no open transaction, and so can be repeated on a new connection."""
         connection, service = session.connection, self._service
         match job:
@@ -220,10 +263,10 @@ class PostgresLane:
                 connection.purge(retention, losses)
         return None
 
-    def _run(self, command: Command) -> Answer | Failure:
-        session = self._current()
+    def _run(self, run: jobs.Run) -> Answer | Failure:
+        session, command = self._current(), run.command
         session.deferrables = self._shared.deferrables
-        session.enter(command.position)
+        session.enter_step(run)
         self._is_handling = True
         try:
             answer = self._answer(session, command)
@@ -231,6 +274,8 @@ class PostgresLane:
             raise
         except BaseException as error:  # noqa: BLE001 - a handler may raise anything
             session.undo(command.position)
+            if isinstance(error, jobs.StepFailedError):
+                return error.failure
             if (refusal := self._refusal_for(error)) is not None:
                 return Answer(b"", refusal.code, refusal.message)
             return self._failure_of(command, unwrapped(error))
@@ -240,7 +285,7 @@ class PostgresLane:
             session.undo(command.position)
         return answer
 
-    def _answer(self, session: AppSession, command: Command) -> Answer:
+    def _answer(self, session: LaneSession, command: Command) -> Answer:
         if (operation := self._shared.operations.get(command.operation)) is None:
             message = f"service {self._service.name!r} has no operation {command.operation!r}"
             raise RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)
@@ -301,7 +346,7 @@ class PostgresLane:
             is_second = isinstance(error, psycopg.IntegrityError) and "raytx_receipts" in str(error)
             if is_second or app.is_conflict(error):
                 return _conflict(error)
-            advice = self._current().triggers.advice()
+            advice = self._current().seal_advice()
             is_trial = advice and isinstance(error, psycopg.errors.ReadOnlySqlTransaction)
             if isinstance(error, InvalidSavepointSpecification) or (
                 may_pass(error) and not is_trial
@@ -316,10 +361,9 @@ class PostgresLane:
                 FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, clipped(redact(message))
             )
         self._is_open = False
-        self._shared.sealed[Vote(receipt.transaction, receipt.execution)] = (
-            receipt.number,
-            callbacks,
-        )
+        # A receipt that a web service has inserted must be read to prove the commit.
+        number = 0 if self._service.raytx_prepares_early else receipt.number
+        self._shared.sealed[Vote(receipt.transaction, receipt.execution)] = number, callbacks
         return None
 
     def _end(self, end: jobs.Finish) -> jobs.Finished:
@@ -388,12 +432,12 @@ class PostgresLane:
                 traceback=traceback_end(error),
             )
 
-    def _current(self) -> AppSession:
+    def _current(self) -> LaneSession:
         if self._session is None:
             raise app.TransactionLostError("lost its connection")
         return self._session
 
-    def _connected(self, work: Callable[[AppSession], T]) -> T:
+    def _connected(self, work: Callable[[LaneSession], T]) -> T:
         """Do repeatable work, and use a new connection if the old one turns out to be broken."""
         if (session := self._session) is not None:
             try:
@@ -405,12 +449,11 @@ class PostgresLane:
         self._session = self._connect()
         return work(self._session)
 
-    def _connect(self) -> AppSession:
+    def _connect(self) -> LaneSession:
         shared = self._shared
         try:
-            return AppSession(
-                DatabaseConnection(shared.connector.open(), shared.store), shared.warn
-            )
+            connection = DatabaseConnection(shared.connector.open(), shared.store)
+            return self._service._raytx_session(connection, shared.warn)  # noqa: SLF001 - hidden from the app's subclasses
         except DefiniteError as error:
             raise _UnreachableError(error.message) from None
         except psycopg.Error as error:

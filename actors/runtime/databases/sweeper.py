@@ -134,9 +134,7 @@ class Sweeper:
         core.interrupt(tuple(entry.ticket for entry in running if not core.is_live(entry)))
         if isinstance(waits, Failure):
             return
-        owners: dict[Blocker, SqlEntry] = {
-            entry.ticket: entry for entry in filter(core.is_live, core.by_lane.values())
-        }
+        owners = self._owners()
         wounds: dict[SqlEntry, bool] = {}
         current = [
             entry for entry, ms in running.items() if core.is_live(entry) and entry.busy_ms == ms
@@ -158,6 +156,14 @@ class Sweeper:
             # A wound must not overtake the news that its holder no longer waits.
             if holder not in granted:
                 self._contest(holder, wound=wound)
+
+    def _owners(self) -> dict[Blocker, SqlEntry]:
+        """Map blockers to their entries. A web service holds an entry's rows as a vote."""
+        live = list(filter(self._core.is_live, self._core.by_lane.values()))
+        owners: dict[Blocker, SqlEntry] = {entry.ticket: entry for entry in live}
+        if self._core.prepares_early:
+            owners.update((entry.vote, entry) for entry in live)
+        return owners
 
     def _contest(self, holder: SqlEntry, *, wound: bool) -> None:
         """Tell a holder's shard that others are waiting, unless the holder will soon be done."""

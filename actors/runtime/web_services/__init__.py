@@ -1,0 +1,1 @@
+"""The runtime of a `WebService`, whose SQL runs in an existing web app."""

@@ -1,0 +1,205 @@
+"""`Web`: the HTTP client that a `WebService`'s handlers receive."""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from json import dumps
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+from urllib.parse import quote
+
+import httpx2
+
+from raytx.actors.runtime.handlers.invocation import RefusedRequest
+from raytx.actors.runtime.web_services.envelope import Reference, WebRequest, WebResponse
+from raytx.orchestrator.errors import ErrorCode
+
+# Runs requests in one transaction, and returns the responses up to the first that is not 2xx.
+Exchange = Callable[[list[WebRequest]], list[WebResponse]]
+_Place = tuple[str | int, ...]
+_Path = httpx2.URL | str | Sequence[object]
+
+_REFERENCES: Final = "raytx_references"
+# References are looked up in the plain JSON of a response.
+_HEADERS: Final = {"accept-encoding": "identity", "user-agent": "raytx"}
+_OF_THE_CONNECTION: Final = (b"connection", b"transfer-encoding")
+
+
+class StatusError(httpx2.HTTPStatusError):
+    """The app has not answered 2xx. Unlike that of httpx2, the message has no query string."""
+
+
+class _Mark(Enum):
+    SLASH = "/"
+
+
+@dataclass(frozen=True, slots=True)
+class Earlier:
+    """Stands for a field of an earlier response in the same `send_all`."""
+
+    response: int
+    field: _Place
+
+    def __str__(self) -> NoReturn:
+        raise _misuse(
+            "web.earlier has no value yet, so it cannot become text: use it as a value in `json=`, "
+            'or give the path as a list, such as ["orders", web.earlier(0, "id"), "lines"]'
+        )
+
+
+class Web(httpx2.Client):
+    """An httpx2 client whose requests join the flow. Each step gets a new one.
+
+    Paths are relative to the service's `base_url`. A path may also be a list of segments, such as
+    `["items", sku, "take"]`. Each is percent-encoded, and one that would change the route refuses
+    the step with E_INVALID_INPUT. End the list with `Web.SLASH` for a trailing slash.
+
+    A response other than 2xx raises `httpx2.HTTPStatusError`, and the request's writes are
+    discarded. So are those of a GET or HEAD. After any other request has succeeded, the flow can
+    send nothing more to this service: read first, and send all writes together with `send_all`.
+    """
+
+    SLASH: Final = _Mark.SLASH
+
+    def __init__(self, base_url: str, exchange: Exchange) -> None:
+        self._exchange, self._mount = exchange, httpx2.URL(f"{base_url}/")
+        transport = httpx2.MockTransport(lambda request: self._send_together([request])[0])
+        super().__init__(
+            base_url=self._mount, headers=_HEADERS, transport=transport, trust_env=False
+        )
+
+    @staticmethod
+    def earlier(response: int, *field: str | int) -> Earlier:
+        """Refer to a field in the JSON of an earlier response of the same `send_all`.
+
+        The result can be a value anywhere in `json=`, or a segment of a path that is a list.
+
+        Args:
+            response: the position of the earlier request, from 0.
+            *field: the keys and indexes that lead to the field, as in `earlier(0, "lines", 0)`.
+        """
+        is_valid = all(type(part) in (str, int) for part in field)
+        if not (type(response) is int and response >= 0 and is_valid):
+            raise _misuse('web.earlier takes a position and a field, as in web.earlier(0, "id")')
+        return Earlier(response, field)
+
+    def send_all(self, requests: Iterable[httpx2.Request]) -> list[httpx2.Response]:
+        """Run requests from `build_request` in order, in one transaction.
+
+        Each sees the writes of those before it, and may refer to their responses with `earlier`.
+
+        Raises:
+            httpx2.HTTPStatusError: a response was not 2xx. The later requests have not run, and
+                the writes of all are discarded.
+        """
+        if self.is_closed:
+            raise RuntimeError("the step of this client has ended")
+        given = list(requests)
+        if not all(isinstance(request, httpx2.Request) for request in given):
+            raise _misuse("web.send_all takes a list of the results of web.build_request")
+        if self.auth is not None:
+            given = [next(self.auth.sync_auth_flow(request)) for request in given]
+        responses = self._send_together(given) if given else []
+        for response in responses:
+            self.cookies.extract_cookies(response)
+        return list(map(_checked, responses))
+
+    def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
+        """Send one request, and raise `httpx2.HTTPStatusError` unless its response is 2xx."""
+        return _checked(super().send(request, **options))
+
+    def build_request(self, method: str, url: _Path, **options: Any) -> httpx2.Request:
+        """Build a request as httpx2 does. It may have a list as its path, and use `earlier`."""
+        references: list[Reference] = []
+        if not isinstance(url, str | httpx2.URL):
+            url = _joined(url, references)
+        if isinstance(options.get("json"), Earlier):
+            raise _misuse("web.earlier cannot be the whole body: put it in a dict or a list")
+        options["json"] = _without_placeholders(options.get("json"), (), references)
+        request = super().build_request(method, url, **options)
+        request.extensions[_REFERENCES] = references
+        return request
+
+    if TYPE_CHECKING:
+        # The inherited methods pass their path to `build_request`.
+        def get(self, url: _Path, **options: Any) -> httpx2.Response: ...
+
+        head = options = post = put = patch = delete = get
+
+    def _send_together(self, requests: list[httpx2.Request]) -> list[httpx2.Response]:
+        responses = self._exchange([self._packed(*pair) for pair in enumerate(requests)])
+        return [_unpacked(*pair) for pair in zip(responses, requests, strict=False)]
+
+    def _packed(self, position: int, request: httpx2.Request) -> WebRequest:
+        url, mount = request.url, self._mount
+        is_same_server = (url.scheme, url.netloc) == (mount.scheme, mount.netloc)
+        if not (is_same_server and url.raw_path.startswith(mount.raw_path)):
+            raise _misuse(f"`web` can only call {mount}, and not {url.host}{url.path}")
+        references = request.extensions.get(_REFERENCES, [])
+        if any(reference.response >= position for reference in references):
+            raise _misuse(
+                f"{request.method} {url.path} uses web.earlier for a request that does not come "
+                "before it in the same web.send_all; positions begin at 0"
+            )
+        headers = [
+            (name.decode("latin-1"), value.decode("latin-1"))
+            for name, value in request.headers.raw
+            if name.lower() not in _OF_THE_CONNECTION
+        ]
+        target = url.raw_path[len(mount.raw_path) - 1 :].decode()
+        return WebRequest(request.method, target, headers, request.read(), references)
+
+
+def _unpacked(response: WebResponse, request: httpx2.Request) -> httpx2.Response:
+    headers = [
+        (name.encode(), text.encode("latin-1", "replace")) for name, text in response.headers
+    ]
+    return httpx2.Response(response.status, headers=headers, content=response.body, request=request)
+
+
+def _checked(response: httpx2.Response) -> httpx2.Response:
+    if response.is_success:
+        return response
+    request, status = response.request, f"{response.status_code} {response.reason_phrase}"
+    message = f"{request.method} {request.url.path} answered {status.strip()}"
+    raise StatusError(message, request=request, response=response)
+
+
+def _joined(path: Sequence[object], references: list[Reference]) -> str:
+    segments = []
+    for at, part in enumerate(path):
+        if isinstance(part, Earlier):
+            references.append(Reference(part.response, part.field, segment=at))
+            segments.append("_")
+        else:
+            segments.append("" if part is _Mark.SLASH else _segment(part))
+    if "" in segments[:-1]:
+        raise _misuse("Web.SLASH must be the last element of a path")
+    return "/" + "/".join(segments)
+
+
+def _segment(part: object) -> str:
+    text = str(part.value if isinstance(part, Enum) else part)
+    # Web servers decode an escaped slash before they choose the route.
+    if part is None or text in ("", ".", "..") or "/" in text:
+        raise RefusedRequest(ErrorCode.INVALID_INPUT, f"{text[:80]!r} cannot be a path's segment")
+    return quote(text, safe="")
+
+
+def _without_placeholders(value: object, place: _Place, references: list[Reference]) -> object:
+    if isinstance(value, Earlier):
+        references.append(Reference(value.response, value.field, json=place))
+        return None
+    if isinstance(value, dict):
+        named = {key if isinstance(key, str) else dumps(key): one for key, one in value.items()}
+        return {
+            key: _without_placeholders(one, (*place, key), references) for key, one in named.items()
+        }
+    if isinstance(value, list | tuple):
+        return [
+            _without_placeholders(one, (*place, at), references) for at, one in enumerate(value)
+        ]
+    return value
+
+
+def _misuse(message: str) -> RefusedRequest:
+    return RefusedRequest(ErrorCode.SERVICE_DEFINITION, message)

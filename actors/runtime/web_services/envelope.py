@@ -1,0 +1,194 @@
+"""The messages between raytx and a web service's middleware, and the connection that carries them.
+
+docs/reference/web-protocol.md specifies the messages.
+"""
+
+import ssl
+import time
+from contextlib import closing
+from enum import StrEnum
+from functools import cache
+from http import HTTPStatus
+from typing import Final
+
+import httpx2
+import msgspec
+
+from raytx.orchestrator.rpc.http_connections import CONNECT_S_MAX, Signer, proxy_for
+
+PATH: Final = "/_raytx/v1"
+REPLY_BYTES_MAX: Final = 32 << 20
+# The middleware stops at the envelope's time limit, and needs a moment to say so.
+GRACE_MS: Final = 1_000
+# Web servers close an idle connection after 2 s or more. A request that crosses the close is lost.
+_IDLE_S_MAX: Final = 1.0
+
+
+class WebOutcome(StrEnum):
+    PREPARED = "prepared"
+    ROLLED_BACK = "rolled_back"
+    CONFLICT = "conflict"
+    UNCLAIMED = "unclaimed"
+    REFUSED = "refused"
+    ERROR = "error"
+
+
+class Reference(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Copies a field of an earlier response to a segment of the path, or into the JSON body."""
+
+    response: int
+    field: tuple[str | int, ...]
+    segment: int | None = None
+    json: tuple[str | int, ...] | None = None
+
+
+class WebRequest(msgspec.Struct, frozen=True):
+    """`target` is the path and query, relative to the app's mount point."""
+
+    method: str
+    target: str
+    headers: list[tuple[str, str]] = []
+    body: bytes = b""
+    references: list[Reference] = []
+
+    @property
+    def writes(self) -> bool:
+        return self.method not in ("GET", "HEAD")
+
+    def describe(self) -> str:
+        """Name the request without its query, which may contain credentials."""
+        return f"{self.method} {self.target.partition('?')[0]}"
+
+
+class Prepare(msgspec.Struct, frozen=True):
+    """`receipt` has the store, identity, transaction, execution and number."""
+
+    name: str
+    role: str
+    schema: str
+    receipt: tuple[str, str, str, str, str]
+
+
+class WebEnvelope(msgspec.Struct, frozen=True):
+    """Requests for one transaction. raytx holds the advisory lock `claim` while it waits."""
+
+    claim: int
+    session: str
+    lock_timeout_ms: int
+    timeout_ms: int
+    prepare: Prepare | None
+    requests: list[WebRequest]
+
+
+class WebResponse(msgspec.Struct, frozen=True):
+    status: int
+    headers: list[tuple[str, str]] = []
+    body: bytes = b""
+
+
+class WebReply(msgspec.Struct, frozen=True):
+    outcome: WebOutcome
+    message: str = ""
+    sqlstate: str = ""
+    responses: list[WebResponse] = []
+
+
+class EndpointError(Exception):
+    """The middleware has not answered an envelope. `status` is 0 if there was no response."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(message)
+        self.status = status
+
+
+class CannotConnectError(EndpointError):
+    """Nothing was sent."""
+
+
+class RejectedError(EndpointError):
+    """The middleware has turned the envelope away, and has run nothing."""
+
+
+class WrongSecretError(RejectedError):
+    """The middleware does not accept the signature."""
+
+
+class NoMiddlewareError(EndpointError):
+    """Something else has responded, such as an old replica or a gateway."""
+
+
+class NoAnswerError(EndpointError):
+    """The envelope may have been run."""
+
+
+_REPLY: Final = msgspec.json.Decoder(WebReply)
+
+
+class WebEndpoint:
+    """The middleware at a base URL. The connection is kept alive until `close`."""
+
+    def __init__(self, base_url: str, signer: Signer, timeout_ms: int) -> None:
+        self.base_url, self.signer, self.timeout_ms = base_url.rstrip("/"), signer, timeout_ms
+        self._url = httpx2.URL(self.base_url + PATH)
+        self._limit_s = limit_s = (timeout_ms + GRACE_MS) / 1_000
+        self._timeout = httpx2.Timeout(limit_s, connect=min(limit_s, CONNECT_S_MAX)).as_dict()
+        self._transport = httpx2.HTTPTransport(
+            verify=_tls(is_used=self._url.scheme == "https"),
+            limits=httpx2.Limits(keepalive_expiry=_IDLE_S_MAX),
+            proxy=proxy_for(base_url),
+        )
+
+    def post(self, envelope: WebEnvelope, traceparent: str = "") -> WebReply:
+        """Send an envelope once, and return the reply or raise an `EndpointError`."""
+        body, claim = msgspec.json.encode(envelope), str(envelope.claim)
+        headers = {"content-type": "application/json", "user-agent": "raytx"}
+        headers |= self.signer.headers(claim, int(time.time()), body)
+        headers |= {"traceparent": traceparent} if traceparent else {}
+        response, content = self._exchange(headers, body)
+        if response.headers.get("raytx-claim") != claim:
+            raise self._error_of(response)
+        try:
+            return _REPLY.decode(content)
+        except msgspec.DecodeError as error:
+            raise NoAnswerError(f"{self._url} gave an invalid answer: {error}") from None
+
+    def close(self) -> None:
+        self._transport.close()
+
+    def _exchange(self, headers: dict[str, str], body: bytes) -> tuple[httpx2.Response, bytearray]:
+        request = httpx2.Request(
+            "POST", self._url, headers=headers, content=body, extensions={"timeout": self._timeout}
+        )
+        content, until_s = bytearray(), time.monotonic() + self._limit_s
+        try:
+            with closing(self._transport.handle_request(request)) as response:
+                for part in response.iter_bytes():
+                    content += part
+                    if len(content) > REPLY_BYTES_MAX or time.monotonic() > until_s:
+                        raise NoAnswerError(f"the answer of {self._url} does not end")
+        except (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError) as error:
+            raise CannotConnectError(f"cannot connect to {self.base_url}: {error}") from None
+        except httpx2.TimeoutException:
+            message = f"{self._url} did not answer within {self.timeout_ms:,} ms"
+            raise NoAnswerError(message) from None
+        except httpx2.RequestError as error:
+            raise NoAnswerError(f"{self._url} gave no whole answer: {error}") from None
+        return response, content
+
+    def _error_of(self, response: httpx2.Response) -> EndpointError:
+        status = response.status_code
+        answered = f"{self._url} answered {status}"
+        if "raytx-claim" in response.headers:
+            return NoAnswerError(f"{answered} for another request: check for a cache", status)
+        if "raytx-version" not in response.headers:
+            remedy = "check `base_url`, and that every replica is running and has `raytx_web.Join`"
+            return NoMiddlewareError(f"{answered}, but not from the middleware: {remedy}", status)
+        if status == HTTPStatus.UNAUTHORIZED:
+            return WrongSecretError(f"{answered}: give raytx and the app the same secret", status)
+        return RejectedError(f"{answered} {response.reason_phrase}", status)
+
+
+@cache
+def _tls(*, is_used: bool) -> ssl.SSLContext:
+    """Loading the certificates is slow, and plain HTTP does not need them."""
+    return httpx2.create_ssl_context() if is_used else ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

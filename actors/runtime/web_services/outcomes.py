@@ -1,0 +1,103 @@
+"""Decides what the result of an envelope means for its step, without I/O."""
+
+from collections.abc import Mapping
+from http import HTTPStatus
+from typing import Any, Final
+
+from raytx.actors.runtime.databases.jobs import Failure, FailureCause
+from raytx.actors.runtime.web_services.envelope import (
+    CannotConnectError,
+    EndpointError,
+    NoAnswerError,
+    WebEnvelope,
+    WebOutcome,
+    WebReply,
+    WebRequest,
+)
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.redaction import redact
+
+# These statuses say nothing about the request itself, so a later attempt may succeed.
+_RETRIED: Final = (401, 403, 408, 425, 429)
+_REQUEST_CHARS_MAX: Final = 200
+_LOCK_NOT_AVAILABLE, _SERIALIZATION_FAILURE = "55P03", "40001"
+_UNCLAIMED: Final = "the app does not see raytx's lock: check that both use the same database"
+
+
+def refusal_code(status: int, refusals: Mapping[Any, str]) -> str:
+    """Return the code with which an app's status refuses the step, or "" if it is retried."""
+    is_final = HTTPStatus.BAD_REQUEST <= status < HTTPStatus.INTERNAL_SERVER_ERROR
+    return refusals.get(status) or (f"HTTP_{status}" if is_final and status not in _RETRIED else "")
+
+
+def failure_of_error(error: EndpointError) -> Failure:
+    """Classify a missing reply. A gateway's 5xx may hide a request that the app has run."""
+    if error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+        message = f"{error}: send less, or raise the limit of the middleware or the gateway"
+        return failure(FailureCause.MISFIT, ErrorCode.TOO_LARGE, message)
+    is_turned_away = HTTPStatus.MULTIPLE_CHOICES <= error.status < HTTPStatus.INTERNAL_SERVER_ERROR
+    is_definite = isinstance(error, CannotConnectError) or (
+        is_turned_away and not isinstance(error, NoAnswerError)
+    )
+    cause = FailureCause.RAISED if is_definite else FailureCause.LOST
+    return failure(cause, ErrorCode.UNAVAILABLE, str(error))
+
+
+def failure_of_reply(
+    envelope: WebEnvelope, reply: WebReply, *, is_prepared: bool, waited_ms: int
+) -> Failure | None:
+    """Return None if the handler gets the responses.
+
+    `is_prepared` says whether the database has a prepared transaction with the envelope's name.
+    """
+    match reply.outcome:
+        case WebOutcome.CONFLICT:
+            # Only a real wait is repeated in the same execution, and only if its name is free.
+            may_repeat = waited_ms >= envelope.lock_timeout_ms and not is_prepared
+            cause = _conflict_cause(reply.sqlstate, may_repeat=may_repeat)
+            return failure(cause, "", reply.message or "a conflict in the web service's database")
+        case WebOutcome.REFUSED:
+            return failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, reply.message)
+        case WebOutcome.UNCLAIMED:
+            return failure(FailureCause.RAISED, ErrorCode.UNAVAILABLE, _UNCLAIMED)
+        case WebOutcome.ERROR:
+            state = f" (SQLSTATE {reply.sqlstate})" if reply.sqlstate else ""
+            problem = f"has failed: {reply.message}{state}"
+        case _:
+            problem = _contradiction(envelope, reply, is_prepared=is_prepared)
+    message = f"the middleware {problem}"
+    return failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, message) if problem else None
+
+
+def summaries(requests: list[WebRequest], reply: WebReply | None) -> list[str]:
+    """Give each request's method, path and status, and nothing that may be a credential."""
+    statuses = [str(response.status) for response in reply.responses] if reply else []
+    statuses += ["no response"] * len(requests)
+    return [
+        f"{clipped(request.describe(), _REQUEST_CHARS_MAX)}: {status}"
+        for request, status in zip(requests, statuses, strict=False)
+    ]
+
+
+def failure(cause: FailureCause, code: str, message: str) -> Failure:
+    return Failure(cause, code, clipped(redact(message)))
+
+
+def _conflict_cause(sqlstate: str, *, may_repeat: bool) -> FailureCause:
+    if sqlstate == _LOCK_NOT_AVAILABLE and may_repeat:
+        return FailureCause.LOCKED
+    return FailureCause.STALE if sqlstate == _SERIALIZATION_FAILURE else FailureCause.CONFLICT
+
+
+def _contradiction(envelope: WebEnvelope, reply: WebReply, *, is_prepared: bool) -> str:
+    """Describe a reply that would let a flow commit without its writes, or with a part of them."""
+    successes = [
+        HTTPStatus.OK <= one.status < HTTPStatus.MULTIPLE_CHOICES for one in reply.responses
+    ]
+    is_complete = len(successes) == len(envelope.requests) and all(successes)
+    is_refused = 0 < len(successes) <= len(envelope.requests) and not successes[-1]
+    is_due = is_complete and envelope.prepare is not None
+    if not (is_complete or is_refused) or is_due != (reply.outcome is WebOutcome.PREPARED):
+        return f"answered {reply.outcome}, which does not fit its responses"
+    return "answered prepared, but the database disagrees" if is_due and not is_prepared else ""

@@ -1,0 +1,259 @@
+"""The session of a `WebService`: the app runs the steps, and raytx finishes the transaction."""
+
+# ruff: noqa: S608 - the statements contain only numbers and quoted literals
+
+import secrets
+import threading
+import time
+from collections.abc import Callable, Mapping
+from typing import Any, Final, NoReturn, Protocol, TypeVar
+
+import psycopg
+from msgspec.structs import replace
+from psycopg.pq import TransactionStatus
+
+from raytx.actors.runtime.databases.connection import DatabaseConnection, answers_row, literal
+from raytx.actors.runtime.databases.jobs import (
+    Began,
+    FailureCause,
+    Receipt,
+    Run,
+    Seal,
+    StepFailedError,
+    Vote,
+)
+from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.web_services.client import StatusError, Web
+from raytx.actors.runtime.web_services.early_vote import EarlyVote, EarlyWrite
+from raytx.actors.runtime.web_services.envelope import (
+    EndpointError,
+    Prepare,
+    WebEndpoint,
+    WebEnvelope,
+    WebOutcome,
+    WebReply,
+    WebRequest,
+    WebResponse,
+)
+from raytx.actors.runtime.web_services.outcomes import (
+    failure,
+    failure_of_error,
+    failure_of_reply,
+    refusal_code,
+    summaries,
+)
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, TransactionLostError
+from raytx.orchestrator.telemetry.event_log import WEB_REQUESTS, log_event
+from raytx.orchestrator.telemetry.tracer import current_traceparent
+from raytx.orchestrator.wire.receipt_names import OrderName
+
+T = TypeVar("T")
+
+# A claim must fit a JavaScript number.
+CLAIM_BITS: Final = 52
+# The server frees the claim of a frozen process this long after the request's time limit.
+_CLAIM_GRACE_MS: Final = 5_000
+_BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
+_OWNER: Final = """
+SELECT current_user, nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
+WHERE pg_class.oid = 'raytx_receipts'::regclass"""
+
+
+class WebSettings(Protocol):
+    """The attributes of a `WebService` that its sessions need."""
+
+    name: str
+    refusals: Mapping[Any, str]
+
+    def endpoint(self) -> WebEndpoint: ...
+
+
+class WebSession:
+    """A `LaneSession` whose connection holds the claims, and has no rights on the app's tables."""
+
+    # The app checks its own constraints.
+    deferrables: Any = None
+    _run: Run
+
+    def __init__(self, connection: DatabaseConnection, service: WebSettings) -> None:
+        self.connection, self._service = connection, service
+        # A pooler announces a made-up process id.
+        self._is_pooled = connection.rows("SELECT pg_backend_pid()") != [[str(connection.link.pid)]]
+        self._vote, self._sending = EarlyVote(service.name), threading.Lock()
+        self._endpoint: WebEndpoint | None = None
+        # raytx's role, and the schema of its receipts.
+        self._owner: list[str] = []
+        self._ticket, self._timeouts, self._began = 0, Timeouts(0, 0), Began(None, 0)
+        # What has ended the running step, whether or not its handler has caught it.
+        self._error: Exception | None = None
+
+    def begin(self, ticket: int, identity: str, timeouts: Timeouts, _isolation: str) -> Began:
+        if not self._is_pooled:
+            self.connection.plan_look_up()
+        self._ticket, self._timeouts = ticket, timeouts
+        self._began = Began(*self.connection.look_up(identity))
+        return self._began
+
+    def read(self, _timeouts: Timeouts, _query: Callable[..., T], *_arguments: Any) -> NoReturn:
+        raise TypeError("a WebService has no queries")
+
+    def enter_step(self, run: Run) -> None:
+        self._run, self._error = run, None
+
+    def call(self, handler: Callable[[Any], T]) -> T | Refused:
+        endpoint = self._endpoint = self._endpoint or self._service.endpoint()
+        try:
+            with Web(endpoint.base_url, self._exchange) as web:
+                return handler(web)
+        except StatusError as error:
+            if code := refusal_code(error.response.status_code, self._service.refusals):
+                return Refused(code, error.response.text or str(error))
+            retried = failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, str(error))
+            raise StepFailedError(retried) from None
+        finally:
+            # A thread of the handler may still be sending.
+            with self._sending:
+                if self._error is not None:
+                    raise self._error
+
+    def keep(self) -> None:
+        """The app has checked its constraints before it prepared."""
+
+    def undo(self, position: int) -> None:
+        if write := self._vote.take(position):
+            self.connection.finish(write.vote, commits=False)
+
+    def seal(self, seal: Seal) -> list[Callable[[], object]]:
+        """Store the answers of a write or, without one, occupy its name against stray copies."""
+        connection, receipt = self.connection, seal.receipt
+        gid = literal(connection.gid(Vote(receipt.transaction, receipt.execution)))
+        begin = f"{_BEGIN}; SET LOCAL lock_timeout = {self._timeouts.lock_ms:d}"
+        if (write := self._vote.take()) is None:
+            insert = connection.insertion(receipt, seal.replaces)
+            connection.rows(f"{begin}; {self._naming()}; {insert}; PREPARE TRANSACTION {gid}")
+            return []
+        # The vote's commit makes the answers durable too.
+        insert = connection.insertion(answers_row(receipt))
+        if (
+            self._proof(f"{begin}; SET LOCAL synchronous_commit = off; {insert}; COMMIT")
+            != write.proof
+        ):
+            raise TransactionLostError("lost its prepared transaction")
+        return []
+
+    def seal_advice(self) -> str:
+        return ""
+
+    def rollback(self) -> None:
+        if self.connection.link.status() is not TransactionStatus.IDLE:
+            self.connection.rows("ROLLBACK")
+        self.undo(0)
+
+    def is_waiting(self) -> bool:
+        return self._sending.locked() or self.connection.link.is_waiting()
+
+    def close(self) -> None:
+        self.connection.close()
+        self._forget_endpoint()
+
+    def _exchange(self, requests: list[WebRequest]) -> list[WebResponse]:
+        with self._sending:
+            if self._error is None:
+                try:
+                    self._vote.check_may_send(requests[0].describe())
+                    return self._send(requests)
+                except StepFailedError as error:
+                    self._error = error
+                except psycopg.Error:
+                    self._error = TransactionLostError("lost its connection")
+            raise self._error
+
+    def _send(self, requests: list[WebRequest]) -> list[WebResponse]:
+        traceparent = current_traceparent() or self._run.command.traceparent
+        envelope = self._claimed([_traced(request, traceparent) for request in requests])
+        began_s = time.monotonic()
+        reply = None
+        try:
+            reply = self._post(envelope, traceparent)
+        finally:
+            self._log(requests, reply)
+            proof = self._proof("ROLLBACK")
+        waited_ms = int((time.monotonic() - began_s) * 1_000)
+        if failed := failure_of_reply(
+            envelope, reply, is_prepared=bool(proof), waited_ms=waited_ms
+        ):
+            raise StepFailedError(failed)
+        if reply.outcome is WebOutcome.PREPARED:
+            self._vote.note_prepared(EarlyWrite(self._run.command, proof))
+        return reply.responses
+
+    def _claimed(self, requests: list[WebRequest]) -> WebEnvelope:
+        """Begin a transaction that holds a new claim, and return the envelope for it."""
+        prepare = self._prepare() if any(request.writes for request in requests) else None
+        claim, (lock_ms, timeout_ms) = secrets.randbits(CLAIM_BITS), self._timeouts
+        self.connection.rows(
+            f"{_BEGIN}; {self._naming()}; "
+            f"SET LOCAL idle_in_transaction_session_timeout = {timeout_ms + _CLAIM_GRACE_MS:d}; "
+            f"SELECT pg_advisory_xact_lock({claim:d})"
+        )
+        session = self.connection.session_of(self._ticket)
+        return WebEnvelope(claim, session, lock_ms, timeout_ms, prepare, requests)
+
+    def _prepare(self) -> Prepare:
+        connection, command, old = self.connection, self._run.command, self._began.receipt
+        if old is not None:
+            connection.retire(old)
+            self._began = self._began._replace(receipt=None)
+        role, schema = self._owner = self._owner or connection.rows(_OWNER)[0]
+        number = max(self._run.number, self._began.top + 1)
+        new = Receipt(OrderName.decode(command.identity).name, *self._own_vote(), number, b"")
+        row = connection.store, new.identity, new.transaction, str(new.execution), str(number)
+        return Prepare(connection.gid(self._own_vote()), role, schema, row)
+
+    def _post(self, envelope: WebEnvelope, traceparent: str) -> WebReply:
+        assert self._endpoint is not None
+        try:
+            return self._endpoint.post(envelope, traceparent)
+        except EndpointError as error:
+            # The service's `base_url` and `secret` may be functions with a newer answer.
+            self._forget_endpoint()
+            raise StepFailedError(failure_of_error(error)) from None
+
+    def _log(self, requests: list[WebRequest], reply: WebReply | None) -> None:
+        command = self._run.command
+        log_event(
+            WEB_REQUESTS,
+            transaction=command.transaction,
+            service=self._service.name,
+            step=command.step,
+            status=reply.outcome.value if reply else "unanswered",
+            attempt=command.attempt,
+            requests=summaries(requests, reply),
+        )
+
+    def _proof(self, after: str) -> str:
+        """Run statements, and then identify the prepared transaction with this execution's name."""
+        rows = self.connection.rows(
+            f"{after}; SELECT transaction::text || ' ' || extract(epoch FROM prepared) "
+            "FROM pg_prepared_xacts WHERE database = current_database() "
+            f"AND gid = {literal(self.connection.gid(self._own_vote()))}"
+        )
+        return rows[0][0] if rows else ""
+
+    def _own_vote(self) -> Vote:
+        return Vote(self._run.command.transaction, self._run.command.execution)
+
+    def _naming(self) -> str:
+        return f"SET LOCAL application_name = {self.connection.session_name(self._ticket)}"
+
+    def _forget_endpoint(self) -> None:
+        endpoint, self._endpoint = self._endpoint, None
+        if endpoint is not None:
+            endpoint.close()
+
+
+def _traced(request: WebRequest, traceparent: str) -> WebRequest:
+    if not traceparent or any(name.lower() == "traceparent" for name, _ in request.headers):
+        return request
+    return replace(request, headers=[*request.headers, ("traceparent", traceparent)])

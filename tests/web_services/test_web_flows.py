@@ -1,0 +1,198 @@
+"""Flows over web services, without faults."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import httpx2
+import psycopg
+import pytest
+
+from databases.banks import ONCE, PATIENCE_S, sql, transfer
+from polling import until
+from raytx import Abort, Refused, StepError
+from web_services.web_banks import Site
+
+TAKE = {"amount": -1}
+
+
+def test_both_services_commit_or_neither(rig, ops):
+    assert rig.run(transfer, 30).value == [130, 70]
+    refused = rig.run(transfer, 71)
+    assert (refused.code, refused.message) == ("NO_FUNDS", "not enough")
+    assert (rig.balances(), rig.prepared(), ops.violations()) == ([70, 130], [0, 0], [])
+    with pytest.raises(psycopg.errors.InsufficientPrivilege):
+        sql(rig.east.url, "SELECT * FROM accounts")
+
+
+def test_reads_and_undone_or_refused_writes_may_precede_the_write(rig):
+    async def hesitant(tx):
+        before = await tx.step("east.read", 0)
+        with suppress(StepError):
+            await tx.step("east.add", (0, -500))
+        with suppress(Abort):
+            async with tx.attempt():
+                await tx.gather(tx.step("east.add", (0, -7)), tx.step("west.add", (0, 7)))
+                raise Abort("SECOND_THOUGHTS")
+        await tx.step("cards.charge", "card")
+        return before, await tx.step("east.add", (0, -1)), await tx.step("points.earn", 2)
+
+    assert list(rig.run(hesitant).value) == [100, 99, 2]
+    assert (rig.balances(), rig.prepared()) == ([99, 100], [0, 0])
+    assert rig.cards.calls == ["prepare card", "commit card"]
+
+
+def test_a_handler_that_refuses_after_its_write_undoes_it(rig):
+    assert rig.call(lambda web: web.post("/accounts/0", json=TAKE) and Refused("NO")).code == "NO"
+    assert (rig.balances(), rig.prepared()) == ([100, 100], [0, 0])
+
+
+def test_no_request_follows_a_write(rig):
+    async def curious(tx):
+        await tx.step("east.add", (0, -1))
+        await tx.step("east.read", 0)
+
+    def stubborn(web):
+        web.post("/accounts/0", json=TAKE)
+        with suppress(Exception):
+            web.get("/accounts/0?token=t0ps3cret")
+
+    for outcome in (rig.run(curious), rig.call(stubborn)):
+        assert outcome.code == "E_SERVICE_DEFINITION"
+        assert "a later request (GET /accounts/0) could not see its rows" in outcome.message
+    assert (rig.site.requests, rig.balances()) == (["POST /accounts/0"] * 2, [100, 100])
+
+
+def test_requests_that_are_sent_together_can_use_earlier_responses(rig):
+    def script(web):
+        entry = web.earlier(0, "entry", "id")
+        responses = web.send_all(
+            [
+                web.build_request("POST", "/entries", json={"account": 3}),
+                web.build_request("POST", ["accounts", entry], json={"amount": entry}),
+                web.build_request("GET", "/accounts/1"),
+            ]
+        )
+        return responses[2].json()["balance"]
+
+    assert (rig.call(script).value, rig.balances(1)) == ("101", [101, 100])
+
+
+def test_a_refusal_discards_the_requests_that_were_sent_with_it(rig):
+    def script(web):
+        amounts = (-60, -60, 5)
+        web.send_all(web.build_request("POST", "/accounts/0", json={"amount": n}) for n in amounts)
+
+    assert rig.call(script).code == "NO_FUNDS"
+    assert (len(rig.site.requests), rig.balances()) == (2, [100, 100])
+
+
+def test_the_status_decides_between_a_refusal_and_a_retry(rig):
+    async def ask(tx):
+        try:
+            await tx.step("east.call", "script", prepare_retry=ONCE)
+        except StepError as error:
+            return error.code, error.message
+
+    rig.east.refusals = {409: "NO_FUNDS", 403: "BLOCKED"}
+    refusals = {400: "HTTP_400", 404: "HTTP_404", 409: "NO_FUNDS", 403: "BLOCKED"}
+    for status in (*refusals, 302, 401, 408, 425, 429, 500, 503):
+        rig.east.scripts["script"] = lambda web, n=status: web.post(f"/status/{n}?key=t0ps3cret")
+        outcome = rig.run(ask)
+        code, message = outcome.value if outcome.committed else (outcome.code, outcome.message)
+        assert code == refusals.get(status, "E_SERVICE_UNAVAILABLE")
+        assert ("as asked" if status in refusals else f"/status/{status} answered") in message
+        assert "t0ps3cret" not in message
+    assert (rig.balances(), rig.prepared()) == ([100, 100], [0, 0])
+
+
+def test_a_handler_can_catch_a_status_and_write_something_else(rig):
+    def script(web):
+        with suppress(httpx2.HTTPStatusError):
+            web.post("/status/503")
+        web.post("/accounts/0", json=TAKE)
+
+    assert rig.call(script).committed
+    assert rig.balances() == [99, 100]
+
+
+def test_a_step_sees_no_credentials_of_an_earlier_one(rig):
+    def log_in(web):
+        web.headers["X-Key"], web.auth = "k", ("ann", "p")
+        web.cookies["session"] = "s"
+        web.send_all([web.build_request("GET", "/accounts/0")])
+
+    rig.east.connections_max = 1
+    assert rig.call(log_in).committed
+    assert rig.call(lambda web: web.get("/accounts/0")).committed
+    credentials = {"X-Key", "Authorization", "Cookie"}
+    assert [credentials & set(headers) for _, headers in rig.site.seen] == [credentials, set()]
+
+
+def test_a_handler_cannot_hide_a_conflict(rig):
+    def careless(web):
+        with suppress(Exception):
+            return web.post("/accounts/0", json=TAKE).json()["balance"]
+
+    rig.east.lock_timeout_ms, rig.east.refusals = 30, {Exception: "ANYTHING"}
+    with psycopg.connect(rig.urls[0]) as other, ThreadPoolExecutor() as pool:
+        other.execute("UPDATE accounts SET balance = 50 WHERE id = 0")
+        outcome = pool.submit(rig.call, careless)
+        until(lambda: len(set(rig.site.names)) > 1)
+        other.commit()
+    assert (outcome.result().value, rig.balances()) == ("49", [49, 100])
+
+
+def test_a_deadlock_across_services_needs_no_lock_timeout(rig):
+    async def opposed(tx, direction):
+        first, second = ("east", "west")[::direction]
+        await tx.step(f"{first}.add", (0, 1))
+        await tx.step("cards.charge", "card")
+        await tx.step(f"{second}.add", (0, -1))
+
+    def meet(deliver):
+        answer = deliver()
+        both.wait(PATIENCE_S)
+        return answer
+
+    both = threading.Barrier(2)
+    for service, site in zip((rig.east, rig.west), rig.sites, strict=True):
+        service.lock_timeout_ms, service.statement_timeout_ms = 200_000, 300_000
+        site.faults.append(meet)
+    handles = [rig.submit(opposed, direction) for direction in (1, -1)]
+    assert all(handle.applied().answer(PATIENCE_S).committed for handle in handles)
+    assert rig.balances() == [100, 100]
+
+
+def test_a_commit_needs_no_worker_of_the_service(rig):
+    async def holder(tx):
+        await tx.step("east.add", (0, -10))
+        await tx.step("west.call", "wait")
+
+    waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
+    may_end, site = threading.Event(), rig.enter_context(Site(rig.urls[0], workers=2))
+    rig.east.base_url, rig.west.scripts["wait"] = site.url, lambda _: may_end.wait(PATIENCE_S)
+    handle = rig.submit(holder)
+    until(rig.prepared, [1, 0])
+    with httpx2.Client(trust_env=False, timeout=PATIENCE_S) as http, ThreadPoolExecutor() as pool:
+        posts = [pool.submit(http.post, f"{site.url}/accounts/0", json=TAKE) for _ in range(2)]
+        until(lambda: sql(rig.urls[0], waiting), 2)
+        may_end.set()
+        assert handle.applied().answer(PATIENCE_S).committed
+    assert sorted(post.result().json()["balance"] for post in posts) == [88, 89]
+    assert len(site.envelopes) == 1
+
+
+def test_the_timeline_shows_requests_without_credentials(rig, ops):
+    def script(web):
+        web.headers["Authorization"] = "Bearer t0ps3cret"
+        with suppress(httpx2.HTTPStatusError):
+            web.get("/nowhere", params={"signature": "t0ps3cret"})
+        web.post("/accounts/0", json=TAKE)
+
+    transaction = rig.call(script).transaction
+    events = ops.command("show", transaction)["events"]
+    expected = ["GET /nowhere: 404 (rolled back)", "POST /accounts/0: 200 (prepared)"]
+    assert [event["what"] for event in events if event["source"] == "east"] == expected
+    assert expected[1] in ops.console(f"/transactions/{transaction}")
+    assert not any("t0ps3cret" in path.read_text() for path in rig.data.glob("logs/*.jsonl"))
