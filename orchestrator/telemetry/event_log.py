@@ -43,7 +43,6 @@ FILE_READ_BYTES_MAX = 16 * 1024 * 1024
 READ_BYTES_MAX = 64 * 1024 * 1024
 _LEVELS = {"DEBUG": 10, "INFO": 20, "WARNING": 30, "ERROR": 40, "CRITICAL": 50}
 _OFF = 100
-WEB_REQUESTS: Final = "web_requests"
 # The fields of every line. Another field with one of these names gets a trailing underscore.
 _DEFAULTS = {"transaction": "", "service": "", "step": "", "status": "", "attempt": 0, "code": ""}
 _FIXED = frozenset({"time", "level", "role", "pid", "event", *_DEFAULTS})
@@ -136,7 +135,7 @@ EVENTS: Final = {
         "recovered": "a shard has recovered its open transactions",
         "partitions_taken": "a shard owns partitions under a new epoch",
         "aborted": "a transaction was aborted",
-        WEB_REQUESTS: "a step has sent requests to a WebService; the timeline shows them",
+        "web_requests": "a step has sent requests to a WebService; the timeline shows them",
         "stopped": "a deployment has stopped",
     },
     "DEBUG": {

@@ -44,7 +44,7 @@ from raytx.actors.runtime.web_services.outcomes import (
 )
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, TransactionLostError
-from raytx.orchestrator.telemetry.event_log import WEB_REQUESTS, log_event
+from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.tracer import current_traceparent
 from raytx.orchestrator.wire.receipt_names import OrderName
 
@@ -223,7 +223,7 @@ class WebSession:
     def _log(self, requests: list[WebRequest], reply: WebReply | None) -> None:
         command = self._run.command
         log_event(
-            WEB_REQUESTS,
+            "web_requests",
             transaction=command.transaction,
             service=self._service.name,
             step=command.step,
