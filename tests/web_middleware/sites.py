@@ -139,3 +139,30 @@ class Site(ExitStack):
 
 def note(name: str, parent: str = "NULL") -> str:
     return f"INSERT INTO notes VALUES ('{name}', {parent})"
+
+
+def assert_refused(site: Site, answer: dict, words: str) -> None:
+    assert answer["outcome"] == "refused", answer
+    assert words in answer["message"]
+    assert (site.raytx.prepared(), site.take_notes()) == ([], [])
+
+
+def assert_joins(site: Site, path: str, expected: list[str]) -> None:
+    """Send a request by itself, with a commit and with an abort, and compare the rows."""
+    assert site.http.post(path).is_success
+    assert site.take_notes() == expected
+    for end, rows in ((site.commit, expected), (site.abort, [])):
+        site.raytx.prepare(request(path))
+        assert site.raytx.notes() == []
+        assert end() == rows
+
+
+def assert_work_joins(site: Site, work, expected: list[str]) -> None:
+    for end, rows in ((site.take_notes, expected), (site.commit, expected), (site.abort, [])):
+        site.works = [work]
+        if end == site.take_notes:
+            assert site.http.post("/work/0").is_success
+        else:
+            site.raytx.prepare(request("/work/0"))
+            assert site.raytx.notes() == []
+        assert end() == rows
