@@ -33,7 +33,7 @@ class EscapedWriteError(Exception):
 
 def watch_engines() -> None:
     """Listen to all engines, if the app has imported SQLAlchemy."""
-    if "sqlalchemy" in sys.modules:
+    if sys.modules.get("sqlalchemy"):
         _listen()
 
 

@@ -3,7 +3,7 @@
 import base64
 import hmac
 import json
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from itertools import count
 from uuid import uuid4
 
@@ -99,5 +99,7 @@ class Coordinator(ExitStack):
         return [name for (name,) in self.other.execute("SELECT gid FROM pg_prepared_xacts")]
 
     def _clean_up(self) -> None:
-        for name in self.prepared():
-            self.finish("ROLLBACK", name)
+        # A test may have crashed the server.
+        with suppress(psycopg.OperationalError):
+            for name in self.prepared():
+                self.finish("ROLLBACK", name)

@@ -197,7 +197,7 @@ def test_nothing_is_prepared_after_the_time_limit(site_of, stack):
 
 @pytest.mark.parametrize("stack", STACKS)
 def test_the_servers_log_stays_quiet(site_of, stack, server):
-    site, log = site_of(stack), server.log
+    site, log = site_of(stack), server.directory / "log"
     before = len(log.read_text())
     for end in (site.commit, site.abort):
         site.run(lambda _: site.execute(note("a")))
