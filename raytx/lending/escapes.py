@@ -3,7 +3,7 @@
 import re
 import sys
 from contextlib import closing, suppress
-from functools import cache
+from functools import cache, wraps
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -25,6 +25,7 @@ _FOR_REQUEST: Final = (
     "contextvars.copy_context().run, or postpone it with raytx_web.after_commit"
 )
 _WRITERS: Final[WeakSet[Any]] = WeakSet()
+_LISTENED: Final[WeakSet[Any]] = WeakSet()
 
 
 class EscapedWriteError(Exception):
@@ -32,7 +33,7 @@ class EscapedWriteError(Exception):
 
 
 def watch_engines() -> None:
-    """Listen to all engines, if the app has imported SQLAlchemy."""
+    """Watch all engines, if the app has imported SQLAlchemy."""
     if sys.modules.get("sqlalchemy"):
         _listen()
 
@@ -41,10 +42,22 @@ def watch_engines() -> None:
 def _listen() -> None:
     from sqlalchemy import engine, event  # noqa: PLC0415 - an extra
 
-    event.listen(engine.Engine, "before_cursor_execute", _before_statement)
-    event.listen(engine.Engine, "commit", _before_commit)
-    event.listen(engine.Engine, "prepare_twophase", _before_prepare)
-    event.listen(engine.Engine, "rollback", lambda connection: _WRITERS.discard(connection))  # noqa: PLW0108 - must be a function
+    kind: Any = engine.Connection
+    own = kind._execute_context  # noqa: SLF001 - every statement passes through it
+
+    # Listeners on all engines would slow every statement of the app down.
+    @wraps(own)
+    def execute(connection: Any, /, *values: Any, **options: Any) -> Any:
+        may_bypass = LOAN.get() or WATCHED.get()
+        if may_bypass and connection not in _LISTENED and _bypassed_loan(connection):
+            _LISTENED.add(connection)
+            event.listen(connection, "before_cursor_execute", _before_statement)
+            event.listen(connection, "commit", _before_commit)
+            event.listen(connection, "prepare_twophase", _before_prepare)
+            event.listen(connection, "rollback", _before_rollback)
+        return own(connection, *values, **options)
+
+    kind._execute_context = execute  # noqa: SLF001
 
 
 def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) -> None:
@@ -57,6 +70,10 @@ def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) ->
         _WRITERS.add(connection)
     elif commits:
         _before_commit(connection)
+
+
+def _before_rollback(connection: Any) -> None:
+    _WRITERS.discard(connection)
 
 
 def _before_prepare(connection: Any, _xid: object) -> None:

@@ -35,12 +35,6 @@ class JoinedSessions:
     def leave(self, session: Session) -> None:
         self._busy.pop(session, None)
 
-    def separate(self, session: Session) -> None:
-        """Called for each new session."""
-
-    def note_commit(self, session: Session) -> None:
-        """Called after each commit of a session."""
-
     def finish(self, _result: object, /) -> None:
         loan = self._loan
         with loan.link.turn():
@@ -74,7 +68,7 @@ def hook_into_sqlalchemy(kind: _Kind) -> None:
 
 @cache
 def _install_hooks(kind: _Kind) -> None:
-    own_connect, own_initialize = Pool.connect, Session.__init__
+    own_connect = Pool.connect
 
     @wraps(own_connect)
     def connect(pool: Pool) -> Any:
@@ -84,18 +78,10 @@ def _install_hooks(kind: _Kind) -> None:
             pool = loan.link.pool
         return own_connect(pool)
 
-    @wraps(own_initialize)
-    def initialize(session: Session, /, *arguments: Any, **options: Any) -> None:
-        own_initialize(session, *arguments, **options)
-        if (loan := LOAN.get()) and loan.orm:
-            loan.orm.separate(session)
-
     # Copies of an engine share its pool, and `dispose` replaces the pool, so the class is changed.
     Pool.connect = connect  # type: ignore[method-assign,assignment]
-    Session.__init__ = initialize  # type: ignore[method-assign,assignment]
     event.listen(Session, "after_transaction_create", partial(_on_transaction, kind))
     event.listen(Session, "after_begin", partial(_on_connection, kind))
-    event.listen(Session, "after_commit", _on_commit)
     event.listen(Session, "after_transaction_end", _on_end)
 
 
@@ -113,11 +99,6 @@ def _on_connection(
 ) -> None:
     if (loan := LOAN.get()) and hasattr(used.connection, "borrower"):
         _sessions_of(loan, kind).join(session, used.connection.borrower)
-
-
-def _on_commit(session: Session) -> None:
-    if (loan := LOAN.get()) and loan.orm:
-        loan.orm.note_commit(session)
 
 
 def _on_end(session: Session, transaction: SessionTransaction) -> None:

@@ -5,9 +5,10 @@ service's engine gets `LentConnection`s instead. A service that names no engine 
 """
 
 import sys
+import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, is_dataclass
-from functools import cache, partial
+from functools import cache, partial, wraps
 from inspect import isawaitable
 from typing import Any, Final
 from weakref import WeakKeyDictionary, ref
@@ -16,7 +17,7 @@ import psycopg
 from psycopg.types import TypeInfo
 from psycopg.types.hstore import register_hstore
 from pydantic import BaseModel
-from sqlalchemy import Connection, Engine, NullPool, create_engine, inspect
+from sqlalchemy import Connection, Engine, NullPool, create_engine, event, inspect
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import InstanceState, Session
 from sqlalchemy.util import await_only
@@ -39,6 +40,7 @@ from raytx.orchestrator.telemetry.event_log import log_event
 
 # An engine holds the cache of compiled statements, and what it has learned about its database.
 _ENGINES: Final[WeakKeyDictionary[psycopg.Connection[Any], Engine]] = WeakKeyDictionary()
+_INSTALLING: Final = threading.Lock()
 
 
 def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
@@ -60,6 +62,8 @@ def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
 def install_hooks() -> None:
     """Hook into all pools and sessions. The hooks do nothing outside a step."""
     hook_into_sqlalchemy(StepSessions)
+    with _INSTALLING:
+        _watch_bound_sessions()
 
 
 class StepSessions(JoinedSessions):
@@ -164,6 +168,25 @@ class StepSessions(JoinedSessions):
         db = kind(db, join_transaction_mode="control_fully", expire_on_commit=False)
         self._given.append(db.sync_session)
         return db, db.sync_session
+
+
+@cache
+def _watch_bound_sessions() -> None:
+    own = Session.__init__
+
+    @wraps(own)
+    def initialize(session: Session, /, *arguments: Any, **options: Any) -> None:
+        own(session, *arguments, **options)
+        if (loan := LOAN.get()) and loan.orm:
+            loan.orm.separate(session)
+
+    Session.__init__ = initialize  # type: ignore[method-assign,assignment]
+    event.listen(Session, "after_commit", _on_commit)
+
+
+def _on_commit(session: Session) -> None:
+    if (loan := LOAN.get()) and loan.orm:
+        loan.orm.note_commit(session)
 
 
 @cache
