@@ -78,9 +78,10 @@ class Connections:
             try:
                 return connection, first(connection)
             except BaseException as error:
-                is_broken = connection.link.status() is TransactionStatus.UNKNOWN
+                is_closed = connection.link.status() is TransactionStatus.UNKNOWN
                 connection.close()
-                if not (idle and is_broken and isinstance(error, Error)):
+                # After a failed write to its socket, libpq still reports the connection as open.
+                if not (idle and isinstance(error, Error) and (is_closed or not error.sqlstate)):
                     raise
 
     def give_back(self, connection: Connection) -> None:
