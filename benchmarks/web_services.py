@@ -1,0 +1,127 @@
+"""Measure flows over two web services: `python -m benchmarks.web_services`.
+
+The same two requests are sent as a flow, and one after the other without any transaction. Their
+endpoint either computes or waits for 10 ms. The last line is the middleware's cost to an ordinary
+request.
+"""
+
+import base64
+import os
+import socket
+import subprocess
+import sys
+import time
+import timeit
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import count, islice
+from tempfile import TemporaryDirectory
+from typing import Any, Final
+
+import httpx2
+from pydantic import BaseModel
+
+from benchmarks import web_app
+from benchmarks.paired_runs import compare, parser_for, say
+from raytx import App, Flow, Tx, Web, WebService, connect
+from raytx.testing.postgres_server import PostgresServer
+from raytx_web import Join
+
+IN_FLIGHT: Final = 16
+SECRET: Final = f"whsec_{base64.b64encode(os.urandom(32)).decode()}"
+
+
+class Order(BaseModel):
+    path: str
+
+
+class Counts(WebService):
+    def __init__(self, name: str) -> None:
+        self.name = name
+        super().__init__()
+
+    def transact_count(self, web: Web, order: Order) -> int:
+        return int(web.post(order.path).json()["count"])
+
+
+async def count_twice(tx: Tx, order: Order) -> None:
+    for service in services:
+        await tx.step(service.transact_count, order)
+
+
+services = [Counts("first"), Counts("second")]
+app = App(services, [Flow(name="order", input=Order, run=count_twice, services=services)])
+
+
+@contextmanager
+def served(name: str, postgres: PostgresServer) -> Iterator[str]:
+    for statement in web_app.SCHEMA:
+        postgres.sql(statement)
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}", listener.fileno()
+        values = {"URL": postgres.url, "BASE_URL": url, "SECRET": SECRET}
+        os.environ.update({f"RAYTX_{name.upper()}_{key}": text for key, text in values.items()})
+        own = {"DATABASE_URL": postgres.url.replace("://", "+psycopg://"), "RAYTX_SECRET": SECRET}
+        options = f"--log-level warning --threads {IN_FLIGHT} --bind fd://{fd}".split()
+        command = [sys.executable, "-m", "gunicorn", *options, "benchmarks.web_app:joined()"]
+        with subprocess.Popen(command, env=os.environ | own, pass_fds=[fd]) as server:  # noqa: S603
+            try:
+                yield url
+            finally:
+                server.terminate()
+
+
+def measure(place: Callable[[str], object], numbers: Iterator[int], size: int) -> dict[str, float]:
+    def rate(how: str, orders: int) -> float:
+        paths = [f"/counts/{number % 1_000}/{how}" for number in islice(numbers, orders)]
+        began_s = time.perf_counter()
+        with ThreadPoolExecutor(IN_FLIGHT) as callers:
+            list(callers.map(place, paths))
+        return orders / (time.perf_counter() - began_s)
+
+    rate("waiting", size // 5)
+    return {f"{how} endpoints, orders/s": rate(how, size) for how in ("computing", "waiting")}
+
+
+def ordinary_cost_us() -> float:
+    def empty(_environ: Any, _start: Any) -> list[bytes]:
+        return []
+
+    def cost_us(application: Any) -> float:
+        call = partial(application, {"PATH_INFO": "/", "REQUEST_METHOD": "GET"}, None)
+        return min(timeit.repeat(call, timer=time.process_time, number=100_000)) * 10
+
+    return cost_us(Join(empty, engine=web_app.engine, secret=SECRET)) - cost_us(empty)
+
+
+def main() -> None:
+    def in_flow(path: str) -> None:
+        client.submit("order", {"path": path}).applied().answer()
+
+    def plainly(path: str) -> None:
+        for url in urls:
+            http.post(url + path).raise_for_status()
+
+    parser = parser_for(__doc__)
+    parser.add_argument("--orders", type=int, default=400)
+    options, numbers = parser.parse_args(), count()
+    with ExitStack() as stack:
+        enter = stack.enter_context
+        servers = [enter(PostgresServer(max_prepared_transactions="64")) for _ in services]
+        urls = [enter(served(one.name, on)) for one, on in zip(services, servers, strict=True)]
+        http = enter(httpx2.Client(trust_env=False, timeout=60))
+        plainly(f"/counts/{next(numbers)}/waiting")
+        data = enter(TemporaryDirectory(dir=options.dir))
+        client = enter(connect(data, app="benchmarks.web_services:app"))
+        sides = {"flows": in_flow, "no transaction": plainly}
+        run = partial(measure, numbers=numbers, size=options.orders)
+        compare({name: partial(run, place) for name, place in sides.items()}, options.pairs)
+        if {server.sql("SELECT sum(count) FROM counts") for server in servers} != {next(numbers)}:
+            raise SystemExit("the run is invalid: not every order was committed exactly once")
+    say(f"an ordinary request costs {ordinary_cost_us():.2f} µs more CPU")
+
+
+if __name__ == "__main__":
+    main()
