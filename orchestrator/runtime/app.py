@@ -120,6 +120,11 @@ class App(Copyable):
         }
 
     @property
+    def web_services(self) -> Mapping[str, Any]:
+        """Each `WebService`, by name."""
+        return {name: one for name, one in self.databases.items() if one.raytx_prepares_early}
+
+    @property
     def saga_names(self) -> set[str]:
         """The names of the sagas and flows."""
         return {saga.name for saga in self.sagas}

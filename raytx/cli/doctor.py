@@ -5,15 +5,17 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
-from raytx.cli.options import DATA_DEFAULT, Data, Json
+from raytx.cli.options import DATA_DEFAULT, Data, Json, option
 from raytx.cli.output import EXIT_BAD, make_table, print_result
 from raytx.doctor import Health
 from raytx.doctor.database import examine_database
 from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_own_databases
 from raytx.doctor.stored_data import examine_data
+from raytx.doctor.web_services import examine_web_services
 from raytx.orchestrator.admin.deployed import deployed_app
 from raytx.orchestrator.errors import RaytxError
+from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 
@@ -32,6 +34,9 @@ def doctor(
             help="Check the Ray cluster at host:port, or auto; default: the deployment's."
         ),
     ] = None,
+    app: Annotated[
+        str, option("MODULE:APP", "Check this app's web services; default: the deployed app's.")
+    ] = "",
     as_json: Json = False,
 ) -> None:
     """Check installation, disk, clock, limits, ports and Ray; exit 1 if a check fails.
@@ -47,7 +52,8 @@ def doctor(
     )
     findings += examine_database(data)
     findings += examine_data(place)
-    findings += examine_own_databases(place, deployed_app)
+    findings += examine_own_databases(place, deployed_app, with_web_services=not app)
+    findings += examine_web_services(load_app(app)) if app else []
     if address:
         from raytx.doctor.cluster import examine_cluster  # noqa: PLC0415 - Ray takes a second to import
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator
 
 from raytx.doctor import Diagnosis, Health
+from raytx.doctor.web_services import examine_web_services
 from raytx.orchestrator.deploy.open_votes import open_votes
 from raytx.orchestrator.deploy.own_databases import ServiceDatabases, deployed_databases
 from raytx.orchestrator.errors import RaytxError
@@ -13,7 +14,9 @@ from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 _MANUAL = "see docs/how-to/operate-databases.md"
 
 
-def examine_own_databases(place: Place, app_of: Callable[[Place], App | None]) -> list[Diagnosis]:
+def examine_own_databases(
+    place: Place, app_of: Callable[[Place], App | None], *, with_web_services: bool = True
+) -> list[Diagnosis]:
     try:
         if not deployed_databases(place):
             return []
@@ -24,7 +27,8 @@ def examine_own_databases(place: Place, app_of: Callable[[Place], App | None]) -
         do = "run `raytx settle --dry-run --app MODULE:NAME`"
         return [Diagnosis("own databases", Health.WARN, "the app cannot be imported here", do)]
     with ServiceDatabases(place, app) as databases:
-        return list(_examine(app, databases))
+        found = list(_examine(app, databases))
+    return found + (examine_web_services(app) if with_web_services else [])
 
 
 def _examine(app: App, databases: ServiceDatabases) -> Iterator[Diagnosis]:

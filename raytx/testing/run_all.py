@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
 from importlib import import_module
@@ -63,7 +63,9 @@ from raytx.testing.simulation.world import ViolationError
 FAILURES_MAX = 5
 # Each batch of schedules on PostgreSQL creates a schema, so these batches are larger.
 POSTGRES_BATCH = 50
-_UNSIMULATED = "a flow with a DatabaseService gets the contract check, but no sweep or simulator"
+_UNSIMULATED = (
+    "a flow with a DatabaseService or WebService gets the contract check, but no sweep or simulator"
+)
 _UNREPEATABLE = (
     "this violation did not recur when its schedule ran again, so the replay may pass: check "
     "whether the app's code depends on a global variable, the clock, randomness or a set's order"
@@ -245,15 +247,19 @@ def _check_database_options(plan: CheckPlan, app: App) -> None:
             "runs that SQL in a scratch database on the --postgres server"
         )
         refuse_own_tables(app.services, remedy)
-        for name in app.databases:
+        for name in _with_scratch_databases(app):
             raise config_error(
                 f"service {name!r} has tables in its own database, so {remedy}. If the services "
                 "need different tables, name a folder with a SERVICE.sql for each"
             )
-    if plan.schema is not None and not (app.databases or _shared_schema(plan, app)):
+    if plan.schema is not None and not (_with_scratch_databases(app) or _shared_schema(plan, app)):
         raise config_error(
             "--schema: the app has no SqlService or DatabaseService: omit the option"
         )
+
+
+def _with_scratch_databases(app: App) -> dict[str, Any]:
+    return {name: one for name, one in app.databases.items() if name not in app.web_services}
 
 
 def _shared_schema(plan: CheckPlan, app: App) -> Path | None:
@@ -296,17 +302,25 @@ def _check_contracts(plan: CheckPlan, app: App, sagas: list[str]) -> list[Contra
         ignore_keys=plan.ignore_keys,
         ignore_attributes=plan.ignore_attributes,
     )
-    if plan.postgres is None or plan.schema is None:
+    has_schema = plan.postgres is not None and plan.schema is not None
+    if not (has_schema or app.web_services):
         return check()
     with from_extra("postgres", "a test on PostgreSQL"):
         from raytx.testing.contract.database_harness import database_harnesses  # noqa: PLC0415
         from raytx.testing.scratch_database import scratch_database  # noqa: PLC0415 - psycopg is an extra
 
-    shared = _shared_schema(plan, app)
-    with (
-        scratch_database(plan.postgres, shared) if shared else nullcontext() as database,
-        database_harnesses(app.databases.values(), plan.postgres, plan.schema) as databases,
-    ):
+    with ExitStack() as stack:
+        database, databases = None, dict[str, Any]()
+        if plan.postgres is not None and plan.schema is not None:
+            if shared := _shared_schema(plan, app):
+                database = stack.enter_context(scratch_database(plan.postgres, shared))
+            services = _with_scratch_databases(app).values()
+            harnesses = database_harnesses(services, plan.postgres, plan.schema)
+            databases |= stack.enter_context(harnesses)
+        if app.web_services:
+            from raytx.testing.contract.web_harness import web_harnesses  # noqa: PLC0415 - httpx2 is an extra
+
+            databases |= stack.enter_context(web_harnesses(app.web_services.values()))
         return check(database=database, databases=databases)
 
 

@@ -30,7 +30,7 @@ def check_database(service: Any) -> None:
         with closing(DatabaseConnection(Connector(service).open(), "")) as connection:
             if not connection.votes_max():
                 raise config_error(without_votes(service.name, service.connections_max))
-            if connection.rows(_MAY_USE_TABLE) != [["t"]]:
+            if not may_use_receipts(connection):
                 raise config_error(
                     f"{where}: its role needs the table raytx_receipts. Grant the role CREATE on "
                     "its schema, or SELECT, INSERT, UPDATE and DELETE on the existing table"
@@ -38,6 +38,11 @@ def check_database(service: Any) -> None:
     except psycopg.Error as error:
         if not may_pass(error) or _is_login_refused(error, options):
             raise config_error(f"{where}: {describe(error)}; check its `url`", "url") from None
+
+
+def may_use_receipts(connection: DatabaseConnection) -> bool:
+    """Whether the role may use the table of receipts, or create it if there is none."""
+    return connection.rows(_MAY_USE_TABLE) == [["t"]]
 
 
 def without_votes(service: str, connections_max: int) -> str:

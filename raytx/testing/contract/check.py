@@ -56,7 +56,7 @@ from raytx.testing.contract.rules import (
 from raytx.testing.contract.slow_patterns import PreparedStep, SlowPatterns
 
 if TYPE_CHECKING:
-    from raytx.testing.contract.database_harness import DatabaseHarness
+    from raytx.testing.contract.lane_harness import LaneHarness
     from raytx.testing.scratch_database import ScratchDatabase
 
 CASES = 100
@@ -78,7 +78,7 @@ def check_app(
     ignore_attributes: Collection[str] = (),
     database: ScratchDatabase | None = None,
     flows: Collection[str] | None = None,
-    databases: Mapping[str, DatabaseHarness] | None = None,
+    databases: Mapping[str, LaneHarness] | None = None,
 ) -> list[ContractReport]:
     """Check an app's flows and services, using the requests that its examples produce.
 
@@ -330,7 +330,7 @@ class _Held(NamedTuple):
 class _CleanRun:
     """Runs transactions on all services of an app, one at a time and without faults."""
 
-    def __init__(self, app: App, setup: Setup, databases: Mapping[str, DatabaseHarness]) -> None:
+    def __init__(self, app: App, setup: Setup, databases: Mapping[str, LaneHarness]) -> None:
         self._databases = databases
         self._app, self._seed, self._database = app, setup.seed, setup.database
         flows = [saga for saga in app.sagas if isinstance(saga, Flow) and saga.example]

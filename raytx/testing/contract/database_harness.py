@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager, suppress
 from copy import copy
@@ -14,28 +13,23 @@ from typing import Any
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connection import link_to
 from raytx.actors.runtime.databases.connector import has_engine, has_url, usable_engine
-from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
-from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.lane import Shared
 from raytx.actors.runtime.databases.requirements import check_database
-from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
 from raytx.lending.loan import LOAN
 from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.orchestrator.values.codec import encode_plain
-from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO, Command, Kind, Reply, Status
 from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.contract.escaped_writes import redirected, table_digests
-from raytx.testing.contract.harness import Sample
-from raytx.testing.contract.report import ContractReport, Rule, Verdicts
+from raytx.testing.contract.lane_harness import LaneHarness
+from raytx.testing.contract.report import ContractReport, Rule
 from raytx.testing.contract.rules import sample_queries
 from raytx.testing.scratch_database import filled_database
 
@@ -55,18 +49,17 @@ def database_harnesses(
         yield found
 
 
-class DatabaseHarness:
-    """Runs one transaction at a time, and never connects to the service's own `url`."""
+class DatabaseHarness(LaneHarness):
+    """Never connects to the service's own `url`."""
 
     def __init__(self, service: Any, options: Mapping[str, Any]) -> None:
-        self._service, self._verdicts = service, Verdicts(0)
         options = _with_own_settings(service, options)
         self._options, settings = options, _with_scratch_database(service, options)
         operations = {
             name: replace(operation, run=partial(self._confined, name, operation.run))
             for name, operation in service.bound.items()
         }
-        shared = self._shared = Shared(settings, options["dbname"], operations)
+        shared = Shared(settings, options["dbname"], operations)
         with redirected(options):
             check_database(settings)
             with closing(shared.connector.open()) as link:
@@ -75,60 +68,23 @@ class DatabaseHarness:
                         "its `engine` cannot be led to a scratch database: test with a plain one"
                     )
                     raise config_error(f"service {service.name!r}: {problem}", "engine")
-        # The tables before the current flow, and the operations that the flow has called.
+        # The tables before the current flow.
         self._digests: dict[str, str] | None = None
-        self._called: dict[str, None] = {}
-        # The current flow's step that has lost its row locks, and all that had a fallback.
-        self._undone = self._isolation = ""
-        self._fallbacks: dict[str, None] = {}
-        self._is_invalid, self._observer = False, link_to(options)
-        self._lanes: dict[int, PostgresLane] = defaultdict(partial(PostgresLane, shared))
-        self._core = DatabaseCore(service.name, 1, 1, 0)
-        self._samples: dict[Sample, None] = {}
-        self._accepted: set[str] = set()
-        Sweeper(self._core).sweep()
-        self._run_jobs()
+        self._isolation, self._observer = "", link_to(options)
+        super().__init__(service, shared, DatabaseCore(service.name, 1, 1, 0))
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
-        """Run one of the app's steps, an undo or the seal."""
-        entry, request = self._core.entries.get(transaction), step.request
-        if step.operation == UNDO:
-            # A step that the test has refused never reached the service.
-            sent = [name for name in decode_plain(request) if entry and name in entry.kept]
-            if not sent:
-                return StepAnswer(step.name, NO_FIELDS)
-            request = encode_plain(sent)
-            self._undone = sent[0]
-        elif self._undone and step.operation != SEAL:
-            self._fallbacks[self._undone] = None
         if not self._called:
             self._digests = table_digests(self._observer)
-        identity = transaction, step.name, Kind.PREPARE, CONSTRAINT_ATTEMPTS, 1, step.operation
-        position = len(entry.answers) if entry else 0
-        reply = self._send(
-            Command(*identity, request, execution=1, position=position, identity=transaction)
-        )
-        if step.operation == SEAL:
-            is_sealed = reply.status is Status.YES
-            self._verdicts.expect(Rule.PREPARES, is_sealed, "the seal", reply.message)
-        elif step.operation != UNDO:
-            self._note(step, reply)
-        code = "" if reply.status is Status.YES else reply.code or ErrorCode.TIMEOUT
-        return StepAnswer(step.name, reply.result, code, reply.message)
-
-    def note_refusal(self, step: FlowStep) -> None:
-        """Note that a step was refused, by its handler or by the test."""
-        self._undone = step.name
+        return super().answer(transaction, step)
 
     def finish(self, transaction: str, *, commits: bool) -> None:
+        operations = list(self._called)
         if commits:
-            self._check_nothing_committed()
-        if transaction in self._core.entries:
-            kind = Kind.COMMIT if commits else Kind.ROLLBACK
-            self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
+            self._check_nothing_committed(operations)
+        super().finish(transaction, commits=commits)
         if not commits:
-            self._check_nothing_committed()
-        self._called, self._undone = {}, ""
+            self._check_nothing_committed(operations)
 
     def read(self, timeouts: Any, query: Any, request: Any) -> Any:
         with redirected(self._options):
@@ -140,13 +96,7 @@ class DatabaseHarness:
             for request in sample_queries(query.request, list(self._samples)):
                 problem = _problem_of(query, request)
                 self._verdicts.expect(Rule.QUERIES, not problem, f"query_{name}", problem)
-        notes = tuple(
-            f"{name} accepted no request, so little was checked: add an example that reaches it, "
-            "and the rows that it needs to --schema"
-            for name in self._service.bound
-            if name not in self._accepted
-        )
-        notes += tuple(
+        notes = self._notes_on_coverage("--schema") + tuple(
             f"a flow goes on after step {name!r} was refused or undone, which releases that step's "
             "row locks: if the fallback relies on those rows, set "
             'transaction_isolation = "SERIALIZABLE"'
@@ -158,8 +108,11 @@ class DatabaseHarness:
 
     def close(self) -> None:
         self._observer.close()
-        for lane in self._lanes.values():
-            lane.close()
+        super().close()
+
+    def _do(self, lane: int, job: Any) -> Any:
+        with redirected(self._options):
+            return super()._do(lane, job)
 
     def _confined(self, name: str, handler: Any, db: Any, request: Any) -> Any:
         """Call a handler without the network. Its `on_commit` callbacks would use real systems."""
@@ -171,9 +124,9 @@ class DatabaseHarness:
         self._verdicts.expect(Rule.ENDS_SESSIONS, not dropped, name, "".join(dropped[:1]))
         return result
 
-    def _check_nothing_committed(self) -> None:
+    def _check_nothing_committed(self, operations: list[str]) -> None:
         before = self._digests
-        if not self._called or before is None or (now := table_digests(self._observer)) is None:
+        if not operations or before is None or (now := table_digests(self._observer)) is None:
             return
         changed = sorted({table for table, _ in before.items() ^ now.items()})
         problem = (
@@ -181,39 +134,7 @@ class DatabaseHarness:
             "committed on another connection: write through `db` or the service's `engine`, and "
             "not in a thread of your own"
         )
-        self._verdicts.expect(Rule.CONFINED, not changed, " or ".join(self._called), problem)
-
-    def _note(self, step: FlowStep, reply: Reply) -> None:
-        self._samples[Sample(step.operation, prepares=True, request=step.request)] = None
-        if reply.status is Status.YES:
-            self._accepted.add(step.operation)
-        else:
-            self.note_refusal(step)
-        self._called[step.operation] = None
-        problem = f"it failed with {reply.message}: return a result or Refused instead"
-        request = decode_plain(step.request)
-        self._verdicts.expect(
-            Rule.ANSWERS,
-            reply.has_locks and not self._is_invalid,
-            step.operation,
-            problem,
-            request=request,
-        )
-
-    def _send(self, command: Command) -> Reply:
-        self._core.handle(Work(command, "test"))
-        return self._run_jobs()[-1]
-
-    def _run_jobs(self) -> list[Reply]:
-        core = self._core
-        while core.effects.jobs:
-            lane, job, then = core.effects.jobs.pop(0)
-            with redirected(self._options):
-                result = self._lanes[lane].do(job)
-            self._is_invalid = getattr(result, "cause", None) is jobs.FailureCause.INVALID
-            then(result)
-        handled, core.reruns = core.take_effects().replies + core.reruns, []
-        return [outcome.reply for outcome in handled if outcome.reply]
+        self._verdicts.expect(Rule.CONFINED, not changed, " or ".join(operations), problem)
 
 
 def _with_own_settings(service: Any, options: Mapping[str, Any]) -> Mapping[str, Any]:

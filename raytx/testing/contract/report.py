@@ -35,6 +35,7 @@ class Rule(Enum):
     LATE_ANSWER = "an asynchronous part that answers after the rollback changes nothing"
     PREPARES = "PostgreSQL can prepare the transaction that a flow's SQL steps share"
     CONFINED = "an SQL step writes only in its flow's database transaction"
+    CONFORMS = "a web service's middleware follows the protocol"
     ENDS_SESSIONS = "a bound session commits or rolls back its writes before it is closed"
     # No flow breaks this rule any more, because a rerun replaces its calls.
     RERUNS = "a flow repeats its requests to providers if its SQL steps run again"

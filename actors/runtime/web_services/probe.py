@@ -1,0 +1,74 @@
+"""Sends envelopes to a web service outside any flow, for `raytx doctor` and `raytx test`."""
+
+import secrets
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, Final
+
+import psycopg
+
+from raytx.actors.runtime.databases.connection import DatabaseConnection, literal
+from raytx.actors.runtime.databases.connector import Connector
+from raytx.actors.runtime.web_services.envelope import Prepare, WebEnvelope, WebReply, WebRequest
+from raytx.actors.runtime.web_services.session import CLAIM_BITS
+
+# The stores of probes begin with this, which no deployment's store does.
+_STORE: Final = "probe-"
+_LOCK_MS: Final = 300
+_OWN_VOTES: Final = """
+SELECT gid FROM pg_prepared_xacts WHERE database = current_database() AND owner = current_user"""
+_LOGIN: Final = """
+SELECT current_user, coalesce((SELECT nspname FROM pg_namespace n JOIN pg_class c
+    ON n.oid = relnamespace AND c.oid = to_regclass('raytx_receipts')
+), current_schema(), 'public')"""
+
+
+class Probe:
+    """Acts as raytx, but never commits. Methods may raise `psycopg.Error` and `EndpointError`."""
+
+    def __init__(self, service: Any) -> None:
+        self.store, self.endpoint = f"{_STORE}{secrets.token_hex(8)}", service.endpoint()
+        self.connection = DatabaseConnection(Connector(service).open(), self.store)
+        ((self.role, self.schema),) = self.connection.rows(_LOGIN)
+
+    def close(self) -> None:
+        """Roll back this probe's transactions, and any that a killed probe has left."""
+        with suppress(psycopg.Error):
+            self.roll_back()
+            old = f"starts_with(gid, 'raytx:{_STORE}') AND prepared < now() - interval '5 minutes'"
+            for (name,) in self.connection.rows(f"{_OWN_VOTES} AND {old}"):
+                self.connection.rows(f"ROLLBACK PREPARED {literal(name)}")
+        self.connection.close()
+        self.endpoint.close()
+
+    def envelope(
+        self, requests: Sequence[WebRequest], name: str = "a", order: str = "a"
+    ) -> WebEnvelope:
+        """`name` tells the prepared transactions apart, and `order` their receipts."""
+        receipt = self.store, order, order, "1", "1"
+        prepare = Prepare(f"raytx:{self.store}:{name}:1", self.role, self.schema, receipt)
+        claim, session = secrets.randbits(CLAIM_BITS), f"raytx:{self.store}"
+        return WebEnvelope(
+            claim, session, _LOCK_MS, self.endpoint.timeout_ms, prepare, list(requests)
+        )
+
+    def send(self, envelope: WebEnvelope) -> WebReply:
+        with self.claiming(envelope):
+            reply: WebReply = self.endpoint.post(envelope)
+        return reply
+
+    @contextmanager
+    def claiming(self, envelope: WebEnvelope) -> Iterator[None]:
+        self.connection.rows(f"BEGIN; SELECT pg_advisory_xact_lock({envelope.claim:d})")
+        try:
+            yield
+        finally:
+            self.connection.rows("ROLLBACK")
+
+    def roll_back(self) -> int:
+        """Roll back the transactions that were prepared under raytx's role, and count them."""
+        own = f"starts_with(gid, {literal(f'raytx:{self.store}:')})"
+        names = self.connection.rows(f"{_OWN_VOTES} AND {own}")
+        for (name,) in names:
+            self.connection.rows(f"ROLLBACK PREPARED {literal(name)}")
+        return len(names)

@@ -1,0 +1,101 @@
+"""Finds the mistakes in the set-up of a web service, by sending it an envelope without requests."""
+
+from contextlib import closing
+from typing import Any, Final, NamedTuple
+
+import psycopg
+from psycopg.sql import Identifier
+
+from raytx.actors.runtime.databases.requirements import may_use_receipts
+from raytx.actors.runtime.web_services.envelope import (
+    CannotConnectError,
+    EndpointError,
+    NoMiddlewareError,
+    WebOutcome,
+    WebReply,
+    WrongSecretError,
+)
+from raytx.actors.runtime.web_services.probe import Probe
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.postgres.connection import describe
+
+_NO_PRIVILEGE, _NO_TABLE = "42501", "42P01"
+# The app is among these, because its middleware has just connected.
+_OUTSIDERS: Final = """
+SELECT DISTINCT usename FROM pg_stat_activity
+WHERE datname = current_database() AND NOT pg_has_role(usesysid, current_user, 'MEMBER')"""
+
+
+class Mistake(NamedTuple):
+    found: str
+    remedy: str
+
+
+def mistakes_of(service: Any) -> list[Mistake]:
+    """Check raytx's login and one replica of the app. This leaves nothing behind."""
+    prefix = f"RAYTX_{service.name.upper()}"
+    try:
+        with closing(Probe(service)) as probe:
+            return [*_of_database(probe, service), *_of_middleware(probe, prefix)]
+    except DefiniteError as error:
+        return [Mistake(error.message, "see docs/how-to/web-services.md")]
+    except psycopg.Error as error:
+        remedy = (
+            f"check {prefix}_URL; to create the login, run CREATE ROLE NAME LOGIN PASSWORD '...'"
+        )
+        return [Mistake(f"raytx cannot use the database: {describe(error)}", remedy)]
+
+
+def _of_database(probe: Probe, service: Any) -> list[Mistake]:
+    found, connection = [], probe.connection
+    if not connection.votes_max():
+        setting = f"max_prepared_transactions = {service.connections_max}"
+        remedy = f"run ALTER SYSTEM SET {setting}; and restart the standbys, then the primary"
+        found.append(Mistake("the server allows no prepared transactions", remedy))
+    if not may_use_receipts(connection):
+        schema = _quoted(probe.schema)
+        grant = (
+            f"SELECT, INSERT, UPDATE, DELETE ON {schema}.raytx_receipts"
+            if connection.has_table()
+            else f"USAGE, CREATE ON SCHEMA {schema}"
+        )
+        remedy = f"run GRANT {grant} TO {_quoted(probe.role)};"
+        found.append(Mistake("raytx's role lacks a grant for the table raytx_receipts", remedy))
+    return found
+
+
+def _of_middleware(probe: Probe, prefix: str) -> list[Mistake]:
+    try:
+        reply = probe.send(probe.envelope([]))
+    except CannotConnectError as error:
+        return [Mistake(str(error), f"start the app, or correct `base_url` or {prefix}_BASE_URL")]
+    except WrongSecretError:
+        remedy = f"give Join the secret that is in {prefix}_SECRET"
+        return [Mistake("the middleware has another secret", remedy)]
+    except NoMiddlewareError as error:
+        found = f"{probe.endpoint.base_url} has no middleware, and answers {error.status}"
+        return [Mistake(found, "wrap the app in raytx_web.Join, and serve the result")]
+    except EndpointError as error:
+        return [Mistake(str(error), "check the app's log, and any proxy in between")]
+    return _of_reply(probe, reply, prefix)
+
+
+def _of_reply(probe: Probe, reply: WebReply, prefix: str) -> list[Mistake]:
+    if reply.outcome is WebOutcome.UNCLAIMED:
+        remedy = f"point {prefix}_URL at the database of the engine or alias that Join has"
+        return [Mistake("the app uses another database than raytx", remedy)]
+    connection = probe.connection
+    is_usable = connection.has_table() and may_use_receipts(connection)
+    if reply.sqlstate == _NO_PRIVILEGE and ((roles := connection.rows(_OUTSIDERS)) or is_usable):
+        login = _quoted(roles[0][0]) if len(roles) == 1 else "APP_ROLE"
+        remedy = f"run GRANT {_quoted(probe.role)} TO {login};"
+        return [Mistake("the app's role is not a member of raytx's role", remedy)]
+    # The service creates its table at its first start, and `_of_database` has checked the rest.
+    is_explained = reply.sqlstate in (_NO_PRIVILEGE, _NO_TABLE) or not connection.votes_max()
+    if reply.outcome is WebOutcome.PREPARED or is_explained:
+        return []
+    return [Mistake(f"the middleware cannot prepare: {reply.message}", "check the app's log")]
+
+
+def _quoted(name: str) -> str:
+    return Identifier(name).as_string()

@@ -1,0 +1,17 @@
+"""Checks the set-up of each `WebService`."""
+
+from raytx.doctor import Diagnosis, Health
+from raytx.orchestrator.runtime.app import App
+
+
+def examine_web_services(app: App) -> list[Diagnosis]:
+    if not app.web_services:
+        return []
+    from raytx.actors.runtime.web_services.setup_check import mistakes_of  # noqa: PLC0415 - psycopg is an extra
+
+    findings = []
+    for name, service in app.web_services.items():
+        check = f"web service {name}"
+        mistakes = [Diagnosis(check, Health.BAD, *mistake) for mistake in mistakes_of(service)]
+        findings += mistakes or [Diagnosis(check, Health.OK, "its middleware is set up")]
+    return findings

@@ -1,0 +1,124 @@
+"""Drives a service with a database of its own, through its production core and lanes."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from functools import partial
+from typing import Any
+
+from raytx.actors.runtime.batches.work import Work
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.core import CONSTRAINT_ATTEMPTS, DatabaseCore
+from raytx.actors.runtime.databases.lane import PostgresLane, Shared
+from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.orchestrator.definitions.asked import FlowStep
+from raytx.orchestrator.definitions.saga import decode_plain
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.messages import NO_FIELDS, SEAL, UNDO, Command, Kind, Reply, Status
+from raytx.orchestrator.wire.records import StepAnswer
+from raytx.testing.contract.harness import Sample
+from raytx.testing.contract.report import ContractReport, Rule, Verdicts
+
+
+class LaneHarness(ABC):
+    """Runs one transaction at a time."""
+
+    def __init__(self, service: Any, shared: Shared, core: DatabaseCore) -> None:
+        self._service, self._shared, self._core = service, shared, core
+        self._verdicts, self._is_invalid = Verdicts(0), False
+        self._lanes: dict[int, PostgresLane] = defaultdict(partial(PostgresLane, shared))
+        # The operations that the current flow has called, and all that have accepted a request.
+        self._called: dict[str, None] = {}
+        self._accepted: set[str] = set()
+        # The current flow's step that has lost its row locks, and all that had a fallback.
+        self._undone = ""
+        self._fallbacks: dict[str, None] = {}
+        self._samples: dict[Sample, None] = {}
+        Sweeper(core).sweep()
+        self._run_jobs()
+
+    def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
+        """Run one of the app's steps, an undo or the seal."""
+        entry, request = self._core.entries.get(transaction), step.request
+        if step.operation == UNDO:
+            # A step that the test has refused never reached the service.
+            sent = [name for name in decode_plain(request) if entry and name in entry.kept]
+            if not sent:
+                return StepAnswer(step.name, NO_FIELDS)
+            request = encode_plain(sent)
+            self._undone = sent[0]
+        elif self._undone and step.operation != SEAL:
+            self._fallbacks[self._undone] = None
+        identity = transaction, step.name, Kind.PREPARE, CONSTRAINT_ATTEMPTS, 1, step.operation
+        position = len(entry.answers) if entry else 0
+        reply = self._send(
+            Command(*identity, request, execution=1, position=position, identity=transaction)
+        )
+        if step.operation == SEAL:
+            is_sealed = reply.status is Status.YES
+            self._verdicts.expect(Rule.PREPARES, is_sealed, "the seal", reply.message)
+        elif step.operation != UNDO:
+            self._note(step, reply)
+        code = "" if reply.status is Status.YES else reply.code or ErrorCode.TIMEOUT
+        return StepAnswer(step.name, reply.result, code, reply.message)
+
+    def note_refusal(self, step: FlowStep) -> None:
+        """Note that a step was refused, by its handler or by the test."""
+        self._undone = step.name
+
+    def finish(self, transaction: str, *, commits: bool) -> None:
+        if transaction in self._core.entries:
+            kind = Kind.COMMIT if commits else Kind.ROLLBACK
+            self._send(Command(transaction, "", kind, 1, 1, "", execution=1))
+        self._called, self._undone = {}, ""
+
+    @abstractmethod
+    def report(self) -> ContractReport: ...
+
+    def close(self) -> None:
+        for lane in self._lanes.values():
+            lane.close()
+
+    def _notes_on_coverage(self, where: str) -> tuple[str, ...]:
+        return tuple(
+            f"{name} accepted no request, so little was checked: add an example that reaches it, "
+            f"and the rows that it needs to {where}"
+            for name in self._service.bound
+            if name not in self._accepted
+        )
+
+    def _do(self, lane: int, job: Any) -> Any:
+        return self._lanes[lane].do(job)
+
+    def _note(self, step: FlowStep, reply: Reply) -> None:
+        self._samples[Sample(step.operation, prepares=True, request=step.request)] = None
+        if reply.status is Status.YES:
+            self._accepted.add(step.operation)
+        else:
+            self.note_refusal(step)
+        self._called[step.operation] = None
+        problem = f"it failed with {reply.message}: return a result or Refused instead"
+        request = decode_plain(step.request)
+        self._verdicts.expect(
+            Rule.ANSWERS,
+            reply.has_locks and not self._is_invalid,
+            step.operation,
+            problem,
+            request=request,
+        )
+
+    def _send(self, command: Command) -> Reply:
+        self._core.handle(Work(command, "test"))
+        return self._run_jobs()[-1]
+
+    def _run_jobs(self) -> list[Reply]:
+        core = self._core
+        while core.effects.jobs:
+            lane, job, then = core.effects.jobs.pop(0)
+            result = self._do(lane, job)
+            self._is_invalid = getattr(result, "cause", None) is jobs.FailureCause.INVALID
+            then(result)
+        handled, core.reruns = core.take_effects().replies + core.reruns, []
+        return [outcome.reply for outcome in handled if outcome.reply]

@@ -1,0 +1,101 @@
+"""Drives a `WebService` against a running test instance, where it commits nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from copy import copy
+from typing import Any
+
+from raytx.actors.runtime.databases.connection import literal
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.web_services.envelope import (
+    WebEndpoint,
+    WebEnvelope,
+    WebOutcome,
+    WebReply,
+    WebRequest,
+)
+from raytx.actors.runtime.web_services.probe import Probe
+from raytx.actors.runtime.web_services.setup_check import mistakes_of
+from raytx.orchestrator.definitions.asked import FlowStep
+from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.wire.records import StepAnswer
+from raytx.testing.contract.lane_harness import LaneHarness
+from raytx.testing.contract.report import ContractReport, Rule
+from raytx.testing.contract.web_conformance import commits_outside, protocol_checks
+
+_ESCAPED = (
+    "{} commits a write that stays if the flow aborts: write through the engine or alias that "
+    "Join has, and not in a thread of your own or after the response"
+)
+_UNCHECKED = (
+    "{} was not checked for writes that survive a rollback, because other programs keep writing "
+    "to the database server"
+)
+
+
+@contextmanager
+def web_harnesses(services: Iterable[Any]) -> Iterator[dict[str, WebHarness]]:
+    """Raise E_CONFIG if a service is not set up."""
+    with ExitStack() as stack:
+        found = {}
+        for service in services:
+            if mistakes := mistakes_of(service):
+                listed = "; ".join(f"{found}: {remedy}" for found, remedy in mistakes)
+                raise config_error(f"web service {service.name!r} needs a test instance: {listed}")
+            probe = stack.enter_context(closing(Probe(service)))
+            found[service.name] = stack.enter_context(closing(WebHarness(service, probe)))
+        yield found
+
+
+class WebHarness(LaneHarness):
+    """Its transactions belong to the probe's store, so that the probe can roll them back."""
+
+    def __init__(self, service: Any, probe: Probe) -> None:
+        self._probe, self._operation = probe, ""
+        # For each operation, the first requests that the app has prepared.
+        self._writes: dict[str, list[WebRequest]] = {}
+        settings = copy(service)
+        vars(settings)["endpoint"] = lambda: self._recording(service.endpoint())
+        core = DatabaseCore(service.name, 1, 1, 0, prepares_early=True)
+        super().__init__(service, Shared(settings, probe.store, service.bound), core)
+
+    def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
+        self._operation = step.operation
+        return super().answer(transaction, step)
+
+    def finish(self, transaction: str, *, commits: bool) -> None:  # noqa: ARG002 - never commits
+        super().finish(transaction, commits=False)
+
+    def report(self) -> ContractReport:
+        notes = self._notes_on_coverage("the test instance")
+        for case, problem in protocol_checks(self._probe, next(iter(self._writes.values()), [])):
+            self._verdicts.expect(Rule.CONFORMS, not problem, case, problem)
+        for operation, requests in self._writes.items():
+            escapes, sent = (
+                commits_outside(self._probe, requests),
+                map(WebRequest.describe, requests),
+            )
+            problem = _ESCAPED.format(" or ".join(sent))
+            self._verdicts.expect(Rule.CONFINED, not escapes, operation, problem)
+            if escapes is None:
+                notes += (_UNCHECKED.format(operation),)
+        return self._verdicts.report(self._service.name, 0, answers={}, notes=notes)
+
+    def close(self) -> None:
+        super().close()
+        store = literal(self._probe.store)
+        self._probe.connection.rows(f"DELETE FROM raytx_receipts WHERE store = {store}")  # noqa: S608 - a quoted literal
+
+    def _recording(self, endpoint: WebEndpoint) -> WebEndpoint:
+        post = endpoint.post
+
+        def record(envelope: WebEnvelope, traceparent: str = "") -> WebReply:
+            if (reply := post(envelope, traceparent)).outcome is WebOutcome.PREPARED:
+                self._writes.setdefault(self._operation, envelope.requests)
+            return reply
+
+        vars(endpoint)["post"] = record
+        return endpoint
