@@ -49,6 +49,7 @@ nav:
           - how-to/recipes.md
           - how-to/declare-a-saga.md
           - how-to/http-service.md
+          - how-to/web-services.md
           - how-to/own-databases.md
           - how-to/sql-service.md
           - how-to/use-an-orm.md
@@ -81,6 +82,7 @@ nav:
       - reference/python.md
       - reference/services.md
       - reference/values.md
+      - reference/web-protocol.md
       - reference/cli.md
       - reference/settings.md
       - reference/limits.md

@@ -14,7 +14,8 @@ from playwright._impl._driver import compute_driver_executable
 
 PROGRAM = Path(__file__).resolve().parents[2] / "docs" / "examples" / "loyalty.mjs"
 # Playwright, which the console's tests need anyway, bundles its own Node.js.
-NODE = shutil.which("node") or compute_driver_executable()[0]
+BUNDLED_NODE = compute_driver_executable()[0]
+NODE = shutil.which("node") or BUNDLED_NODE
 OLD, NEW = (f"whsec_{base64.b64encode(byte * 32).decode()}" for byte in (b"o", b"n"))
 
 

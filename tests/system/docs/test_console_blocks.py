@@ -97,7 +97,7 @@ def test_the_shop_is_served_watched_and_loaded(tmp_path):
 
 def test_a_rehearsal_moves_to_postgresql(postgres_installed, shell):
     server = shell.enter_context(PostgresServer())
-    for statement in block_with("CREATE ROLE").splitlines():
+    for statement in block_with("CREATE ROLE shop").splitlines():
         server.sql(statement)
     url = f"postgresql://shop@/orders?host={server.directory}"
     shell.stop_later("orders")

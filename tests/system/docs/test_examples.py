@@ -65,6 +65,7 @@ RUN_ELSEWHERE = {
         "django_staff",
         "site_settings",
     },
+    "web_services/test_web_checks.py": {"web_stock"},
     "system/docs/test_charge_and_refund.py": {"instant_cards"},
     "system/docs/test_queues.py": {"intake", "from_redis", "feed_to_redis"},
     "integration/queues_story.py": {

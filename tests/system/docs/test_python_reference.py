@@ -50,7 +50,7 @@ INTERNAL = {
         "sample",
     },
     "raytx.Step": {"build"},
-    "raytx.App": {"opening_inputs", "saga", "serializable", "databases"},
+    "raytx.App": {"opening_inputs", "saga", "serializable", "databases", "web_services"},
     "raytx.Tx": set(),
     "raytx.Event": {"encode", "read"},
     "raytx.testing.Ended": set(),

@@ -25,7 +25,7 @@ RUN_BY = {
         "raytx console",
         "--report report.html",
         "--webhook",
-        "CREATE ROLE",
+        "CREATE ROLE shop",
         "--data rehearsal",
         "raytx copy --move",
         "raytx doctor &&",
@@ -57,6 +57,9 @@ RUN_BY = {
         "python two_databases.py",
         "two_databases:flow",
     ],
+    "web_services/test_web_checks.py": ["GRANT raytx_stock"],
+    "integration/test_web_shop.py": ["web_shop/run.py"],
+    "unit/docs/test_web_protocol_page.py": ['"claim":', '"outcome": "prepared"'],
     "integration/test_sql_service_on_ray.py": ["python sell.py"],
     "unit/orchestrator/telemetry/test_metrics_shipped.py": ["scrape_configs"],
 }

@@ -1,0 +1,276 @@
+"""`raytx doctor` and `raytx test` accept a correct web service, and name each kind of mistake."""
+
+import base64
+import json
+import os
+import re
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack, closing
+from pathlib import Path
+from types import ModuleType
+from uuid import uuid4
+
+import pytest
+from flask import Flask, request
+from psycopg.conninfo import conninfo_to_dict
+from pydantic import BaseModel
+from sqlalchemy import create_engine, text
+from typer.testing import CliRunner
+from werkzeug.serving import make_server
+
+from databases.banks import new_database, sql
+from manual import EXAMPLES, block_with
+from providers.loyalty import BUNDLED_NODE
+from raytx import Abort, App, Flow, Tx, Web, WebService, connect
+from raytx.actors.runtime.databases.connection import RECEIPTS_TABLE
+from raytx.cli.main import cli
+from raytx.testing import Rule, check_app
+from raytx.testing.contract import web_conformance
+from raytx.testing.contract.web_harness import web_harnesses
+from raytx.testing.postgres_server import PostgresServer
+from raytx_web import Join, participant, receipts
+from raytx_web.envelope import Secrets
+
+SECRET, OTHER = (f"whsec_{base64.b64encode(byte * 32).decode()}" for byte in (b"s", b"o"))
+NOTES = "CREATE TABLE notes (id serial, text text)"
+INSERT = "INSERT INTO notes (text) VALUES ('escaped')"
+
+
+class Note(BaseModel):
+    text: str
+
+
+class Notes(WebService):
+    name = "notes"
+
+    def transact_add(self, web: Web, note: Note) -> int:
+        add, number = web.build_request("POST", "/notes", json=dict(note)), web.earlier(0, "id")
+        reply = web.build_request("POST", ["notes", number, "replies"], json={"note": number})
+        return web.send_all([add, reply])[0].json()["id"]
+
+
+async def add(tx: Tx, note: Note) -> int:
+    number = await tx.step("notes.add", note)
+    if note.text == "abort":
+        raise Abort("ABORTED")
+    return number
+
+
+def flask_app(engine, *, escapes=False):
+    def insert(note):
+        with engine.begin() as db:
+            add = text("INSERT INTO notes (text) VALUES (:note) RETURNING id")
+            return {"id": db.scalar(add, {"note": note})}
+
+    def add_note():
+        if escapes:
+            # The middleware cannot see a connection that comes straight from the driver.
+            sql(engine.url.render_as_string().replace("+psycopg", ""), INSERT)
+        return insert(request.json["text"])
+
+    app = Flask(__name__)
+    app.post("/notes")(add_note)
+    app.post("/notes/<int:note>/replies", endpoint="reply")(lambda note: insert(f"to {note}"))
+    app.post("/items/<sku>/take", endpoint="take")(lambda sku: insert(f"took {sku}"))
+    return app
+
+
+class Site:
+    """A database whose roles are set up as the manual says, and an app that can be served on it."""
+
+    def __init__(self, server, stack, monkeypatch):
+        self.server, self._stack, self._monkeypatch = server, stack, monkeypatch
+        self.role, self.login = f"raytx_{uuid4().hex}", f"app_{uuid4().hex}"
+        self.url = new_database(server, f"CREATE ROLE {self.login} LOGIN")
+        sql(self.url, f"{NOTES}; ALTER TABLE notes OWNER TO {self.login}")
+        grants = block_with("GRANT raytx_stock").replace("raytx_stock", self.role)
+        sql(self.url, grants.replace("stock_app", self.login))
+        self.set(URL=self.url_of(self.role), SECRET=SECRET, BASE_URL="http://127.0.0.1:1")
+        example = Note(text="hello")
+        flow = Flow(name="add", input=Note, run=add, services=[Notes()], example=lambda _: example)
+        self.app = App(flow.services, [flow])
+        monkeypatch.setitem(sys.modules, "notes_app", module := ModuleType("notes_app"))
+        module.app = self.app
+
+    def url_of(self, role):
+        return self.url.replace("postgres@", f"{role}@")
+
+    def set(self, service="NOTES", **variables):
+        for name, value in variables.items():
+            self._monkeypatch.setenv(f"RAYTX_{service}_{name}", value)
+
+    def serve(self, *, joins=True, secret=SECRET, **options):
+        engine = create_engine(self.url_of(self.login).replace("://", "+psycopg://"))
+        self._stack.callback(engine.dispose)
+        app = flask_app(engine, **options)
+        if joins:
+            app = self._stack.enter_context(closing(Join(app, engine=engine, secret=secret)))
+        http = make_server("127.0.0.1", 0, app, threaded=True)
+        threading.Thread(target=http.serve_forever, args=[0.01]).start()
+        self._stack.callback(http.shutdown)
+        self.set(BASE_URL=f"http://127.0.0.1:{http.port}")
+
+    def serve_express(self):
+        login = conninfo_to_dict(self.url_of(self.login))
+        own = {"PGHOST": login["host"], "PGUSER": login["user"], "PGDATABASE": login["dbname"]}
+        own |= {"RAYTX_SECRET": SECRET}
+        command = [BUNDLED_NODE, Path(__file__).with_name("express_app.mjs")]
+        node = subprocess.Popen(command, env=os.environ | own, stdout=subprocess.PIPE, text=True)
+        self._stack.enter_context(node)
+        self._stack.callback(node.kill)
+        self.set(BASE_URL=f"http://127.0.0.1:{int(node.stdout.readline())}")
+
+    def report(self):
+        """The service's part of `raytx test`."""
+        with web_harnesses(self.app.services) as harnesses:
+            return check_app(self.app, databases=harnesses, flows=[], examples=1)[0]
+
+    def notes(self):
+        assert sql(self.url, "SELECT count(*) FROM pg_prepared_xacts") == 0
+        return sql(self.url, "SELECT array_agg(text ORDER BY id) FROM notes") or []
+
+
+@pytest.fixture(scope="module")
+def own_server(postgres_installed):
+    """No other test commits here, which would look like a write that has escaped."""
+    with PostgresServer(max_prepared_transactions="8", fsync="off", autovacuum="off") as started:
+        yield started
+
+
+@pytest.fixture
+def site(own_server, monkeypatch):
+    monkeypatch.setattr(web_conformance, "ESCAPE_S_MAX", 0.1)
+    with ExitStack() as stack:
+        yield Site(own_server, stack, monkeypatch)
+
+
+def doctor(tmp_path):
+    words = ["doctor", "--no-ray", "--json", "--data", str(tmp_path), "--app", "notes_app:app"]
+    checks = json.loads(CliRunner().invoke(cli, words).stdout)["checks"]
+    return [(one["found"], one["do"]) for one in checks if one["check"] == "web service notes"]
+
+
+def run_test(target="notes_app:app"):
+    return CliRunner().invoke(cli, ["test", target])
+
+
+FINE = [("its middleware is set up", "")]
+
+
+@pytest.mark.parametrize(
+    ("options", "found"),
+    [
+        (None, "cannot connect"),
+        ({"joins": False}, "has no middleware, and answers 404"),
+        ({"secret": OTHER}, "another secret"),
+        ({}, "is set up"),
+    ],
+)
+def test_doctor_names_a_mistake_in_the_app(site, tmp_path, options, found):
+    if options is not None:
+        site.serve(**options)
+    ((said, _),) = doctor(tmp_path)
+    assert found in said
+    assert sql(site.url, "SELECT to_regclass('raytx_receipts')") is None
+
+
+def test_doctor_notices_another_database(site, tmp_path):
+    site.serve()
+    site.set(URL=new_database(site.server, "SELECT"))
+    assert [found for found, _ in doctor(tmp_path)] == ["the app uses another database than raytx"]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_the_sql_that_doctor_prints_repairs_missing_grants(site, tmp_path, has_started):
+    site.serve()
+    if has_started:
+        sql(site.url_of(site.role), RECEIPTS_TABLE)
+        sql(site.url, f"REVOKE ALL ON raytx_receipts FROM {site.role}")
+    sql(site.url, f"REVOKE {site.role} FROM {site.login}")
+    sql(site.url, f"REVOKE CREATE ON SCHEMA public FROM {site.role}")
+    findings = doctor(tmp_path)
+    assert len(findings) == 2
+    for _, remedy in findings:
+        sql(site.url, remedy.removeprefix("run "))
+    assert doctor(tmp_path) == FINE
+    assert site.notes() == []
+
+
+def test_doctor_notices_a_server_without_prepared_transactions(
+    postgres_installed, tmp_path, monkeypatch
+):
+    with PostgresServer(fsync="off") as server, ExitStack() as stack:
+        Site(server, stack, monkeypatch).serve()
+        ((_, remedy),) = doctor(tmp_path)
+        server.sql(re.search("ALTER.*;", remedy)[0])
+        server.stop()
+        server.start()
+        assert doctor(tmp_path) == FINE
+
+
+def test_a_correct_service_passes_and_keeps_no_row(site):
+    site.serve()
+    report = site.report()
+    assert (report.ok, report.checks[Rule.CONFORMS]) == (True, 9), report
+    assert (site.notes(), sql(site.url, "SELECT count(*) FROM raytx_receipts")) == ([], 0)
+
+
+def test_the_guides_flow_passes(site, monkeypatch):
+    site.serve()
+    site.set("STOCK", URL=site.url_of(site.role), SECRET=SECRET)
+    monkeypatch.setitem(sys.modules, "web_stock", module := ModuleType("web_stock"))
+    address = os.environ["RAYTX_NOTES_BASE_URL"]
+    exec(EXAMPLES["web_stock"].replace("http://stock.internal", address), vars(module))
+    ended = run_test("web_stock:flow")
+    assert ended.exit_code == 0, ended.output
+    assert "accepted no request" not in ended.output
+
+
+def test_a_test_without_an_instance_says_what_is_missing(site):
+    site.serve(joins=False)
+    ended = run_test()
+    assert (ended.exit_code, "wrap the app in raytx_web.Join" in ended.output) == (2, True)
+
+
+def test_a_write_that_survives_the_rollback_is_reported(site):
+    site.serve(escapes=True)
+    (finding,) = site.report().findings
+    assert (finding.rule, finding.operation) == (Rule.CONFINED, "add")
+    assert finding.told.startswith("POST /notes or POST /notes/")
+
+
+def is_always_claimed(envelope, connection, begin=participant._begin):
+    return begin(envelope, connection) or True
+
+
+def without_receipt(prepare, insertion=receipts.insertion):
+    return insertion(prepare).replace(prepare.receipt[1].join("''"), f"'{uuid4()}'")
+
+
+@pytest.mark.parametrize(
+    ("case", "fault"),
+    [
+        ("a wrong signature", (Secrets, "have_signed", lambda *_: True)),
+        ("a late copy", (participant, "_begin", is_always_claimed)),
+        ("a taken receipt", (receipts, "insertion", without_receipt)),
+        ("a failing request", (participant.Response, "is_success", True)),
+    ],
+)
+def test_a_faulty_middleware_is_reported(site, monkeypatch, case, fault):
+    monkeypatch.setattr(*fault)
+    site.serve()
+    assert case in [finding.operation for finding in site.report().findings]
+    assert site.notes() == []
+
+
+def test_the_participant_for_node_conforms_and_takes_part_in_flows(site, tmp_path):
+    if "NODE_PATH" not in os.environ:
+        pytest.skip("needs npm's packages pg and express on NODE_PATH")
+    site.serve_express()
+    report = site.report()
+    assert (report.ok, report.checks[Rule.CONFORMS]) == (True, 9), report
+    with connect(tmp_path, app=site.app, in_process=True) as client:
+        _, kept = (client.submit("add", {"text": t}).applied().answer() for t in ("abort", "keep"))
+    assert site.notes() == ["keep", f"to {kept.value} and {kept.value}"]
