@@ -6,7 +6,7 @@ They form a second app, so that the other schedules start no further processes.
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache, lru_cache
 
@@ -88,28 +88,35 @@ def plan_of(saga: str, number: int) -> Plan:
     return plan._replace(tasks=tasks, stages=stages)
 
 
-async def _run(tx: Tx, data: Input) -> list[int]:
+async def _run(plans: Callable[[str, int], Plan], tx: Tx, data: Input) -> list[int]:
     run = generated._FlowRun(tx, data.number)
-    run.plan = plan_of("flow", data.number)
+    run.plan = plans("flow", data.number)
     await run.run(run.plan.stages)
     if any(task.service == "depot" for task in run.plan.tasks):
         tx.after_commit("depot.receipt", Receipt(transaction=tx.transaction, holds=run.holds))
     return [one.digest for one in run.results] + run.order
 
 
+def app_with(tables: list[Tables], plans: Callable[[str, int], Plan]) -> App:
+    async def run(tx: Tx, data: Input) -> list[int]:
+        return await _run(plans, tx, data)
+
+    flow = replace(
+        generated.flow,
+        run=run,
+        services=[*generated.flow.services, *tables],
+        rollback_order=RollbackOrder.REVERSED,
+    )
+    return replace(
+        generated.app,
+        services=flow.services,
+        sagas=[flow, *generated.app.sagas[1:]],
+        schedules=[replace(generated.hourly, saga=flow)],
+    )
+
+
 _TABLES = [Tables("north"), Tables("south", "SERIALIZABLE")]
-flow = replace(
-    generated.flow,
-    run=_run,
-    services=[*generated.flow.services, *_TABLES],
-    rollback_order=RollbackOrder.REVERSED,
-)
-app = replace(
-    generated.app,
-    services=flow.services,
-    sagas=[flow, *generated.app.sagas[1:]],
-    schedules=[replace(generated.hourly, saga=flow)],
-)
+app = app_with(_TABLES, plan_of)
 
 
 class SqlWorkload(generated.GeneratedWorkload):

@@ -63,6 +63,20 @@ def test_no_request_follows_a_write(rig):
     assert (rig.site.requests, rig.balances()) == (["POST /accounts/0"] * 2, [100, 100])
 
 
+def test_a_flow_that_catches_the_refusal_of_a_later_request_runs_only_once(rig):
+    async def tolerant(tx):
+        entry = await tx.step("east.call", "enter")
+        with suppress(StepError):
+            await tx.step("east.read", int(entry))
+
+    rig.deadline_ms = 10_000
+    rig.east.scripts["enter"] = lambda web: web.post("/entries", json={"account": 0}).json()[
+        "entry"
+    ]["id"]
+    assert rig.run(tolerant).committed
+    assert rig.site.requests == ["POST /entries"]
+
+
 def test_requests_that_are_sent_together_can_use_earlier_responses(rig):
     def script(web):
         entry = web.earlier(0, "entry", "id")

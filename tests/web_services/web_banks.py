@@ -10,6 +10,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 import flask
 import psycopg
 import sqlalchemy
+from opentelemetry.sdk.trace import TracerProvider
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 
 from databases.banks import BanksRig, sql
@@ -79,6 +80,10 @@ def bank_app(engine, seen: list) -> flask.Flask:
         return "bad request", 400
 
     return app
+
+
+def tracer_provider(_actor, _data):
+    return TracerProvider(shutdown_on_exit=False)
 
 
 class _Quiet(WSGIRequestHandler):

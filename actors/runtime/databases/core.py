@@ -43,6 +43,7 @@ CONSTRAINT_ATTEMPTS: Final = 3
 _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
 _CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
 _MAY_HAVE_PREPARED: Final = (FailureCause.LOST, FailureCause.WORKER_LOST)
+_MISTAKES: Final = (ErrorCode.SERVICE_DEFINITION, ErrorCode.INVALID_INPUT, ErrorCode.TOO_LARGE)
 _DONE: Final = Answer(NO_FIELDS)
 
 
@@ -378,8 +379,7 @@ class DatabaseCore:
         if cause is FailureCause.LOCKED and command.has_called and not is_seal:
             # A rerun might replace the call, so `_advance` repeats the step in this transaction.
             return
-        is_final = command.attempt >= CONSTRAINT_ATTEMPTS and not command.may_park
-        if cause in _PERMANENT and is_final:
+        if self._is_answer(failure, command):
             self._answer(entry, Answer(b"", str(code), message))
             return
         if self.prepares_early and cause in _MAY_HAVE_PREPARED:
@@ -399,6 +399,16 @@ class DatabaseCore:
         is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT) and not is_seal
         if not (is_usable and entry.works):
             self.drop(entry)
+
+    def _is_answer(self, failure: Failure, command: Command) -> bool:
+        """Whether a failure refuses its step like a handler, so that the execution goes on."""
+        if command.may_park:
+            return False
+        if failure.cause in _PERMANENT:
+            return command.attempt >= CONSTRAINT_ATTEMPTS
+        is_mistake = failure.cause is FailureCause.MISFIT and failure.code in _MISTAKES
+        # A flow that caught this would run again, get other ids, and so fail again without end.
+        return self.prepares_early and is_mistake and command.operation != SEAL
 
     def _finish(self, work: Work) -> None:
         command = work.command

@@ -73,6 +73,8 @@ class Situation(StrEnum):
     SERIALIZATION_FAILURE = "an SQL step whose row has changed since its snapshot"
     CONNECTIONS_BUSY = "an SQL step that waits for a connection"
     PREPARE_LATE = "a PREPARE that runs after its connection was given up"
+    PREPARED_EARLY = "a step that a web service has prepared"
+    ENVELOPE_UNCLAIMED = "a late copy of a request to a web service"
     SESSION_EVICTED = "a session that is ended because nobody owns it"
     VOTE_LOST = "a commit whose vote a restored database has lost"
     COMMITS_MISSED = "a step that is turned away because its database has lost commits"

@@ -149,8 +149,9 @@ def _results(server: Server, commit: Prepared | None) -> _Results:
     """Return a commit's steps or, if it only replaced a receipt, those of the lost run."""
     if commit is None:
         return []
+    steps_of = server.contents.steps_of
     lost = (one for one in _same_order(server, commit) if one.era < commit.era)
-    repeated = (one.steps for one in lost if one.receipt.steps == commit.receipt.steps)
+    repeated = (one.steps for one in lost if steps_of(one.receipt) == commit.receipt.steps)
     return [(command.step, result) for command, result in commit.steps or next(repeated, [])]
 
 

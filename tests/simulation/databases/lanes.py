@@ -27,9 +27,9 @@ VOTES_MAX = 100
 # The connection breaks before a job, after it, or while the server has yet to run it. Or the job
 # or its result is only slow.
 _FAULTS = ("before", "after", "late", "slow job", "slow result")
-_DELAYS_MS = (5, 80, 700, 2_500)
-_LOST = Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, SIMULATED_FAILURE)
-_DOWN = _LOST._replace(cause=FailureCause.UNREACHABLE)
+DELAYS_MS = (5, 80, 700, 2_500)
+LOST = Failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, SIMULATED_FAILURE)
+_DOWN = LOST._replace(cause=FailureCause.UNREACHABLE)
 _RAISED = Failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, SIMULATED_FAILURE)
 _VIOLATED = _RAISED._replace(cause=FailureCause.CONSTRAINT)
 _CONFLICT = Failure(FailureCause.CONFLICT, "", "")
@@ -86,14 +86,14 @@ class SimulatedDatabase:
         chance = cluster.options.database_errors * (3 if isinstance(job, jobs.Seal) else 1)
         if cluster.faulty and cluster.rng.hits(kind, chance):
             fault = cluster.rng.pick(f"how {kind}", _FAULTS)
-            delay_ms = cluster.rng.pick(f"how {kind}", _DELAYS_MS)
+            delay_ms = cluster.rng.pick(f"how {kind}", DELAYS_MS)
             cluster.note(f"{kind} fails", f"{self._process} {fault}, {delay_ms} ms")
         if fault == "late" and isinstance(job, jobs.Seal) and lane in self._open:
             late = self._open.pop(lane)
             late.is_detached = True
             cluster.after(delay_ms, None, partial(self._prepare_late, late, job))
         if fault in ("before", "late"):
-            self._reply(lane, 1, _LOST)
+            self._reply(lane, 1, LOST)
             return
         done: Done = partial(self._reply, lane, delay_ms * (fault == "slow result"))
         if fault == "after":
@@ -102,10 +102,10 @@ class SimulatedDatabase:
         cluster.after(delay_ms if fault == "slow job" else 1, None, attempt)
 
     def _lose_result(self, lane: int, _result: object) -> None:
-        self._reply(lane, 0, _LOST)
+        self._reply(lane, 0, LOST)
 
     def _reply(self, lane: int, delay_ms: int, result: object) -> None:
-        if _LOST in (result, getattr(result, "failure", None)):
+        if LOST in (result, getattr(result, "failure", None)):
             self._disconnect(lane)
         self._process.after(delay_ms, partial(self._deliver, lane, result))
 
@@ -139,7 +139,7 @@ class SimulatedDatabase:
     ) -> None:
         """Run a job within a transaction. After a wait it starts again, and keeps its locks."""
         if db is None or db not in self._server.open:
-            done(_LOST)
+            done(LOST)
         elif isinstance(job, jobs.Undo):
             self._cluster.reach(Situation.SQL_UNDO)
             db.undo(job.position)
@@ -195,7 +195,8 @@ class SimulatedDatabase:
     def _seal(self, db: OpenTransaction, seal: jobs.Seal) -> Failure | None:
         identity = seal.receipt.identity
         db.lock(f"receipt {identity}")
-        if self._server.contents.receipts.get(identity) not in (None, seal.replaces):
+        old = self._server.contents.receipts.get(identity)
+        if old and not (seal.replaces and old[:4] == seal.replaces[:4]):
             return _CONFLICT
         self._server.prepare(db, seal.receipt, self._cluster.wall_ms)
         return None
@@ -238,7 +239,8 @@ class SimulatedDatabase:
     def _find(self, identity: str) -> jobs.Receipt | None:
         order, receipts = OrderName.decode(identity), self._server.contents.receipts.values()
         found = (receipt for receipt in receipts if order.matches(receipt.identity))
-        return max(found, key=lambda receipt: receipt.number, default=None)
+        latest = max(found, key=lambda receipt: receipt.number, default=None)
+        return latest and latest._replace(steps=self._server.contents.steps_of(latest))
 
     def _finish(self, end: jobs.Finish) -> jobs.Finished:
         self.sealed -= {Vote(end.transaction, number) for number in (*end.rollbacks, end.commit)}
@@ -254,7 +256,7 @@ class SimulatedDatabase:
             if job.ends:
                 self._cluster.reach(Situation.SESSION_EVICTED)
                 self._server.terminate(one)
-            elif one.wait:
+            elif one.wait and not one.is_detached:
                 one.wait.cancel()
 
     def _purge(self, retention: Retention, losses: Sequence[Loss]) -> None:

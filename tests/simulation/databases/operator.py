@@ -15,7 +15,7 @@ from simulation.databases.service import SimulatedDatabaseService
 
 # The services get time to act first, so that their mistakes show.
 LOOK_EVERY_MS = 3_500
-_PLANNED_MISTAKES = ("cannot wait after", "block cannot be undone")
+_PLANNED_MISTAKES = ("cannot wait after", "block cannot be undone", "has already written")
 
 
 def attend_databases(cluster: SimulatedCluster) -> None:

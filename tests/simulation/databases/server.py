@@ -58,6 +58,8 @@ class Contents:
     receipts: dict[str, Receipt] = field(default_factory=dict)
     votes: dict[Vote, Prepared] = field(default_factory=dict)
     commits: list[Prepared] = field(default_factory=list)
+    # The steps of the votes that a web service has prepared without them.
+    answers: dict[Vote, bytes] = field(default_factory=dict)
     sequence: int = 0
     # The key of each transaction that has voted; all copies share this.
     keys: dict[str, str] = field(default_factory=dict)
@@ -66,8 +68,11 @@ class Contents:
     expired: frozenset[Vote] = frozenset()
 
     def copy(self) -> Contents:
-        names = ("rows", "receipts", "votes", "commits")
+        names = ("rows", "receipts", "votes", "commits", "answers")
         return replace(self, **{name: getattr(self, name).copy() for name in names})
+
+    def steps_of(self, receipt: Receipt) -> bytes:
+        return receipt.steps or self.answers.get(Vote(receipt.transaction, receipt.execution), b"")
 
     @property
     def top(self) -> int:
@@ -182,6 +187,13 @@ class Server:
             self.ever_committed[vote] = prepared.receipt.number
         self.wake_waiters()
         self._tell("commit" if commits else "rollback", prepared)
+
+    def withdraw(self, vote: Vote, own: Prepared | None) -> None:
+        """Roll back a name on the service's own account. That is safe only for its `own` write."""
+        if self.contents.votes.get(vote) is not own or vote in self.contents.answers:
+            self.finish(vote, commits=False)
+        elif self.contents.votes.pop(vote, None):
+            self.wake_waiters()
 
     def crash(self, until_ms: int) -> None:
         self.down_until_ms = max(self.down_until_ms, until_ms)

@@ -32,6 +32,7 @@ from raytx.testing.simulation.service import SimulatedService
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.situations import Situation
 from simulation.databases.lanes import SimulatedDatabase
+from simulation.databases.web import SimulatedWebDatabase
 from simulation.databases.workers import SimulatedWorker
 
 
@@ -75,7 +76,8 @@ class SimulatedDatabaseService(SimulatedService):
         _watchdog: object,
         _failed: object,
     ) -> Database:
-        self.database = SimulatedDatabase(self, operations, service)
+        kind = SimulatedWebDatabase if service.raytx_prepares_early else SimulatedDatabase
+        self.database = kind(self, operations, service)
         return self.database
 
     def log_losses(self, _spec: ParticipantSpec) -> list[Loss]:

@@ -17,6 +17,7 @@ from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
 from simulation.databases.lanes import Done, SimulatedDatabase
+from simulation.databases.web import SimulatedWebDatabase
 
 
 class SimulatedWorker(SimulatedProcess, ServiceProcess):
@@ -43,7 +44,8 @@ class SimulatedWorker(SimulatedProcess, ServiceProcess):
         _watchdog: object,
         _failed: object,
     ) -> jobs.Database:
-        self.database = _CheckedLanes(self, operations, service)
+        kind = _CheckedWebLanes if service.raytx_prepares_early else _CheckedLanes
+        self.database = kind(self, operations, service)
         return self.database
 
     def died(self) -> None:
@@ -88,3 +90,7 @@ class _CheckedLanes(SimulatedDatabase):
 
     def _violation(self, text: str) -> None:
         self._cluster.violation(Guarantee.EXACTLY_ONCE, f"{self._process} {text}")
+
+
+class _CheckedWebLanes(_CheckedLanes, SimulatedWebDatabase):
+    pass
