@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
+from unittest.mock import patch
 
 from raytx.testing import Options
 from raytx.testing.simulation.schedule import Run
@@ -24,3 +25,9 @@ def is_found(bug: AbstractContextManager, text: str, **options: object) -> bool:
         failed = (run for run in small_runs(**options) if run.violation)
         run = next((run for run in failed if text in run.violation[1]), None)
     return run is not None and healthy.run(run.seed, run.options).violation is None
+
+
+def instead(owner: type, name: str, wrong=lambda *_, **__: None):
+    """Replace a method with a function that gets the real, bound method as its first argument."""
+    real = getattr(owner, name)
+    return patch.object(owner, name, lambda self, *a, **k: wrong(real.__get__(self), *a, **k))

@@ -22,6 +22,7 @@ from simulation.databases.lanes import SimulatedDatabase
 from simulation.databases.server import Server
 from simulation.generated import BLOCK, FOCUSED
 from simulation.generated_sql import simulator
+from simulation.planted import instead
 
 SEEDS_MAX = 300
 SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
@@ -32,12 +33,6 @@ def runs(seeds=range(SEEDS_MAX), **options) -> Iterator[Run]:
     for seed in seeds:
         chosen = Options(first_example=FOCUSED.start + BLOCK * seed, **SMALL | options)
         yield simulator().run(seed, chosen)
-
-
-def instead(owner: type, name: str, wrong=lambda *_, **__: None):
-    """Replace a method with a function that gets the real, bound method as its first argument."""
-    real = getattr(owner, name)
-    return patch.object(owner, name, lambda self, *a, **k: wrong(real.__get__(self), *a, **k))
 
 
 def _always(*, commits: bool):

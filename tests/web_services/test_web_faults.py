@@ -3,16 +3,21 @@
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import psycopg
 import pytest
+from msgspec.structs import replace
 
 from databases.banks import ONCE, PATIENCE_S, sql, transfer
 from polling import until
 from raytx import Abort, RetryPolicy, StepError
+from raytx.actors.runtime.databases import jobs
 from raytx.actors.runtime.databases.connection import DatabaseConnection
+from raytx.actors.runtime.databases.lane import PostgresLane, Shared
 from raytx.orchestrator.core.flows.driver import FlowDriver
+from raytx.orchestrator.values.codec import encode_plain
+from raytx.orchestrator.wire.messages import Command, Kind
 from web_services.web_banks import BAD_GATEWAY, SECRET, Site, lose_response
 
 TAKE = {"amount": -1}
@@ -55,10 +60,10 @@ def test_a_flow_that_survives_a_lost_response_does_not_commit_its_write(rig):
             await tx.step("east.add", (0, -1), prepare_retry=ONCE)
         await tx.step("west.add", (0, 1))
 
-    rig.site.faults += [lose_response] * 50
-    rig.run(tolerant)
+    rig.site.faults += [lose_response]
+    assert rig.run(tolerant).committed
     until(rig.prepared, [0, 0])
-    assert rig.balances()[0] == 100
+    assert rig.balances() == [100, 101]
 
 
 def test_an_old_replica_runs_nothing(rig):
@@ -154,6 +159,23 @@ def test_a_copy_cannot_take_the_place_of_a_write_that_was_lost(rig, ops, overlap
     assert [rig.run(order).value] == entries(rig)
 
 
+def test_a_successor_leaves_the_vote_of_its_predecessor_alone(rig):
+    shared, vote = Shared(rig.east, "store", rig.east.bound), jobs.Vote("a" * 32, 1)
+    request = encode_plain([0, -1])
+    step = Command(vote.transaction, "s", Kind.PREPARE, 1, 1, "add", request, execution=1)
+    rig.east.lock_timeout_ms, results = 30, []
+    for ticket in (1, 2):
+        with closing(PostgresLane(shared)) as lane:
+            lane.do(jobs.Survey())
+            lane.do(jobs.Begin(ticket, "order"))
+            results.append(lane.do(jobs.Run(replace(step, identity="order"))))
+            if ticket == 1:
+                assert lane.do(jobs.Seal(jobs.Receipt("order", *vote, 1, b"steps"), None)) is None
+            lane.do(jobs.Finish(vote.transaction))
+    assert (results[1].cause, rig.prepared()) == (jobs.FailureCause.CONFLICT, [1, 0])
+    sql(rig.urls[0], f"ROLLBACK PREPARED '{rig.site.names[0]}'")
+
+
 def test_a_commit_that_the_database_has_lost_is_parked(rig, ops, monkeypatch):
     def lose_and_commit(*given):
         ops.roll_back_by_hand(rig.urls[0])
@@ -163,6 +185,21 @@ def test_a_commit_that_the_database_has_lost_is_parked(rig, ops, monkeypatch):
     monkeypatch.setattr(FlowDriver, "_commit", lose_and_commit)
     assert rig.submit(transfer, 1, key="order").outcome(PATIENCE_S).committed
     assert "neither the prepared transaction nor its receipt" in ops.await_parking().message
+
+
+def test_a_write_that_is_older_than_its_seal_proves_nothing(rig, ops, monkeypatch):
+    """A restore to a moment before the seal may bring back an undone write with the same name."""
+
+    def lose_seal_and_commit(*given):
+        sql(rig.urls[0], "DELETE FROM raytx_receipts WHERE execution = 0")
+        commit(*given)
+
+    commit = FlowDriver._commit
+    monkeypatch.setattr(FlowDriver, "_commit", lose_seal_and_commit)
+    assert rig.submit(transfer, 1, key="order").outcome(PATIENCE_S).committed
+    until(rig.prepared, [0, 0])
+    assert ops.violations()
+    assert "that the flow had undone" in ops.await_parking().message
 
 
 def test_a_write_stays_prepared_beyond_the_time_limit_of_its_request(rig):

@@ -7,7 +7,12 @@ from typing import Any, Final
 
 import psycopg
 
-from raytx.actors.runtime.databases.connection import DatabaseConnection, literal, name_of
+from raytx.actors.runtime.databases.connection import (
+    IS_SEALED,
+    DatabaseConnection,
+    literal,
+    name_of,
+)
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
 from raytx.actors.runtime.databases.session import AppSession
@@ -74,7 +79,7 @@ class DatabaseAccess:
                 "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "  # noqa: S608 - a quoted literal
                 "SET LOCAL idle_in_transaction_session_timeout = 0; DECLARE receipts CURSOR FOR "
                 "SELECT identity, txn, execution, number FROM raytx_receipts "
-                f"WHERE store = {literal(self._store)} AND execution > 0 ORDER BY txn"
+                f"WHERE store = {literal(self._store)} AND execution > 0 AND {IS_SEALED} ORDER BY txn"
             )
         return self._fetched()
 

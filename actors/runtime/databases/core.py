@@ -487,6 +487,8 @@ class DatabaseCore:
             "expired before raytx's data was restored. Enter the changes by hand unless the tables "
             "have them, and then resolve this step"
         )
+        if self.prepares_early:
+            message += ". After a restore, they may instead have a write that the flow had undone"
         self._reply(work, Status.VIOLATION, ErrorCode.VIOLATION, message)
 
     def _tell(self, entry: SqlEntry, work: Work) -> None:

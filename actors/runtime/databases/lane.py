@@ -392,7 +392,9 @@ class PostgresLane:
         """Forget a finished vote. If this lane has not found it, its receipt shows the outcome."""
         number, callbacks = self._shared.sealed.get(vote, (0, []))
         if commits and not (existed and number):
-            number = self._connected(lambda session: session.connection.number_of(vote))
+            number = self._connected(
+                lambda session: session.connection.number_of(vote, needs_seal=True)
+            )
         # Another lane may be finishing the same vote, and only one of them gets its callbacks.
         with self._shared.lock:
             calls_back = self._shared.sealed.pop(vote, None) and commits and number and callbacks

@@ -133,12 +133,8 @@ class WebSession:
             insert = connection.insertion(receipt, seal.replaces)
             connection.rows(f"{begin}; {self._naming()}; {insert}; PREPARE TRANSACTION {gid}")
             return []
-        # The vote's commit makes the answers durable too.
         insert = connection.insertion(answers_row(receipt))
-        if (
-            self._proof(f"{begin}; SET LOCAL synchronous_commit = off; {insert}; COMMIT")
-            != write.proof
-        ):
+        if self._proof(f"{begin}; {insert}; COMMIT") != write.proof:
             raise TransactionLostError("lost its prepared transaction")
         return []
 

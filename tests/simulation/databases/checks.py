@@ -121,9 +121,11 @@ def differences_from_log(server: Server, decisions: list[Decided]) -> Findings:
         if decided.decision is Decision.ABORT:
             if commit and not _is_entered_by_hand(server, commit, decided):
                 yield Guarantee.KEPT, f"has committed {txn}, which is ABORTED with {decided.code}"
-        # An operator who resolves a whole transaction enters its other effects by hand.
+        # An operator who resolves a whole transaction enters its other effects by hand. So does one
+        # who has restored a database, where `raytx audit` finds no receipt or none with a seal.
         elif not decided.is_resolved and (
-            commit or Vote(txn, decided.execution) not in server.lost
+            (commit and server.contents.steps_of(commit.receipt))
+            or Vote(txn, decided.execution) not in server.lost
         ):
             found, due = _results(server, commit), _logged_results(server.name, decided)
             if sorted(found) != sorted(due):

@@ -247,7 +247,8 @@ class SimulatedDatabase:
         for execution in end.rollbacks:
             self._server.finish(Vote(end.transaction, execution), commits=False)
         self._server.finish(vote := Vote(end.transaction, end.commit), commits=True)
-        receipts = self._server.contents.receipts.values()
+        contents = self._server.contents
+        receipts = filter(contents.steps_of, contents.receipts.values())
         numbers = (one.number for one in receipts if (one.transaction, one.execution) == vote)
         return jobs.Finished(next(numbers, 0))
 

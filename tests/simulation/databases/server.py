@@ -201,7 +201,8 @@ class Server:
         self.open = [one for one in self.open if one.is_detached and isinstance(one.name, str)]
 
     def restore(self, backup: Contents) -> None:
-        kept = {*backup.votes, *(one.vote for one in backup.commits)}
+        found = (*backup.votes.values(), *backup.commits)
+        kept = {one.vote for one in found if backup.steps_of(one.receipt)}
         self.lost |= {*self.contents.votes, *self.ever_committed} - kept
         self.wake_waiters()
         self.contents, self.open = backup.copy(), []

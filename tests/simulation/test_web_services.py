@@ -1,0 +1,56 @@
+"""The simulator finds a violation without any one of the rules for web services."""
+
+import pytest
+
+from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.actors.runtime.databases.sweeper import Sweeper
+from raytx.actors.runtime.web_services.early_vote import EarlyVote
+from raytx.orchestrator.core.flows.driver import FlowDriver
+from raytx.testing import Options
+from simulation.databases.server import Server
+from simulation.databases.web import SimulatedWebDatabase
+from simulation.generated import BLOCK, FOCUSED
+from simulation.generated_web import simulator
+from simulation.planted import instead
+
+SEEDS_MAX = 300
+SMALL = {"transactions": 3, "delay_ms": 10, "phase_ms": 500, "ticks": False}
+FAULTY = {"database_errors": 0.1}
+
+
+def _by_tickets(real):
+    return {blocker: entry for blocker, entry in real().items() if isinstance(blocker, int)}
+
+
+# Each rule has the bug that removes it, the options, and words from the violation.
+BUGS = {
+    "undo": (instead(Server, "withdraw"), {}, "left to a timeout"),
+    "one_write": (instead(EarlyVote, "check_may_send"), {}, "left to a timeout"),
+    "wounds": (instead(Sweeper, "_owners", _by_tickets), {}, "left to a timeout"),
+    "occupy": (
+        instead(SimulatedWebDatabase, "_occupy", lambda _, db, seal, done: done(None)),
+        FAULTY,
+        "neither the prepared",
+    ),
+    "sweep": (instead(Sweeper, "_note_votes"), FAULTY, "in its database"),
+    "begun": (instead(FlowDriver, "will_freeze"), {"slow_disk_ms": 400}, "Begun is not durable"),
+    "proof": (
+        instead(DatabaseCore, "_acknowledge", lambda real, work, **_: real(work, is_missing=False)),
+        {"database_restores": 1},
+        "never committed",
+    ),
+}
+
+
+def runs(**options):
+    for seed in range(SEEDS_MAX):
+        chosen = Options(first_example=FOCUSED.start + BLOCK * seed, **SMALL | options)
+        yield simulator().run(seed, chosen)
+
+
+@pytest.mark.parametrize("rule", BUGS)
+def test_a_planted_bug_is_found(rule: str) -> None:
+    bug, options, words = BUGS[rule]
+    with bug:
+        run = next(one for one in runs(**options) if one.violation and words in one.violation[1])
+    assert simulator().run(run.seed, run.options).violation is None
