@@ -359,7 +359,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "a saga's definition is invalid", "fix the step that the message names"
     ),
     ErrorCode.SERVICE_DEFINITION: CatalogueEntry(
-        "a service's definition is invalid", "fix the method or annotation that the message names"
+        "a service's definition is invalid, or a request to a WebService cannot join its flow",
+        "fix the method, annotation or request that the message names",
     ),
     ErrorCode.CONFIG: CatalogueEntry(
         "a setting or option is invalid, the app cannot be imported, a different app is running, "

@@ -79,7 +79,8 @@ class DatabaseAccess:
                 "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; "  # noqa: S608 - a quoted literal
                 "SET LOCAL idle_in_transaction_session_timeout = 0; DECLARE receipts CURSOR FOR "
                 "SELECT identity, txn, execution, number FROM raytx_receipts "
-                f"WHERE store = {literal(self._store)} AND execution > 0 AND {IS_SEALED} ORDER BY txn"
+                f"WHERE store = {literal(self._store)} AND execution > 0 "
+                f"AND {IS_SEALED} ORDER BY txn"
             )
         return self._fetched()
 
