@@ -325,7 +325,7 @@ class Client:
             self.cancel_handle,
             wait_ms=WAIT_MS_MAX,
         )
-        start = Start(cast("Connection", self._connection), self.deployment.place, submit)
+        start = Start(cast("Connection", self._connection), self.deployment.place, name, submit)
         return self._follow(self._connection.follower.start(partial(start.stored, timeout_s)), key)
 
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:

@@ -31,6 +31,7 @@ from raytx.orchestrator.client.handle import (
     from_message,
 )
 from raytx.orchestrator.client.query_sender import QuerySender, SnapshotQuery, SnapshotReader
+from raytx.orchestrator.client.start_queue import StartQueue
 from raytx.orchestrator.definitions.settings import Settings, Transport
 from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.deploy.gateway_client import GatewayTransport
@@ -241,6 +242,7 @@ class Connection:
         self._clients = [self._make_client(shard) for shard in range(shards)]
         self.queries = QuerySender(self._loop, service_port)
         self.follower = Follower(self._loop, self)
+        self.starts = StartQueue(waiting_max)
         self._snapshots = (
             None if position_port is None else SnapshotReader(position_port, service_port)
         )

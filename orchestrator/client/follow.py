@@ -94,7 +94,7 @@ class _Poll:
         self.pause: asyncio.Future[Any] | None = None
 
 
-class _Room:
+class Room:
     """A semaphore whose waiters are cancelled in constant time.
 
     With `asyncio.Semaphore`, closing a client with 100,000 polls takes quadratic time.
@@ -142,7 +142,7 @@ class Follower:
         # The remaining attributes are used only on the event loop.
         self._tasks: set[asyncio.Task[None]] = set()
         self.polls: dict[str, _Poll] = {}
-        self._room = _Room(QUESTIONS_MAX)
+        self._room = Room(QUESTIONS_MAX)
         # Both maps are keyed by request number. `questions` has the answers that tasks are
         # awaiting. `watchers` has the tasks that await the answer to a handle's own request.
         self.questions: dict[int, asyncio.Future[Any]] = {}

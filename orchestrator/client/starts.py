@@ -6,7 +6,7 @@ a `DefiniteError` the same request would fail again. After an `IndefiniteError` 
 
 import asyncio
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from raytx.orchestrator.client.connection import Connection
@@ -22,32 +22,27 @@ from raytx.orchestrator.errors import (
     unreachable_error,
 )
 from raytx.orchestrator.storage.place import Place
-from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
-from raytx.orchestrator.storage.tables import StoreError
-from raytx.orchestrator.transaction_log.reader import LogReader
 
 
 class Start:
     """One call of `Client.start`. `submit` sends a delayed submit, which has no caller."""
 
     def __init__(
-        self, connection: Connection, place: Place, submit: Callable[[], Handle[Any]]
+        self, connection: Connection, place: Place, saga: str, submit: Callable[[], Handle[Any]]
     ) -> None:
-        self._connection, self._place, self._submit = connection, place, submit
+        self._connection, self._place, self._saga, self._submit = connection, place, saga, submit
         self._obstacle = "the deployment is overloaded or does not answer"
-        # Submit at once, so that the client's later requests for this key do not overtake it.
-        self._handle = submit()
+        # If there is room, submit at once, so that a later request for the key cannot overtake it.
+        self._handle = submit() if connection.waiting < connection.starts.in_flight_max else None
 
     async def stored(self, timeout_s: float | None) -> str:
         """Return the transaction's id once it is durable."""
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
+                async with asyncio.timeout(timeout_s), self._connection.starts.turns[self._saga]:
                     return await self._retry()
         finally:
-            # A repeated key would otherwise keep a request open until its transaction ends.
-            if self._connection.unanswered(self._handle.number) is not None:
-                self._connection.abandon(self._handle.number)
+            self._withdraw()
         raise unreachable_error(
             f"the start was not confirmed within {timeout_s:g} s ({self._obstacle}): try again "
             "with the same key"
@@ -55,27 +50,32 @@ class Start:
 
     async def _retry(self) -> str:
         while True:
+            handle = self._handle = self._handle or self._submit()
             try:
-                transaction = await self._handle.accepted()
-                await self._check_earlier_use(transaction)
+                transaction = await handle.accepted()
+                await self._check_earlier_use(handle, transaction)
             except RaytxError as error:
                 if error.code == ErrorCode.UNKNOWN_SAGA:
                     raise _code_differs(error) from None
                 if not _may_pass(error):
                     raise
                 self._obstacle = str(error)
+                self._withdraw()
                 retry_ms = error.retry_after_ms if isinstance(error, RefusedForNowError) else 0
                 await asyncio.sleep(retry_ms / 1000 or RETRY_S_MAX)
-                self._connection.abandon(self._handle.number)
-                self._handle = self._submit()
             else:
                 return transaction
 
-    async def _check_earlier_use(self, transaction: str) -> None:
+    def _withdraw(self) -> None:
+        """Stop sending the submit, which would otherwise stay open until its transaction ends."""
+        handle, self._handle = self._handle, None
+        if handle is not None and self._connection.unanswered(handle.number) is not None:
+            self._connection.abandon(handle.number)
+
+    async def _check_earlier_use(self, handle: Handle[Any], transaction: str) -> None:
         """Refuse a key that a submit or a cancel has spent, since the work would never be done."""
-        handle = self._handle
         is_asleep = handle.last_wait is not None
-        if is_asleep or await asyncio.to_thread(self._has_no_caller, transaction):
+        if is_asleep or await self._connection.starts.has_no_caller(self._place, transaction):
             return
         self._obstacle = f"transaction {transaction}, which a submit began, is still undecided"
         if await handle.waiting() is None and not (outcome := await handle).committed:
@@ -86,14 +86,6 @@ class Start:
                 "should still be done, start it with a new key",
                 field="key",
             )
-
-    def _has_no_caller(self, transaction: str) -> bool:
-        try:
-            with FORK_GATE, closing(LogReader(self._place.read_log())) as log:
-                stored = log.stored(transaction)
-        except (StoreError, RaytxError) as error:
-            raise unreachable_error(f"the transaction log cannot be read: {error}") from error
-        return stored is not None and stored.begun.has_no_caller
 
 
 def is_only_deployed(deployment: Deployment, saga: object) -> bool:

@@ -22,13 +22,13 @@ def test_orders_come_from_a_stream_and_go_to_another_in_commit_order(tmp_path, m
         def send(*bodies):
             return [redis.xadd("orders", {"body": body}) for body in bodies]
 
-        # A dead consumer has left two entries, of which one has since been deleted.
-        left = send(message(0), message("deleted"))
+        # A dead consumer has left more than a batch of entries, and one has since been deleted.
+        left = send(message("deleted"), *map(message, range(60)))
         redis.xgroup_create("orders", "shop", id="0")
         redis.xreadgroup("shop", "dead", {"orders": ">"})
         redis.xclaim("orders", "shop", "dead", 0, left, idle=60_000)
-        redis.xdel("orders", left[1])
-        send(*map(message, range(1, 100)), message(1), message("declined", DECLINED_MINOR))
+        redis.xdel("orders", left[0])
+        send(*map(message, range(60, 100)), message(1), message("declined", DECLINED_MINOR))
         with script("from_redis", tmp_path), script("feed_to_redis", tmp_path) as feed:
             until(lambda: redis.xlen("placed") > 10)
             feed.kill()

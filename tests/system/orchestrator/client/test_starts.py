@@ -126,7 +126,8 @@ def test_a_wrong_request_gets_a_definite_error(client):
         assert code_of(lambda: client.start(saga, data, key=key)) == code  # noqa: B023
 
 
-def test_a_pause_delays_a_start_and_its_timeout_says_to_try_again(client):
+def test_a_pause_delays_a_start_and_its_timeout_says_to_try_again(client, monkeypatch):
+    monkeypatch.setattr("raytx.orchestrator.core.admission.PAUSED_RETRY_MS", 100)
     operator = Operator(client)
     operator.pause(saga="buy", who="ann", reason="stocktaking")
     patient = client.start(flow, Order(), key="patient")
@@ -143,6 +144,16 @@ def test_a_burst_beyond_the_capacity_is_stored_by_the_time_the_client_closes(cli
         for number in range(100):
             consumer.start(flow, Order(), key=str(number))
     until(lambda: len(set(Cards.charges)), 100)
+
+
+def test_starts_that_have_to_wait_leave_room_for_the_clients_other_work(client):
+    Operator(client).pause(saga="buy", who="ann", reason="stocktaking")
+    waiting = [client.start(flow, Order(), key=str(number)) for number in range(200)]
+    assert client._connection.waiting <= 8
+    assert client.start("pay", {}, key="other").answer(30)
+    for handle in waiting:
+        handle.add_done_callback(lambda _: None)
+    client.close(0)
 
 
 def test_code_that_differs_from_the_deployed_code_is_no_fault_of_the_message(client):
