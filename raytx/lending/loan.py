@@ -222,7 +222,7 @@ class Loan:
     def commit(self, borrower: Borrower, execute: Callable[[str], object]) -> None:
         """End a borrower's transaction. As at a real commit, a violated key rolls it back."""
         savepoints = self.current()
-        if self.mentions and savepoints.can_check_keys(borrower):
+        if self.mentions and savepoints.can_check_keys(borrower) and not self._is_reader(borrower):
             try:
                 self.check_keys(execute)
             except Exception:
@@ -273,6 +273,14 @@ class Loan:
                 f"a session runs with the {', '.join(names)} of the handler's `db`, which it would "
                 "not have outside a step: set what the session needs in the session itself"
             )
+
+    def _is_reader(self, borrower: Borrower) -> bool:
+        """Django commits after every query of a request, and a check of keys has its cost."""
+        if not (self.lender.is_request and self.deferrables.has_deferred_keys and self.mentions):
+            return False
+        return borrower.queries is not None and self.mentions.only_reads(
+            self.link, borrower.queries
+        )
 
     def _key_checks(self) -> list[str]:
         is_changed = bool(self.mentions and self.mentions.sets_constraints)

@@ -77,6 +77,8 @@ class Mentions:
         self._functions: dict[str, Effect] = {}
         self._fired_by: dict[str, set[str]] = {}
         self.fired: set[str] = set()
+        # Names that belong to no writing function. All copies of this object share them.
+        self._harmless: set[str] = set()
 
     def effects_of(self, text: str, parameters: object = None) -> Effect:
         """Return what a statement, and the stored functions that it calls, may do."""
@@ -111,6 +113,13 @@ class Mentions:
             if name and (names := fired_names(source)):
                 fired.setdefault(name, set()).update(names)
         self._functions, self._fired_by = found, fired
+
+    def only_reads(self, link: Link, queries: set[str]) -> bool:
+        """Like the function, but misses a writing function that is newer than the connection."""
+        names = {name for query in queries for name in calls_in(query)}
+        if not names <= self._harmless and only_reads(link, queries):
+            self._harmless |= names
+        return names <= self._harmless
 
     def settings_of(self, link: Link) -> Settings:
         """Return the settings that have been changed since the session began."""

@@ -10,6 +10,7 @@ import httpx2
 import psycopg
 import pytest
 import sqlalchemy as sa
+from fastapi.testclient import TestClient
 
 from databases.stacks import new_engine
 from raytx_web import Join
@@ -98,6 +99,16 @@ def test_join_does_not_start_with_a_bad_argument(options, words):
     given = {"app": flask.Flask("shop"), "engine": new_engine("postgresql://", "psycopg")}
     with pytest.raises((TypeError, ValueError), match=words):
         Join(**{**given, "secret": SECRET, **options})
+
+
+def test_join_as_a_middleware_of_fastapi_with_an_engine_that_is_made_later(site_of):
+    site, app, state = site_of("fastapi psycopg"), fastapi.FastAPI(), {}
+    app.add_middleware(Join, engine=lambda: state["engine"], secret=SECRET)
+    app.post("/add")(lambda: site.execute(note("a")))
+    with TestClient(app, root_path="/shop") as site.raytx.http:
+        state["engine"] = site.engine
+        site.raytx.prepare(request("/add"))
+    assert (site.raytx.notes(), site.commit()) == ([], ["a"])
 
 
 def test_later_requests_see_earlier_rows_and_responses(site_of):

@@ -7,6 +7,7 @@ import psycopg2.extras
 import pytest
 import sqlalchemy as sa
 from django.db import IntegrityError, connections, models, transaction
+from django.db.backends.postgresql.psycopg_any import IsolationLevel
 from fastapi.concurrency import run_in_threadpool
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
@@ -28,8 +29,8 @@ from web_middleware.sites import (
 NOTES = model_of(
     "notes", name=models.TextField(primary_key=True), parent=models.TextField(null=True)
 )
-WRITING_FUNCTION = """SET ROLE shop; CREATE FUNCTION add(text) RETURNS void LANGUAGE sql
-AS 'INSERT INTO notes VALUES ($1)'"""
+WRITING_FUNCTION = """SET ROLE shop; CREATE FUNCTION add(text, text = NULL) RETURNS void
+LANGUAGE sql AS 'INSERT INTO notes VALUES ($1, $2)'"""
 
 
 @pytest.mark.parametrize("stack", ENGINE_STACKS)
@@ -111,18 +112,21 @@ def test_django_with_and_without_atomic(site_of, stack, setting, monkeypatch):
 
 def test_djangos_isolation_level_applies(site_of):
     site = site_of("django wsgi")
-    connections.settings["east"]["OPTIONS"]["isolation_level"] = 3
+    connections.settings["east"]["OPTIONS"]["isolation_level"] = IsolationLevel.REPEATABLE_READ
     level = "INSERT INTO notes VALUES (current_setting('transaction_isolation'))"
     assert_work_joins(site, lambda _: site.execute(level), ["repeatable read"])
 
 
 @pytest.mark.parametrize("stack", STACKS)
-def test_the_app_can_catch_a_deferred_key_at_its_own_commit(site_of, stack):
+def test_the_app_can_catch_a_deferred_key_at_its_own_commit(url, site_of, stack):
     def work(_):
-        with pytest.raises((IntegrityError, sa.exc.IntegrityError)):
-            site.execute(note("a"), note("orphan", "'nobody'"))
+        for orphan in (note("orphan", "'nobody'"), "SELECT add('orphan', 'nobody')"):
+            site.execute("SELECT count(*) FROM notes")
+            with pytest.raises((IntegrityError, sa.exc.IntegrityError)):
+                site.execute(orphan)
         site.execute(note("b"))
 
+    sql(url, WRITING_FUNCTION)
     assert_work_joins(site := site_of(stack), work, ["b"])
 
 

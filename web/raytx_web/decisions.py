@@ -62,6 +62,8 @@ class Decisions:
                 with self._database.calling_back(undecided.loop):
                     for callback in undecided.callbacks:
                         _call(callback)
+        except Exception:  # noqa: BLE001 - for example, the app's event loop has been closed
+            LOGGER.exception("cannot run the callbacks of %s", undecided.prepare.name)
         finally:
             self._threads.discard(threading.current_thread())
 
