@@ -427,6 +427,12 @@ def test_functions_are_short(found: Findings) -> None:
     )
 
 
+def test_the_middlewares_functions_are_short() -> None:
+    paths = list((ROOT / "web" / "raytx_web").glob("*.py"))
+    sizes = [size for path in paths for size in function_sizes(sample(path.name, path.read_text()))]
+    assert max(lines for _, lines in sizes) <= FUNCTION_LINES_MAX
+
+
 def test_every_module_is_named_after_a_concept(found: Findings) -> None:
     assert found.nameless_modules == []
 
