@@ -6,7 +6,7 @@ import json
 import time
 
 from integration.two_machines import APP, WAIT_S_MAX, Site, draw
-from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
+from integration.two_machines import site as site
 from raytx import connect
 from raytx.orchestrator.deploy.record import POLL_S
 from raytx.orchestrator.deploy.start_stop import bring_down

@@ -16,7 +16,7 @@ from integration.releases import (
     release_of,
 )
 from integration.two_machines import Site
-from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
+from integration.two_machines import site as site
 from polling import until
 from raytx import connect
 

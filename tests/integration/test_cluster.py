@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from integration.two_machines import Site, draw
-from integration.two_machines import site as site  # noqa: PLC0414 - a fixture
+from integration.two_machines import site as site
 from raytx import connect
 from raytx.orchestrator.deploy.start_stop import bring_down
 from raytx.orchestrator.storage.engines import place_at

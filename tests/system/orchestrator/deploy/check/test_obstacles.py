@@ -14,7 +14,7 @@ from raytx.orchestrator.deploy.reload import check_reload
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.wire.records import Decided, Decision, Ended, Parked
 from system.orchestrator.deploy.check.hostel_releases import APP, DEARER, RENAMED, WITH_FEE, Hostel
-from system.orchestrator.deploy.check.hostel_releases import hostel as hostel  # noqa: PLC0414 - a fixture
+from system.orchestrator.deploy.check.hostel_releases import hostel as hostel
 
 FAILING_MIGRATION = ('name = "till"', 'name = "till"\n    state_migrations = [lambda k, v: 1 / 0]')
 WRITES = ("        return Receipt.model", "        state['k'] = 1\n        return Receipt.model")
