@@ -1,6 +1,6 @@
 """The engine of a shard as plain code: no clock, no I/O, no randomness.
 
-`docs/explanation/protocol.md` explains the protocol. Start reading the code with these modules:
+`docs/contributing/protocol.md` explains the protocol. Start reading the code with these modules:
 
 - `coordinator` handles every event of a shard and returns the resulting `effects`.
 - `states` has the state machines, `transaction` an open transaction, and `step_progress` a step.

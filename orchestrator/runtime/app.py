@@ -41,17 +41,18 @@ from raytx.orchestrator.runtime.schedule import Schedule
 from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, note_app_module
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, slots=True, eq=False, init=False)
 class App(Copyable):
-    """Services and sagas that are deployed together.
+    """Services and flows that are deployed together.
 
     Args:
         services: the services.
-        sagas: the sagas and flows, possibly in several versions. The audit and the load generator
-            count transactions of the first saga as orders.
-        opening: the transactions that create the seed data for the sagas' examples, in order, as
-            (saga name, input). `raytx.testing` and `raytx load --workload MODULE:SAGA` run them.
-        schedules: the schedules that start transactions of these sagas.
+        flows: the flows and declared sagas, possibly in several versions. The audit and the load
+            generator count transactions of the first one as orders.
+        sagas: the earlier name of `flows`.
+        opening: the transactions that create the seed data for the flows' examples, in order, as
+            (flow name, input). `raytx.testing` and `raytx load --workload MODULE:FLOW` run them.
+        schedules: the schedules that start transactions of these flows.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION; the message names the saga, step
@@ -66,6 +67,27 @@ class App(Copyable):
     # The newest version of each saga, by name.
     by_saga: Mapping[str, Saga] = field(init=False, repr=False)
     _decimals: AppDecimals = field(init=False, repr=False, default_factory=AppDecimals)
+
+    def __init__(
+        self,
+        services: Sequence[Participant],
+        sagas: Sequence[Saga] | None = None,
+        opening: Sequence[tuple[str, Any]] = (),
+        *,
+        flows: Sequence[Saga] | None = None,
+        schedules: Sequence[Schedule] = (),
+    ) -> None:
+        if (flows is None) == (sagas is None):
+            problem = "give the app one list, as `flows=[...]` or under its earlier name `sagas`"
+            raise DefiniteError(ErrorCode.SAGA_DEFINITION, f"flows: {problem}")
+        given: dict[str, object] = {
+            "services": services,
+            "sagas": flows if sagas is None else sagas,
+        }
+        given |= {"opening": opening, "schedules": schedules, "_decimals": AppDecimals()}
+        for name, value in given.items():
+            object.__setattr__(self, name, value)
+        self.__post_init__()
 
     def __post_init__(self) -> None:
         note_app_file(sys._getframe(2).f_code.co_filename)  # noqa: SLF001 - the caller of `__init__`

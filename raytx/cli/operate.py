@@ -22,6 +22,7 @@ from raytx.cli.options import (
     Filters,
     Json,
     TransactionId,
+    flow_option,
     open_client,
     option,
 )
@@ -64,7 +65,7 @@ DryRun = Annotated[
 Limit = Annotated[int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, newest first.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
-PausedSaga = Annotated[str | None, option("NAME", "Name of a saga.")]
+PausedSaga = Annotated[str | None, flow_option("Name of a flow.")]
 SagaName = Annotated[str, typer.Argument(metavar="SAGA", help="Name of a saga.")]
 PausedService = Annotated[str | None, option("NAME", "Name of a service.")]
 
@@ -140,7 +141,7 @@ def cancel(
     Without --state, filters select undecided transactions. Flows that wait for an event or a timer
     are selected only by id, by --key or with --sleeping.
 
-    Example: raytx cancel --saga place_order --older-than 10s --dry-run
+    Example: raytx cancel --flow place_order --older-than 10s --dry-run
     """
     selection = _selection(ids, filters, limit)
     results = _act_on(

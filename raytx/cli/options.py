@@ -111,6 +111,11 @@ def option(metavar: str, about: str) -> Any:
     return typer.Option(metavar=metavar, help=about)
 
 
+def flow_option(about: str) -> Any:
+    """Declare `--flow NAME`, which earlier releases call `--saga`."""
+    return typer.Option("--flow", "--saga", metavar="NAME", help=about)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Filters:
     """The options that select transactions in `list`, `watch`, `retry` and `cancel`."""
@@ -118,7 +123,7 @@ class Filters:
     state: Annotated[str | None, option("STATE", f"{', '.join(STATES)}, or open (not ended).")] = (
         None
     )
-    saga: Annotated[str | None, option("NAME", "Name of the saga.")] = None
+    saga: Annotated[str | None, flow_option("Name of the flow.")] = None
     code: Annotated[str | None, option("CODE", "Code of the abort or of a parked step.")] = None
     service: Annotated[
         str | None, option("NAME", "Service that caused the abort or has a parked step.")

@@ -46,7 +46,7 @@ def start(
 
     To start a deployment, use `raytx up`.
 
-    Example: raytx start orders.json --saga place_order
+    Example: raytx start orders.json --flow place_order
     """
     counts, failures = dict.fromkeys(_EXIT_CODES, 0), list[dict[str, Any]]()
     with open_twice(file) as stream, open_client(data) as client:

@@ -26,7 +26,7 @@ from rich.console import Group, RenderableType
 from rich.text import Text
 
 from raytx.cli import output
-from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, open_client
+from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, flow_option, open_client
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE
 from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.admin.number_text import plural
@@ -93,8 +93,7 @@ File = Annotated[
     ),
 ]
 SagaName = Annotated[
-    str | None,
-    typer.Option(help="Saga for inputs that name none; defaults to the app's first saga."),
+    str | None, flow_option("Flow for inputs that name none; defaults to the app's first flow.")
 ]
 
 
@@ -121,7 +120,7 @@ def submit(
     A flow that waits for an event or a distant timer is reported as sleeping (exit 3), and goes
     on without this command.
 
-    Example: raytx submit orders.json --saga place_order
+    Example: raytx submit orders.json --flow place_order
     """
     with (
         open_twice(file) as stream,

@@ -191,7 +191,7 @@ def watch(
     committed, 1 if it aborted, and 3 if it is still undecided. Without an ID, the command follows
     every transaction that matches the filters until Ctrl-C. With --json, each line is one object.
 
-    Example: raytx watch --saga place_order --state aborted
+    Example: raytx watch --flow place_order --state aborted
     """
     query = filters.query()
     place = existing(data)
