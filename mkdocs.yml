@@ -31,78 +31,88 @@ plugins:
   - search
 
 nav:
-  - Home: index.md
-  - Tutorial:
+  - Start:
+      - index.md
       - tutorial/first-transaction.md
+      - tutorial/choose-a-service.md
       - tutorial/break-it.md
-  - How-to guides:
-      - Build:
+  - Build:
+      - Services:
           - how-to/write-a-service.md
-          - how-to/write-a-flow.md
-          - how-to/submit.md
-          - how-to/use-with-ray.md
+          - how-to/web-services.md
+          - how-to/own-databases.md
           - how-to/call-a-provider.md
           - how-to/charge-and-refund.md
+          - how-to/http-service.md
+      - Flows:
+          - how-to/write-a-flow.md
           - how-to/retry-and-poll.md
           - how-to/wait-for-approval.md
           - how-to/start-and-schedule.md
           - how-to/recipes.md
-          - how-to/declare-a-saga.md
-          - how-to/http-service.md
-          - how-to/web-services.md
-          - how-to/own-databases.md
-          - how-to/sql-service.md
-          - how-to/use-an-orm.md
+      - Clients:
+          - how-to/submit.md
           - how-to/serve-http.md
-          - how-to/follow-changes.md
           - how-to/queues.md
+          - how-to/follow-changes.md
+          - how-to/use-with-ray.md
+      - Development:
           - how-to/in-process.md
           - how-to/test.md
-      - Operate:
-          - how-to/run.md
+          - how-to/older-styles.md
+  - Operate:
+      - Deploy:
           - how-to/production.md
+          - how-to/run.md
           - how-to/upgrade.md
           - how-to/roll-back.md
           - how-to/migrate-state.md
-          - how-to/find-and-erase.md
-          - how-to/back-up.md
-          - how-to/recover.md
+      - Observe:
           - how-to/monitor.md
           - how-to/tracing.md
           - how-to/troubleshoot.md
-      - Scale:
+      - Data:
+          - how-to/back-up.md
+          - how-to/recover.md
+          - how-to/operate-databases.md
+          - how-to/find-and-erase.md
           - how-to/postgres.md
           - how-to/failover.md
-          - how-to/operate-databases.md
+      - Scale:
           - how-to/cluster.md
           - how-to/kubernetes.md
           - how-to/load-test.md
           - how-to/scale-up.md
+  - Concepts:
+      - explanation/guarantees.md
+      - explanation/isolation.md
+      - explanation/overload.md
+      - explanation/security.md
+      - explanation/performance.md
+      - explanation/alternatives.md
   - Reference:
       - reference/python.md
       - reference/services.md
+      - reference/databases.md
       - reference/values.md
-      - reference/web-protocol.md
       - reference/cli.md
       - reference/settings.md
       - reference/limits.md
       - reference/errors.md
       - reference/telemetry.md
+      - reference/web-protocol.md
       - reference/storage.md
       - reference/load.md
       - reference/example-shop.md
       - reference/glossary.md
-  - Explanation:
-      - explanation/guarantees.md
-      - explanation/isolation.md
-      - explanation/alternatives.md
-      - explanation/protocol.md
-      - explanation/overload.md
-      - explanation/architecture.md
-      - explanation/design.md
-      - explanation/security.md
-      - explanation/performance.md
   - Contributing:
       - contributing/index.md
+      - contributing/architecture.md
+      - contributing/protocol.md
+      - contributing/locking.md
+      - contributing/load-control.md
+      - contributing/storage.md
+      - contributing/design.md
       - contributing/verification.md
       - contributing/dependencies.md
+      - contributing/terms.md

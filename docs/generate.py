@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 REFERENCE: Final = ROOT / "docs/reference"
-PROTOCOL: Final = ROOT / "docs/explanation/protocol.md"
+PROTOCOL: Final = ROOT / "docs/contributing/protocol.md"
 FAILURES: Final = ROOT / "tests" / "chaos" / "README.md"
 # Every error code, without its prefix, under the reader who is most likely to meet it.
 CODES_BY_READER: Final = {

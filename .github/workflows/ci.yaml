@@ -9,7 +9,11 @@ permissions:
   contents: read
 
 jobs:
-  ci:
+  phase:
+    strategy:
+      fail-fast: false
+      matrix:
+        phase: [quick, simulation, clusters, systems]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -21,14 +25,32 @@ jobs:
         with:
           path: ~/.cache/uv
           key: uv-${{ hashFiles('.ci/constraints.txt') }}
-      - run: .ci/run
+      - run: .ci/run ${{ matrix.phase }}
         env:
           PYTHON: python
       - uses: actions/upload-artifact@v4
         if: always()
         with:
-          name: test-reports
+          name: test-reports-${{ matrix.phase }}
           path: build/reports
+
+  catalogue:
+    needs: phase
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - uses: actions/download-artifact@v4
+        with:
+          pattern: test-reports-*
+          merge-multiple: true
+          path: build/reports
+      - run: .ci/run catalogue
+        env:
+          PYTHON: python
 
   macos:
     runs-on: macos-15

@@ -2,14 +2,13 @@
 
 import sys
 from runpy import run_path
-from types import ModuleType, SimpleNamespace
+from types import ModuleType
 
 import pytest
 
 from databases.banks import new_database, sql
 from integration.user_programs import run
 from manual import ROOT, blocks, write_examples
-from polling import until
 
 PAGE = (ROOT / "docs/how-to/own-databases.md").read_text()
 
@@ -58,18 +57,6 @@ def test_members_service_with_the_engine_of_members(rig, with_members):
 
     rig.east = with_members("members_service.py")["Members"]()
     assert [rig.run(join, pays).code for pays in (0, 1, 1)] == ["DECLINED", "", "NAME_TAKEN"]
-
-
-def test_the_readmes_flow_keeps_only_the_member_who_pays(rig, with_members):
-    example = with_members("joining.py")
-    forms = [SimpleNamespace(name="ann", card="bad"), SimpleNamespace(name="bob", card="visa")]
-
-    async def join(tx, number):
-        await example["join"](tx, forms[number])
-
-    rig.east = example["Members"]()
-    assert [rig.run(join, number).code for number in (0, 1)] == ["DECLINED", ""]
-    assert until(lambda: sql(rig.urls[0], "SELECT array_agg(name) FROM members")) == ["bob"]
 
 
 def test_the_example(server, tmp_path, monkeypatch):

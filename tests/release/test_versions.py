@@ -24,10 +24,8 @@ def test_the_package_has_one_version() -> None:
 
 
 def test_the_manual_lists_every_data_format() -> None:
-    listed = re.findall(
-        r"(?m)^\| (\d+) \|",
-        (ROOT / "docs/reference/storage.md").read_text().partition("## Data formats")[2],
-    )
+    table = (ROOT / "docs/reference/storage.md").read_text().partition("## Data formats")[2]
+    listed = ", ".join(re.findall(r"(?m)^\| ([\d, ]+) \|", table)).split(", ")
     assert set(map(int, listed)) == {*DIRECTORY_FORMATS.values(), *POSTGRES_FORMATS.values()}
 
 

@@ -1,7 +1,7 @@
 """A service's ledger, with one row per (transaction, step), and the rules for changing rows.
 
 `TABLE` lists every transition. A message that `TABLE` does not allow changes nothing. The table in
-docs/explanation/protocol.md is generated from `TABLE`. All functions are pure.
+docs/contributing/protocol.md is generated from `TABLE`. All functions are pure.
 """
 
 from collections.abc import Collection, Sequence

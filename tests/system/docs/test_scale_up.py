@@ -1,11 +1,11 @@
-"""The recipe for dividing by key keeps every balance through two changes of the number of parts."""
+"""The recipe for dividing by key keeps every balance through two changes of the copies."""
 
 import sys
 from types import ModuleType
 
 import pytest
 
-from manual import EXAMPLES
+from manual import ROOT
 from raytx import App, Event, Flow, connect
 
 OWNERS = [f"owner {number}" for number in range(8)]
@@ -15,7 +15,7 @@ go = Event("go", bool)
 @pytest.fixture
 def recipe(monkeypatch):
     monkeypatch.setitem(sys.modules, "divided_accounts", module := ModuleType("divided_accounts"))
-    exec(EXAMPLES["divided_accounts"], vars(module))
+    exec((ROOT / "docs/examples/divided_accounts.py").read_text(), vars(module))
     return module
 
 

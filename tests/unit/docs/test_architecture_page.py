@@ -6,7 +6,7 @@ import re
 
 from manual import ROOT
 
-PAGE = (ROOT / "docs/explanation/architecture.md").read_text()
+PAGE = (ROOT / "docs/contributing/architecture.md").read_text()
 
 
 def test_the_code_tour_names_eight_files_and_their_definitions() -> None:
