@@ -27,7 +27,7 @@ def test_the_layout_lists_exactly_the_existing_packages() -> None:
 
 
 def test_the_table_of_private_apis_names_existing_files() -> None:
-    tops = ("actors", "orchestrator", "loadgen", "raytx", "tests")
+    tops = ("actors", "orchestrator", "loadgen", "raytx", "web", "tests")
     files = [path.as_posix() for top in tops for path in (ROOT / top).rglob("*.py")]
     named = re.findall(r"`([\w/]+\.py)`", PAGE.partition("private APIs")[2])
     assert named
