@@ -1,6 +1,8 @@
 """Notices the statements that Django sends on another connection than the lent one."""
 
+import asyncio
 import threading
+from contextlib import suppress
 from functools import cache, wraps
 from typing import Any, Final
 
@@ -23,7 +25,7 @@ _OTHER_ALIAS: Final = (
     "callback after the commit, or in a service of its own"
 )
 _IN_THREAD: Final = (
-    "a thread that a handler has started writes outside its step, which an abort would not "
+    "a handler's own thread or connection writes outside its step, which an abort would not "
     "undo{}: use the ORM in the handler's own thread, or in an on_commit callback"
 )
 
@@ -48,8 +50,9 @@ def watch_other_connections() -> None:
 def _check(loan: Loan, alias: str, text: str) -> None:
     effects, is_request = loan.effects_of(text), loan.lender.is_request
     writes = Effect.WRITES in effects and Effect.NESTS not in effects
-    # Nothing is left to refuse after the end, and services of release 0.4.0 may rely on threads.
-    if loan.has_ended or not (is_request or _is_without_own_thread(loan)):
+    # Nothing is left to refuse after the end. Services of release 0.4.0 may write outside their
+    # steps on purpose, in a thread or on a second connection.
+    if loan.has_ended or not (is_request or _is_asynchronous_orm(loan)):
         if writes and loan.warn and (is_request or not loan.has_ended):
             loan.warn(_IN_THREAD.format(loan.lender.locate(whole_stack())))
     elif alias == getattr(loan.link, "alias", alias):
@@ -58,10 +61,13 @@ def _check(loan: Loan, alias: str, text: str) -> None:
         loan.refuse(_OTHER_ALIAS.format(alias))
 
 
-def _is_without_own_thread(loan: Loan) -> bool:
-    """Whether this is the handler's thread, or the one in which its asynchronous ORM calls run."""
-    is_of_asgiref = LOAN.get() is loan and hasattr(SyncToAsync.threadlocal, "main_event_loop")
-    return is_of_asgiref or threading.current_thread() is loan.thread
+def _is_asynchronous_orm(loan: Loan) -> bool:
+    """Whether Django has switched connections by itself, because of an event loop."""
+    if threading.current_thread() is loan.thread:
+        with suppress(RuntimeError):
+            return bool(asyncio.get_running_loop())
+        return False
+    return LOAN.get() is loan and hasattr(SyncToAsync.threadlocal, "main_event_loop")
 
 
 def _check_same_rows(loan: Loan, text: str, *, changes: bool) -> None:

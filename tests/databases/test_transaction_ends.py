@@ -384,7 +384,6 @@ async def elsewhere(statement):
         (close_inside_a_block, "cannot discard"),
         (lambda: asyncio.run(elsewhere(NOTE("a"))), "async_to_sync"),
         (lambda: (django(NOTE("a")), asyncio.run(elsewhere("TABLE notes"))), "miss the flow's"),
-        (write_on_a_second_connection, "outside"),
     ],
 )
 def test_django_code_that_cannot_join_fails_for_good(site, misuse, words):
@@ -394,7 +393,12 @@ def test_django_code_that_cannot_join_fails_for_good(site, misuse, words):
 
 @pytest.mark.parametrize(
     "write",
-    [write_in_a_thread, write_in_a_pool, lambda: asyncio.run(asyncio.to_thread(write_and_close))],
+    [
+        write_in_a_thread,
+        write_in_a_pool,
+        write_on_a_second_connection,
+        lambda: asyncio.run(asyncio.to_thread(write_and_close)),
+    ],
 )
 def test_a_handlers_own_thread_still_writes_outside_its_step_but_with_a_warning(site, write):
     site.run(lambda _: write())
