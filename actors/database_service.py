@@ -14,11 +14,11 @@ from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limi
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
 from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.limits import LOCK_MS_MAX
-from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
 if TYPE_CHECKING:

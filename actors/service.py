@@ -20,10 +20,8 @@ from raytx.actors.runtime.stored_state.quantities import Hold, TooLittle
 from raytx.actors.runtime.stored_state.state import State
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.runtime.under_test.local import JournalReader, LocalService, row_history
-from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.retry import CALL_MS_MAX
-from raytx.orchestrator.runtime.app_loop import with_app_loop
-from raytx.orchestrator.runtime.participant import (
+from raytx.orchestrator.application.app_loop import with_app_loop
+from raytx.orchestrator.application.participant import (
     LedgerReader,
     LedgerRow,
     LocalParticipant,
@@ -31,6 +29,8 @@ from raytx.orchestrator.runtime.participant import (
     StepState,
     Watch,
 )
+from raytx.orchestrator.definitions.service_kind import ServiceKind
+from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import StoreSnapshot
 

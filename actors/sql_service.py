@@ -8,8 +8,8 @@ from typing import Any, Final
 from raytx.actors.runtime.sql.sql_methods import adapt_to_sqlalchemy, check_limit, check_timeouts
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.service import Service
+from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
 # If one transaction has more subtransactions than this, PostgreSQL slows down reads in all

@@ -23,10 +23,10 @@ from benchmarks.paired_runs import Figures, compare, parser_for, say
 from benchmarks.reported_orders import Order
 from benchmarks.stores import SHOP
 from raytx import Client, connect
+from raytx.admin.deployed import open_log
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.workloads.retail import make_baskets, parse_lines
 from raytx.loadgen.workloads.workload import ShopWorkload, Work, new_run
-from raytx.orchestrator.admin.deployed import open_log
 
 IN_FLIGHT = 256
 REPORTED = "benchmarks.reported_orders:app"

@@ -28,15 +28,15 @@ from benchmarks.systems.floor import write_history
 from raytx import Client, TransactionQuery, connect
 from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.stored_state.store import Retention
+from raytx.admin.deployed import open_log
+from raytx.deploy.check.app_definitions import definitions_of
+from raytx.deploy.check.deploy_check import check_app, next_requests
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load import LoadSession
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.workloads.workload import PLACE_ORDER, ShopWorkload
-from raytx.orchestrator.admin.deployed import open_log
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import Context, decode_plain, encode_plain
-from raytx.orchestrator.deploy.check.app_definitions import definitions_of
-from raytx.orchestrator.deploy.check.deploy_check import check_app, next_requests
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
 from raytx.orchestrator.shard.tracing import ShardSpans
 from raytx.orchestrator.storage.engines import place_at

@@ -16,11 +16,11 @@ from tempfile import TemporaryDirectory
 from benchmarks import orders
 from benchmarks.paired_runs import Figures, compare, parser_for, say
 from benchmarks.stores import FLOW_SHOP, SHOP
+from raytx.admin.audit import audit
+from raytx.client.connecting import connect
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.workloads.retail import make_baskets, parse_lines
 from raytx.loadgen.workloads.workload import ShopWorkload, new_run
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.client.connecting import connect
 
 APPS = {"Saga": SHOP, "Flow": FLOW_SHOP}
 # The number of measured orders for each number of orders in flight.

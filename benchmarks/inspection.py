@@ -11,10 +11,10 @@ import msgspec
 import psutil
 
 from benchmarks.run_plan import Measured
+from raytx.admin.audit import AuditReport, audit
 from raytx.loadgen.clients.cpu_usage import Statuses, status_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
-from raytx.orchestrator.admin.audit import AuditReport, audit
-from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.database import open_reader
 from raytx.orchestrator.wire.ids import began_ms_of, oldest_id

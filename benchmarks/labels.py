@@ -13,7 +13,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 
 from raytx import TransactionQuery
-from raytx.orchestrator.admin.deployed import open_log
+from raytx.admin.deployed import open_log
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.store import LogStore

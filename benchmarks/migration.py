@@ -35,10 +35,10 @@ from raytx import (
 from raytx.actors.runtime.stored_state.state import encode_value
 from raytx.actors.runtime.stored_state.store import value_crc
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.connecting import connect_in_process
-from raytx.orchestrator.deploy.record import poll
+from raytx.admin.audit import audit
+from raytx.client.client import Client
+from raytx.client.connecting import connect_in_process
+from raytx.deploy.record import poll
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import Columns
 

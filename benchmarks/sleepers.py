@@ -28,8 +28,8 @@ from benchmarks.run_plan import LoadKind, Measured, Plan
 from benchmarks.stores import FLOW_SHOP
 from benchmarks.systems.raytx import STATUS_S, deploy, metered
 from raytx.actors.shop.flow import app, review
+from raytx.client.client import Client
 from raytx.loadgen.workloads.workload import PLACE_ORDER
-from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.log_rows import sleepers_of
 from raytx.orchestrator.storage.place import Place

@@ -34,14 +34,14 @@ from benchmarks.stores import (
 from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.stored_state.state import BatchState, OperationState
 from raytx.actors.runtime.stored_state.store import Retention
+from raytx.client.handle import from_message
 from raytx.loadgen.workloads.workload import ShopWorkload
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
-from raytx.orchestrator.client.handle import from_message
+from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain, encode_plain
 from raytx.orchestrator.runtime.actor import collect_garbage_rarely
-from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.wire.log_messages import AppendResult
 from raytx.orchestrator.wire.messages import (
     SCHEMA_VERSION,

@@ -12,8 +12,8 @@ from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.loadgen.workloads.workload import ShopWorkload
+from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.definitions.saga import Context, Saga, encode_plain
-from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.store import LogStore
 from raytx.orchestrator.wire.ids import PARTITIONS, fingerprint_of, make_id, partition_of_key

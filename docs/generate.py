@@ -15,7 +15,7 @@ import typer
 from raytx.actors.runtime.batches.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.actors.runtime.queries import query_server
 from raytx.cli.main import cli
-from raytx.orchestrator.client import query_sender
+from raytx.client import query_sender
 from raytx.orchestrator.core.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,

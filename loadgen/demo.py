@@ -12,6 +12,8 @@ from rich.markup import escape
 from rich.panel import Panel
 from rich.table import Column, Table
 
+from raytx.deploy.attachment import Deployment
+from raytx.deploy.in_process.hosts import InProcessDeployment
 from raytx.loadgen.chaos.find_processes import require_unused
 from raytx.loadgen.chaos.recovery_times import Kill, RecoveryTimer
 from raytx.loadgen.clients.cpu_usage import Statuses
@@ -19,8 +21,6 @@ from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load import LoadSession
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.results.summary import Summary
-from raytx.orchestrator.deploy.attachment import Deployment
-from raytx.orchestrator.deploy.in_process.hosts import InProcessDeployment
 from raytx.orchestrator.errors import unreachable_error
 
 ORDERS = 2_000

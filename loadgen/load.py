@@ -13,6 +13,9 @@ from rich.markup import escape
 from rich.progress import BarColumn, TimeElapsedColumn
 from rich.progress import Progress as ProgressBar
 
+from raytx.admin.audit import AuditReport, audit
+from raytx.admin.bottleneck import find_bottleneck
+from raytx.client.client import Client, connect
 from raytx.loadgen.capacity_search import find_capacity
 from raytx.loadgen.chaos.during_load import ChaosSummary, inject_during_load
 from raytx.loadgen.checker.check import RECOVERED, Limits, check
@@ -29,9 +32,6 @@ from raytx.loadgen.results.open_orders import explain_open_orders
 from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.workloads.custom_saga import take_samples
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.admin.audit import AuditReport, audit
-from raytx.orchestrator.admin.bottleneck import find_bottleneck
-from raytx.orchestrator.client.client import Client, connect
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError, config_error
 from raytx.orchestrator.patience import stretched

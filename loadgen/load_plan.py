@@ -11,7 +11,9 @@ from rich.console import RenderableType
 from rich.markup import escape
 from rich.table import Table
 
+from raytx.admin.number_text import plain_number
 from raytx.cli.options import app_path
+from raytx.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.loadgen.chaos.during_load import PlanText
 from raytx.loadgen.clients.arrivals import SECONDS_MAX, Schedule
 from raytx.loadgen.clients.event_sender import event_bodies
@@ -25,11 +27,9 @@ from raytx.loadgen.workloads.online_retail_csv import Return, Trace, match_retur
 from raytx.loadgen.workloads.retail import DISTINCT_MAX, LineRange, OrderProfile, make_baskets
 from raytx.loadgen.workloads.transfers import Transfers
 from raytx.loadgen.workloads.workload import ShopWorkload, Source, new_run
-from raytx.orchestrator.admin.number_text import plain_number
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import Settings, Transport, make_settings
-from raytx.orchestrator.deploy.code_copy import add_deployed_code, prefer_deployed_code
 from raytx.orchestrator.errors import config_error, invalid_input
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.run_all import CheckPlan, find_sagas
 

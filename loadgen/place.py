@@ -15,6 +15,8 @@ from pathlib import Path
 from string import ascii_lowercase
 from typing import Any, Final, NamedTuple
 
+from raytx.client.client import Client
+from raytx.deploy.attachment import attach
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import CLIENT, status_of
 from raytx.loadgen.clients.event_sender import sending_events
@@ -24,8 +26,6 @@ from raytx.loadgen.clients.measurements import Progress, Tally, Watch, sum_talli
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.workloads.baskets import Baskets
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError, unreachable_error
 
 SEED_CONCURRENCY: Final = 8

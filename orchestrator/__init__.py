@@ -1,11 +1,14 @@
-"""The engine of raytx: the commit protocol, its log and shards, deployment and the client.
+"""The engine of raytx: the commit protocol, and its log, shards and storage.
 
-This module also exports the public names that users import through `raytx`.
+This module also exports public names, including the client's, which earlier releases had here.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
+from raytx.orchestrator.application.schedule import Schedule
 from raytx.orchestrator.definitions.event import Event, ReceivedEvent
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import AbortReason, Context, RollbackOrder, Saga, Step
@@ -22,15 +25,12 @@ from raytx.orchestrator.errors import (
     RefusedForNowError,
 )
 from raytx.orchestrator.retry import RetryPolicy
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
-from raytx.orchestrator.runtime.schedule import Schedule
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.client.changes import Change, Changes
-    from raytx.orchestrator.client.client import Client
-    from raytx.orchestrator.client.connecting import connect
-    from raytx.orchestrator.client.handle import (
+    from raytx.client.changes import Change, Changes
+    from raytx.client.client import Client
+    from raytx.client.connecting import connect
+    from raytx.client.handle import (
         AnswerHandle,
         Handle,
         Outcome,
@@ -85,8 +85,10 @@ __all__ = [
 
 def __getattr__(name: str) -> object:
     """Import the client on first use, so that commands such as `raytx list` start quickly."""
+    if name in ("admin", "client", "deploy"):
+        return import_module(f"raytx.{name}")
     for module in ("handle", "changes", "client", "connecting") if name in __all__ else ():
-        if found := getattr(import_module(f"raytx.orchestrator.client.{module}"), name, None):
+        if found := getattr(import_module(f"raytx.client.{module}"), name, None):
             return found
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     )
     from raytx.actors.sql_service import SqlService
     from raytx.actors.web_service import Web, WebService
+    from raytx.admin.operator import Operator
     from raytx.orchestrator import (
         Abort,
         AbortReason,
@@ -62,7 +63,6 @@ if TYPE_CHECKING:
         WaitTimeout,
         connect,
     )
-    from raytx.orchestrator.admin.operator import Operator
     from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
 
 __all__ = [
@@ -151,7 +151,7 @@ _LATER = {
     "HttpService": "raytx.actors.http_service",
     "SqlService": "raytx.actors.sql_service",
     "backward_compatible": "raytx.actors.runtime.migrations.state_migrations",
-    "Operator": "raytx.orchestrator.admin.operator",
+    "Operator": "raytx.admin.operator",
     "TransactionQuery": "raytx.orchestrator.transaction_log.queries",
     "TransactionSummary": "raytx.orchestrator.transaction_log.queries",
 }

@@ -33,6 +33,10 @@ _RUNTIME_FOLDERS = {
     "under_test": "local blocked_connections virtual_time_loop fault_injection",
     "locking": "claims contests keys_used locks wounds",
 }
+# The modules of `orchestrator/application/` that earlier releases had in `orchestrator/runtime/`.
+_APPLICATION = (
+    "app app_decimals app_loop app_names app_styles cron input_shape participant schedule"
+)
 # Old module names without `raytx.`, and where each has moved; submodules move with their package.
 MOVED = {
     "actors.bank_accounts": "actors.bank.accounts",
@@ -49,17 +53,17 @@ MOVED = {
     "actors.store": "actors.runtime.stored_state.store",
     "loadgen.result": "loadgen.results.schema",
     "orchestrator.app": "orchestrator.compatibility.old_app",
-    "orchestrator.audit": "orchestrator.admin.audit",
+    "orchestrator.audit": "admin.audit",
     "orchestrator.config": "orchestrator.definitions.settings",
     "orchestrator.deployment": "orchestrator.storage.data_directory",
-    "orchestrator.drain": "orchestrator.deploy.drain",
+    "orchestrator.drain": "deploy.drain",
     "orchestrator.log": "orchestrator.transaction_log",
     "orchestrator.log.finding": "orchestrator.transaction_log.queries",
     "orchestrator.metrics": "orchestrator.telemetry",
     "orchestrator.metrics.registry": "orchestrator.telemetry.metric_names",
-    "orchestrator.operate": "orchestrator.admin",
-    "orchestrator.operate.acts": "orchestrator.admin.operator",
-    "orchestrator.outcome": "orchestrator.client.handle",
+    "orchestrator.operate": "admin",
+    "orchestrator.operate.acts": "admin.operator",
+    "orchestrator.outcome": "client.handle",
     "orchestrator.processes": "orchestrator.storage.processes",
     "orchestrator.protocol": "orchestrator.core",
     "orchestrator.saga": "orchestrator.definitions.saga",
@@ -93,7 +97,7 @@ MOVED = {
     "orchestrator.doctor": "doctor",
     "orchestrator.serve": "serve",
     "orchestrator.testing": "testing",
-    "orchestrator.transaction_log.typed_times": "orchestrator.admin.typed_times",
+    "orchestrator.transaction_log.typed_times": "admin.typed_times",
     # These modules moved after commit 9ee530c.
     "actors.runtime.serializable": "actors.runtime.locking.runner",
     "orchestrator.core.flows.stages": "orchestrator.core.flows.driver",
@@ -107,8 +111,17 @@ MOVED = {
     "actors.runtime.databases.loan": "lending.loan",
     "actors.runtime.databases.session_state": "lending.session_state",
     "actors.runtime.sql.sqlalchemy_connection": "lending.sqlalchemy_connection",
+    "orchestrator.admin": "admin",
+    "orchestrator.client": "client",
+    "orchestrator.core.executions": "orchestrator.core.locking_steps",
+    "orchestrator.core.trials": "orchestrator.core.quarantine",
+    "orchestrator.deploy": "deploy",
     "orchestrator.storage.postgres.app_savepoints": "lending.app_savepoints",
     "orchestrator.storage.postgres.link": "lending.link",
+    **{
+        f"orchestrator.runtime.{name}": f"orchestrator.application.{name}"
+        for name in _APPLICATION.split()
+    },
     **{
         f"actors.runtime.{name}": f"actors.runtime.{folder}.{name}"
         for folder, names in _RUNTIME_FOLDERS.items()

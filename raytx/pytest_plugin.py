@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING
 import pytest
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.client.client import Client
+    from raytx.client.client import Client
+    from raytx.orchestrator.application.app import App
     from raytx.orchestrator.definitions.settings import Settings
-    from raytx.orchestrator.runtime.app import App
 
 
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
@@ -37,7 +37,7 @@ def raytx_connect(tmp_path: Path) -> Iterator[Callable[..., Client]]:
     To test a restart, close the client and call the function again. All clients are closed when
     the test ends.
     """
-    from raytx.orchestrator.client.connecting import connect_in_process  # noqa: PLC0415 - see above
+    from raytx.client.connecting import connect_in_process  # noqa: PLC0415 - see above
 
     data = tmp_path / "raytx-data"
     with ExitStack() as clients:

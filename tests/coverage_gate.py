@@ -31,12 +31,13 @@ COVERED = (
     ),
 )
 TIERS = ("unit", "system", "cpu")
-FOLDERS = ("actors", "orchestrator")
+FOLDERS = ("actors", "admin", "client", "deploy", "orchestrator")
 SLOW = "hundred_thousand or do_not_need_a_stopped"
 
 
 def main() -> int:
-    tests = [str(ROOT / "tests" / tier / folder) for tier in TIERS for folder in FOLDERS]
+    folders = (ROOT / "tests" / tier / folder for tier in TIERS for folder in FOLDERS)
+    tests = [str(folder) for folder in folders if folder.exists()]
     tests.append(str(ROOT / "tests" / "conformance"))
     with tempfile.TemporaryDirectory() as scratch:
         # Use the tracer that counts branches on every Python version.

@@ -9,8 +9,8 @@ from pydantic import Field, model_validator
 
 from raytx.actors.bank.accounts import Accounts, OpeningLine, TransferAmount
 from raytx.actors.models import LINES_MAX, Identifier, Message
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
-from raytx.orchestrator.runtime.app import App
 
 NORTH, SOUTH = "north_bank", "south_bank"
 # The number of ordinary accounts that each bank has in the examples.

@@ -40,12 +40,12 @@ from raytx.actors.runtime.service_parts import ServiceParts
 from raytx.actors.runtime.stored_state.erasure import erase
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
+from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingServer
 from raytx.orchestrator.rpc.transport import RemoteOwners, call_until_answered, service_actor
 from raytx.orchestrator.runtime.actor import Actor
-from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import STATE_MIGRATIONS
 from raytx.orchestrator.storage.writer_thread import SHORT_MAX

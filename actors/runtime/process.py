@@ -11,9 +11,9 @@ from raytx.actors.runtime.providers.provider import rate_limit_of
 from raytx.actors.runtime.providers.rate_limits import RateLimit
 from raytx.actors.runtime.service_kinds import operations_of, tables_of
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.runtime.actor import Process
-from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.telemetry.watchdog import Watchdog

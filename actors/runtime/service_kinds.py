@@ -12,8 +12,8 @@ from raytx.actors.runtime.locking.runner import SerializableRunner
 from raytx.actors.runtime.providers.provider import Provider
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import ServiceTables, service_kind
 

@@ -37,7 +37,7 @@ from raytx.actors.shop.payment import (
     stored_payment,
 )
 from raytx.actors.shop.payment_intents import KEYS_KEPT_MS, PaymentIntents
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
+from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
 from raytx.orchestrator.wire.ids import began_ms_of
 
 # The payment id of an order that costs nothing.

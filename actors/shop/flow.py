@@ -14,11 +14,11 @@ from raytx.actors import shop
 from raytx.actors.models import Message, omit_default
 from raytx.actors.shop import serializable
 from raytx.actors.shop.examples import OPENING, sample_order
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.tx import Abort, Tx
 from raytx.orchestrator.limits import FLOW_WAIT_MS_MAX
-from raytx.orchestrator.runtime.app import App
 
 
 class Order(shop.PlaceOrder):

@@ -21,7 +21,7 @@ from raytx.actors.models import (
     amount_text,
 )
 from raytx.actors.service import Service, State
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
+from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
 
 EMAIL, SMS = "email", "sms"
 # The states of ledger rows whose step has written messages. COMMITTED occurs in the serializable

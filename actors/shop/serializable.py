@@ -20,9 +20,9 @@ from raytx.actors.shop import inventory, notification, payment, shipping
 from raytx.actors.shop.examples import OPENING
 from raytx.actors.shop.prices import is_goods
 from raytx.actors.shop.quantities import as_records, split_account, split_stock
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.saga import Context, Step
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 WAREHOUSE = "main"
 _ordinary_shipping = shipping.Shipping()

@@ -14,10 +14,10 @@ from benchmarks.orders import WEEK_MS
 from benchmarks.run_plan import Measured, Plan, System, data_directory
 from benchmarks.stores import FLOW_SHOP, SERIALIZABLE_FLOW_SHOP, SHOP
 from raytx.cli.commands import parse_settings
+from raytx.client.client import Client
+from raytx.client.connecting import connect
 from raytx.loadgen.clients.cpu_usage import CLIENT, Meter, Usage
 from raytx.loadgen.clients.measurements import Tally
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.connecting import connect
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at

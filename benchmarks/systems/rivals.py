@@ -14,8 +14,8 @@ import uvloop
 from benchmarks import orders
 from benchmarks.inspection import check_outcomes
 from benchmarks.run_plan import Measured, Plan
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.loadgen.clients.cpu_usage import Usage
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import unreachable_error
 from raytx.testing.disk.sync_shim import count_recorded
 

@@ -21,6 +21,7 @@ import psutil
 from rich.console import Console
 
 from raytx.actors.service import Service
+from raytx.admin.audit import audit
 from raytx.loadgen.chaos.chaos_workload import WAIT_MS, LoadOptions
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.find_processes import Targets, require_unused
@@ -35,11 +36,10 @@ from raytx.loadgen.clients.history import History, HistoryWriter, read_history
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.workloads.apps import APPEND, DATABASES, MIXED
 from raytx.loadgen.workloads.workload import new_run
-from raytx.orchestrator.admin.audit import audit
+from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.definitions.settings import Settings, make_settings
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.patience import slowdown
-from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader
 

@@ -21,6 +21,8 @@ import msgspec
 from raytx.actors.service import Refused
 from raytx.checkers.list_append import FLOW, SIDES
 from raytx.checkers.serial_replay import QueryAnswer
+from raytx.client.client import Client
+from raytx.client.handle import AnswerHandle, Handle
 from raytx.loadgen.chaos.recovery_times import NEEDED_BY_ORDERS, RecoveryTimer
 from raytx.loadgen.clients.history import ClientCall, HistoryWriter, RecordedClient
 from raytx.loadgen.workloads.appends import Appends, SqlAppends
@@ -34,8 +36,6 @@ from raytx.loadgen.workloads.workload import (
     ShopWorkload,
     Work,
 )
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.handle import AnswerHandle, Handle
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.wire.ids import partition_of_key
 

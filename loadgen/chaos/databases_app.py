@@ -7,8 +7,8 @@ from raytx.actors.database_service import DatabaseService
 from raytx.actors.service import Refused
 from raytx.checkers import list_append
 from raytx.checkers.list_append import Operations, Reads
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.runtime.app import App
 
 SCHEMA: Final = "CREATE TABLE lists (key text PRIMARY KEY, items bigint[] NOT NULL)"
 # A read appends nothing. It still locks its row, which makes the flows serializable.

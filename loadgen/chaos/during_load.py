@@ -14,6 +14,7 @@ from typing import Any, Self
 from rich.console import Console
 from rich.markup import escape
 
+from raytx.deploy.attachment import Deployment
 from raytx.loadgen.chaos.fault_plan import (
     DISK_KINDS,
     ON_ACTORS,
@@ -33,7 +34,6 @@ from raytx.loadgen.chaos.recovery_times import (
 )
 from raytx.loadgen.chaos.report import ChaosView, kills_by_role, spread
 from raytx.loadgen.clients.arrivals import SECONDS_MAX
-from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import invalid_input
 
 

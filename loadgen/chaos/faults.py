@@ -17,6 +17,8 @@ from pathlib import Path
 
 import ray.util
 
+from raytx.deploy.attachment import attach
+from raytx.deploy.record import POLL_S
 from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault
 from raytx.loadgen.chaos.deploys import Deploys, Releases
 from raytx.loadgen.chaos.fault_plan import (
@@ -56,10 +58,8 @@ from raytx.loadgen.checker.lost_outcomes import Failover, settle_losses
 from raytx.loadgen.clients.history import History
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.workloads.apps import DATABASES
-from raytx.orchestrator.deploy.attachment import attach
-from raytx.orchestrator.deploy.record import POLL_S
+from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import ErrorCode, RaytxError, config_error, invalid_input
-from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, wait_for_exit
 from raytx.orchestrator.storage.tables import StoreError

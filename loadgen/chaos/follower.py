@@ -14,8 +14,8 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from raytx.orchestrator.client.changes import Changes
-from raytx.orchestrator.deploy.record import poll
+from raytx.client.changes import Changes
+from raytx.deploy.record import poll
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import ray
 
+from raytx.deploy.attachment import Deployment
 from raytx.loadgen.chaos.fault_plan import (
     DATABASE_KINDS,
     LOSES_DRIVER,
@@ -24,7 +25,6 @@ from raytx.loadgen.chaos.find_processes import Targets, send
 from raytx.loadgen.chaos.lost_writes import LostWrites, PowerCuts, ServerCrashes
 from raytx.loadgen.chaos.own_databases import OwnDatabases
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Load, await_recoveries, is_waited_for
-from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.rpc.transport import service_actor
 from raytx.orchestrator.storage.processes import ProcessId, wait_for_exit

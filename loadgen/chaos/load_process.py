@@ -21,6 +21,8 @@ from typing import Any
 
 import msgspec
 
+from raytx.client.client import Client
+from raytx.deploy.attachment import attach
 from raytx.loadgen.chaos.chaos_workload import (
     ChaosClient,
     ChaosWorkload,
@@ -34,8 +36,6 @@ from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.history import HistoryWriter
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError, unreachable_error
 
 # After a restart, the driver places this many of its last orders again.

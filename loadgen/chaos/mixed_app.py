@@ -2,7 +2,7 @@
 
 from raytx.actors.shop import flow
 from raytx.checkers import list_append
-from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.application.app import App
 
 
 def _with_lists(shop: App) -> App:

@@ -4,11 +4,11 @@ import time
 from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.worker_messages import SILENT_S
+from raytx.deploy.attachment import Deployment
 from raytx.loadgen.chaos.campaign import ROUND_S, Fault
 from raytx.loadgen.chaos.fault_plan import FaultKind
 from raytx.loadgen.chaos.ray_cluster import MachineCluster
 from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault
-from raytx.orchestrator.deploy.attachment import Deployment
 from raytx.orchestrator.patience import Patience, stretched
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.telemetry.metrics import Status, total

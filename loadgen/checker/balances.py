@@ -22,7 +22,7 @@ from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView, Transactions
 from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, HOLDS, SETTLED, Balance, units_of
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, RETURN_ITEMS
-from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.storage.sqlite.database import scratch_database
 from raytx.orchestrator.values.notes import without_notes
 from raytx.orchestrator.wire.records import Begun, Decision

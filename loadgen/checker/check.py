@@ -13,6 +13,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from raytx.admin.audit import AuditReport, audit
+from raytx.admin.audit_rules import Check
 from raytx.loadgen.checker.balances import Expected, NeverNegativeCheck, check_amounts, check_states
 from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, check_events
 from raytx.loadgen.checker.isolation import VersionCheck, check_reads
@@ -29,10 +31,8 @@ from raytx.loadgen.checker.stores import (
     read_log,
 )
 from raytx.loadgen.clients.history import History, Note
-from raytx.orchestrator.admin.audit import AuditReport, audit
-from raytx.orchestrator.admin.audit_rules import Check
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import FaultSettings
-from raytx.orchestrator.runtime.app import App
 
 # Kinds of notes in a history.
 MEASURED = "measured"

@@ -9,9 +9,9 @@ from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import ClientCall, History, RecordedOperation
 from raytx.loadgen.workloads.workload import Answer
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
 
 

@@ -31,7 +31,7 @@ from raytx.loadgen.checker.stores import Logged, Transactions
 from raytx.loadgen.clients.history import Read
 from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, SETTLED, Balance, units_of
 from raytx.loadgen.workloads.workload import PLACE_ORDER
-from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.orchestrator.application.participant import LedgerRow
 
 # The phase of an order that was held and has since disappeared.
 _RELEASED = "RELEASED"

@@ -22,10 +22,10 @@ from raytx.actors.runtime.stored_state.state import BatchState, OperationState, 
 from raytx.actors.service import NotYet, Operation, Refused, Service, State
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.definitions.service_kind import ServiceKind
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.values.codec import stored_reader
 

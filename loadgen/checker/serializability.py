@@ -14,8 +14,8 @@ from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import Stores, Transactions
 from raytx.loadgen.clients.history import History, RecordedOperation, SnapshotRead
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow
 
 SERIAL: Final = "serial replay"
 _COMMITTED: Final = {Answer.COMMITTED: True, Answer.ABORTED: False}

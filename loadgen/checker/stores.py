@@ -15,9 +15,9 @@ from typing import Any, Protocol, runtime_checkable
 import msgspec
 
 from raytx.loadgen.checker.report import CheckReport, Invariant
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import LogReader, StoredRecord
 from raytx.orchestrator.wire import records

@@ -9,10 +9,10 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from raytx.cli.query import parse_json
+from raytx.client.handle import Handle
+from raytx.client.json_forms import exact_event
 from raytx.loadgen.clients.history import RecordedClient
 from raytx.loadgen.clients.loop import Port
-from raytx.orchestrator.client.handle import Handle
-from raytx.orchestrator.client.json_forms import exact_event
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import RaytxError, invalid_input

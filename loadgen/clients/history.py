@@ -27,10 +27,10 @@ from typing import Any, Self
 import msgspec
 
 from raytx.checkers.serial_replay import QueryAnswer
+from raytx.client.client import Client
+from raytx.client.handle import Handle
 from raytx.loadgen.clients.loop import Pending
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.handle import Handle
 from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
 
 HISTORY_SCHEMA = 1

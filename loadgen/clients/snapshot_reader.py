@@ -16,9 +16,9 @@ from typing import Any, Final, NamedTuple, Self, cast
 
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.loadgen.clients.history import HistoryWriter
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.storage.engines import place_at
 
 PAUSE_S: Final = 0.02

@@ -7,8 +7,8 @@ from rich.console import Group, RenderableType
 from rich.markup import escape
 from rich.table import Table
 
+from raytx.admin.number_text import plain_number
 from raytx.loadgen.results.schema import LoadResult
-from raytx.orchestrator.admin.number_text import plain_number
 
 # Settings that do not matter for a comparison.
 IGNORED = frozenset({"data", "history"})

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from hdrh.histogram import HdrHistogram
 
+from raytx.admin.number_text import plain_number
 from raytx.loadgen.results.schema import LoadResult, SecondResult
-from raytx.orchestrator.admin.number_text import plain_number
 from raytx.orchestrator.errors import config_error, invalid_input
 
 if TYPE_CHECKING:

@@ -13,6 +13,7 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
+from raytx.admin.bottleneck import Bottleneck
 from raytx.loadgen.chaos.during_load import ChaosSummary
 from raytx.loadgen.chaos.report import Checked
 from raytx.loadgen.checker.replay import OWN_TABLES
@@ -22,7 +23,6 @@ from raytx.loadgen.clients.cpu_usage import CpuSample, Usage
 from raytx.loadgen.clients.measurements import NS, RunCounts, Second, Tally
 from raytx.loadgen.results.schema import RESULT_SCHEMA, CapacityResult, LoadResult
 from raytx.loadgen.workloads.workload import RETURN_ITEMS, Answer
-from raytx.orchestrator.admin.bottleneck import Bottleneck
 from raytx.orchestrator.errors import ErrorCode
 
 # Invariants whose violation means that a client got a wrong outcome.

@@ -10,9 +10,9 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from raytx.loadgen.workloads.workload import Answer, Feed, Source, Work
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Saga, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import NEXT_SAMPLE
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -19,11 +19,12 @@ from types import CodeType, FrameType, FunctionType, ModuleType
 from typing import Any, Final
 
 from raytx.orchestrator.app_code.user_code import is_own_file
-from raytx.orchestrator.runtime.app_loop import is_app_loop
+from raytx.orchestrator.application.app_loop import is_app_loop
 
 # These limits keep the search short if a handler refers to much data.
 _OBJECTS_MAX: Final = 50_000
 _ITEMS_MAX: Final = 1_000
+_ENGINE: Final = ("raytx.orchestrator", "raytx.admin", "raytx.client", "raytx.deploy")
 # Code that uses these names runs a loop itself, or expects another thread to run it.
 _DRIVING: Final = frozenset({"run_until_complete", "run_forever", "run_coroutine_threadsafe"})
 
@@ -99,7 +100,7 @@ def _is_client(kind: type) -> bool:
 
 def _is_foreign(kind: type) -> bool:
     """Whether objects of this class lead away from one service, to the whole process."""
-    return str(kind.__module__).startswith(("raytx.orchestrator", "logging", "loguru", "threading"))
+    return str(kind.__module__).startswith((*_ENGINE, "logging", "loguru", "threading"))
 
 
 def _is_own(code: Any) -> bool:

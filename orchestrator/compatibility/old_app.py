@@ -1,6 +1,6 @@
 """The module `orchestrator.app` of release f2b2a6e, whose names are now in two modules."""
 
-from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
+from raytx.orchestrator.application.app import App, load_app
+from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
 
 __all__ = ["App", "LedgerRow", "ServiceAudit", "load_app"]

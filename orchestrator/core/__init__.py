@@ -7,11 +7,11 @@
 - `two_phase_commit` names the parts of the protocol, in the order in which a vote passes them.
 - `driver` is the interface of `sagas` and `flows`, which choose a transaction's steps.
 
-Locking steps are in `execution` (their state), `executions`, `chains` and `locking_votes`.
+Locking steps are in `execution` (their state), `locking_steps`, `chains` and `locking_votes`.
 
 The other files can be read when they are needed: `admission` and `capacity` (refusals before a
-transaction begins), `recovery` and `trials` (after a restart), `parking`, `inquiries`, `not_yet`,
-`requests`, `operator_actions`, `delivery` with `attempts`, `service_limits`, `circuit_breaker` and
-`failing_steps` (slow and failing services), `fencing` (two processes that claim one partition),
-`open_transactions`, `timers` and `counters`.
+transaction begins), `recovery` and `quarantine` (after a restart), `parking`, `inquiries`,
+`not_yet`, `requests`, `operator_actions`, `delivery` with `attempts`, `service_limits`,
+`circuit_breaker` and `failing_steps` (slow and failing services), `fencing` (two processes that
+claim one partition), `open_transactions`, `timers` and `counters`.
 """

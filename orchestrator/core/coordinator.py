@@ -37,12 +37,12 @@ from raytx.orchestrator.core.effects import (
     rejection,
     retry_message,
 )
-from raytx.orchestrator.core.executions import Executions, LockWaitReport, lock_waits
 from raytx.orchestrator.core.failing_steps import FailingStep, failing_steps
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
 from raytx.orchestrator.core.lanes import Lanes
+from raytx.orchestrator.core.locking_steps import Executions, LockWaitReport, lock_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
 from raytx.orchestrator.core.prepares import is_sealed

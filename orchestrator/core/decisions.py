@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
+from raytx.orchestrator.core.locking_steps import Executions
 from raytx.orchestrator.core.loss_rules import Permission, left_out, permits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import Parking, is_parked_by

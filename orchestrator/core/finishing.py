@@ -16,15 +16,15 @@ from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.counters import Counts
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.executions import finishing_execution
+from raytx.orchestrator.core.locking_steps import finishing_execution
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import MANUAL_CODES, Parking
+from raytx.orchestrator.core.quarantine import Trials
 from raytx.orchestrator.core.requests import build_request, logged_request
 from raytx.orchestrator.core.states import Phase, RunState, StateEvent, StepEvent, Trust
 from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgress
 from raytx.orchestrator.core.timers import BUCKET_MS
 from raytx.orchestrator.core.transaction import Transaction, unknown_results
-from raytx.orchestrator.core.trials import Trials
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status

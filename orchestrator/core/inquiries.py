@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.executions import (
+from raytx.orchestrator.core.locking_steps import (
     EXECUTIONS_PER_WAKE,
     execution_of,
     finishing_execution,

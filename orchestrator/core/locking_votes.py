@@ -14,7 +14,7 @@ from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.execution import Execution
-from raytx.orchestrator.core.executions import Executions
+from raytx.orchestrator.core.locking_steps import Executions
 from raytx.orchestrator.core.prepares import Prepares
 from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.step_progress import StepProgress

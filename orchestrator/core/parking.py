@@ -22,7 +22,7 @@ from typing import Final
 from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.executions import Executions
+from raytx.orchestrator.core.locking_steps import Executions
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.states import Phase, RunState
 from raytx.orchestrator.core.step_progress import StepProgress
@@ -60,7 +60,7 @@ ENDS: Final[Mapping[str, End]] = {
     ErrorCode.SERVICE_ERROR: _BUG | End.TIMER,
     ErrorCode.SERVICE_UNAVAILABLE: _BUG | End.TIMER,
     ErrorCode.UNKNOWN_SAGA: End.CANCEL | End.RELOAD,
-    # The end of its trial clears this record; see `trials`.
+    # The end of its trial clears this record; see `quarantine`.
     ErrorCode.SUSPECT: End.CANCEL,
 }
 

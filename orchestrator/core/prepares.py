@@ -14,7 +14,7 @@ from raytx.orchestrator.core.chains import conclude
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.executions import Executions
+from raytx.orchestrator.core.locking_steps import Executions
 from raytx.orchestrator.core.parking import OUTAGES, Parking
 from raytx.orchestrator.core.requests import MisledError, build_request, logged_request
 from raytx.orchestrator.core.states import Phase, RunState, StepEvent

@@ -20,8 +20,8 @@ from pydantic import BaseModel
 
 from raytx.orchestrator.core.chains import conclude
 from raytx.orchestrator.core.driver import Driver, FinishPlan
-from raytx.orchestrator.core.executions import LockPlan, execution_of, lock_plan
 from raytx.orchestrator.core.flows.replacements import retry_pause_ms
+from raytx.orchestrator.core.locking_steps import LockPlan, execution_of, lock_plan
 from raytx.orchestrator.core.requests import MisledError, build_request
 from raytx.orchestrator.core.saga_replacements import SagaReplacements
 from raytx.orchestrator.core.served_requests import may_send_declared

@@ -15,17 +15,17 @@ from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.executions import Executions
 from raytx.orchestrator.core.finishing import Finishing
+from raytx.orchestrator.core.locking_steps import Executions
 from raytx.orchestrator.core.locking_votes import LockingVotes
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import Parking
 from raytx.orchestrator.core.prepares import Prepares
+from raytx.orchestrator.core.quarantine import Trials
 from raytx.orchestrator.core.receipt_checks import CHECK_STEP, ReceiptChecks
 from raytx.orchestrator.core.states import Phase, RunEvent, RunState
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
-from raytx.orchestrator.core.trials import Trials
 from raytx.orchestrator.core.votes import Votes
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.orchestrator.wire.records import TransactionState

@@ -8,7 +8,7 @@ from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.executions import (
+from raytx.orchestrator.core.locking_steps import (
     Executions,
     describe_locks,
     describe_wait,

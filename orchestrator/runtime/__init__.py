@@ -1,1 +1,1 @@
-"""The app, its schedules, and the code that all kinds of actor share."""
+"""The code that all kinds of actor share."""

@@ -16,13 +16,13 @@ import msgspec
 
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.time_limit import TimeLimit
+from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.definitions.settings import LogLevel, Transport, unpack_settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import MakePort
-from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.runtime.own_deployment import become_actor_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.writer_thread import Writer

@@ -78,7 +78,7 @@ from raytx.orchestrator.wire.runs import is_reload
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 
 if TYPE_CHECKING:
-    from raytx.orchestrator.runtime.app import App
+    from raytx.orchestrator.application.app import App
     from raytx.orchestrator.shard.tracing import ShardSpans
 
 # How often the shard checks whether the database is back, while it is refusing submits.

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from itertools import islice, takewhile
 from typing import Any
 
+from raytx.orchestrator.application.cron import MINUTE_MS, tick_text
+from raytx.orchestrator.application.schedule import Schedule
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RemoteLog, call_until_answered
-from raytx.orchestrator.runtime.cron import MINUTE_MS, tick_text
-from raytx.orchestrator.runtime.schedule import Schedule
 from raytx.orchestrator.shard.relay import Relay, is_temporary
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.undone_work import DAY_MS

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader
 

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.runtime.cron import Cron, tick_text
+from raytx.orchestrator.application.cron import Cron, tick_text
 from raytx.orchestrator.storage.tables import LogChanges, LogTables
 from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, Undone, UndoneWork
 from raytx.orchestrator.wire.log_messages import ScheduleMove, ScheduleState, SkipCause

@@ -30,6 +30,8 @@ from raytx.actors.service import NotYet, Refused, Service
 from raytx.checkers.serial_holds import HeldChange, SerialHolds, SerialState, removed_by
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
 from raytx.orchestrator.core.flows.parts import identity_of
 from raytx.orchestrator.core.flows.progress import logged_answers
@@ -41,8 +43,6 @@ from raytx.orchestrator.definitions.replaced_steps import as_replaced
 from raytx.orchestrator.definitions.saga import Context, Saga, decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.values.plain import to_plain

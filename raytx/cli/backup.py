@@ -10,6 +10,17 @@ import msgspec
 import typer
 from rich.text import Text
 
+from raytx.admin.audit import AuditReport
+from raytx.admin.backup import (
+    OWN_DATABASE,
+    Backup,
+    back_up,
+    copy_deployment,
+    own_tables_of,
+    unfinished_backups,
+)
+from raytx.admin.deployed import existing, import_app
+from raytx.admin.number_text import plural, size
 from raytx.cli import output
 from raytx.cli.options import (
     DATA_DEFAULT,
@@ -21,17 +32,6 @@ from raytx.cli.options import (
     parse_directory,
 )
 from raytx.cli.output import Typed, print_note, print_result
-from raytx.orchestrator.admin.audit import AuditReport
-from raytx.orchestrator.admin.backup import (
-    OWN_DATABASE,
-    Backup,
-    back_up,
-    copy_deployment,
-    own_tables_of,
-    unfinished_backups,
-)
-from raytx.orchestrator.admin.deployed import existing, import_app
-from raytx.orchestrator.admin.number_text import plural, size
 from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place

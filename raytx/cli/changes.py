@@ -7,11 +7,11 @@ from typing import Annotated
 import msgspec
 import typer
 
+from raytx.admin.deployed import app_or_outline, existing
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option
 from raytx.cli.output import print_plain
-from raytx.orchestrator.admin.deployed import app_or_outline, existing
-from raytx.orchestrator.client.changes import Changes, commit_of
-from raytx.orchestrator.client.json_forms import json_commit
+from raytx.client.changes import Changes, commit_of
+from raytx.client.json_forms import json_commit
 from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.values.redaction import REDACTED
 from raytx.orchestrator.values.value_types import Secret

@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
+from raytx.admin.deployed import deployed_app
 from raytx.cli.options import DATA_DEFAULT, Data, Json, option
 from raytx.cli.output import EXIT_BAD, make_table, print_result
 from raytx.doctor import Health
@@ -13,9 +14,8 @@ from raytx.doctor.machine import Machine, examine
 from raytx.doctor.own_databases import examine_own_databases
 from raytx.doctor.stored_data import examine_data
 from raytx.doctor.web_services import examine_web_services
-from raytx.orchestrator.admin.deployed import deployed_app
+from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 

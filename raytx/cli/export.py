@@ -7,14 +7,14 @@ import msgspec
 import typer
 from rich.text import Text
 
+from raytx.admin.backup import unfinished_backups
+from raytx.admin.deployed import existing, import_app
+from raytx.admin.export import Export
+from raytx.admin.export import export as run_export
+from raytx.admin.number_text import plural
 from raytx.cli.backup import interrupted_by_sigterm
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option, parse_directory
 from raytx.cli.output import print_note, print_result, progress_bar
-from raytx.orchestrator.admin.backup import unfinished_backups
-from raytx.orchestrator.admin.deployed import existing, import_app
-from raytx.orchestrator.admin.export import Export
-from raytx.orchestrator.admin.export import export as run_export
-from raytx.orchestrator.admin.number_text import plural
 
 
 def export(

@@ -7,6 +7,8 @@ from typing import Annotated, Any
 
 import typer
 
+from raytx.admin.deployed import existing
+from raytx.admin.locked_rows import locked_rows
 from raytx.cli import output
 from raytx.cli.backup import interrupted_by_sigterm
 from raytx.cli.options import (
@@ -20,17 +22,15 @@ from raytx.cli.options import (
     cluster_folder,
 )
 from raytx.cli.output import EXIT_BAD, print_note, print_result
-from raytx.orchestrator.admin.deployed import existing
-from raytx.orchestrator.admin.locked_rows import locked_rows
+from raytx.deploy import start_stop
+from raytx.deploy.attachment import attach
+from raytx.deploy.code_copy import add_deployed_code
+from raytx.deploy.drain import DrainReport
+from raytx.deploy.drain import drain as drain_deployment
+from raytx.deploy.foreground import Foreground
+from raytx.deploy.record import refuse_other_container
+from raytx.deploy.reload import check_reload, reload_code
 from raytx.orchestrator.definitions.settings import LogLevel, Settings, make_settings
-from raytx.orchestrator.deploy import start_stop
-from raytx.orchestrator.deploy.attachment import attach
-from raytx.orchestrator.deploy.code_copy import add_deployed_code
-from raytx.orchestrator.deploy.drain import DrainReport
-from raytx.orchestrator.deploy.drain import drain as drain_deployment
-from raytx.orchestrator.deploy.foreground import Foreground
-from raytx.orchestrator.deploy.record import refuse_other_container
-from raytx.orchestrator.deploy.reload import check_reload, reload_code
 from raytx.orchestrator.errors import (
     DefiniteError,
     IndefiniteError,

@@ -1,4 +1,4 @@
-"""The `raytx` command: the orchestrator's commands for the shop, plus load, chaos and demo."""
+"""The `raytx` command: the general commands for the shop, plus load, chaos and demo."""
 
 import gc
 from dataclasses import dataclass

@@ -15,6 +15,9 @@ import typer
 from msgspec.structs import replace
 from rich.text import Text
 
+from raytx.admin.deployed import deployed_names, existing, open_log
+from raytx.admin.number_text import plural
+from raytx.admin.operator import TIMEOUT_S, ActionResult, Operator, Selection, with_defaults
 from raytx.cli.options import (
     DATA_DEFAULT,
     AnswerTimeout,
@@ -33,15 +36,6 @@ from raytx.cli.output import (
     print_note,
     print_result,
     progress_bar,
-)
-from raytx.orchestrator.admin.deployed import deployed_names, existing, open_log
-from raytx.orchestrator.admin.number_text import plural
-from raytx.orchestrator.admin.operator import (
-    TIMEOUT_S,
-    ActionResult,
-    Operator,
-    Selection,
-    with_defaults,
 )
 from raytx.orchestrator.errors import invalid_input
 from raytx.orchestrator.storage.engines import place_at

@@ -13,11 +13,11 @@ from typing import Annotated, Any
 
 import typer
 
+from raytx.admin.typed_times import parse_age, parse_time, utc_remark
 from raytx.cli.output import Typed, print_note, report_errors, reserve_stdout
-from raytx.orchestrator.admin.typed_times import parse_age, parse_time, utc_remark
+from raytx.client.client import Client
+from raytx.deploy.attachment import attach
 from raytx.orchestrator.app_code.import_path import named_path
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.deploy.attachment import attach
 from raytx.orchestrator.errors import RaytxError, invalid_input
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.engines import place_at

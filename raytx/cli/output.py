@@ -27,9 +27,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 from rich.text import Text
 
-from raytx.orchestrator.admin.audit import AuditReport
-from raytx.orchestrator.admin.health import describe_loss
-from raytx.orchestrator.admin.number_text import number, plural
+from raytx.admin.audit import AuditReport
+from raytx.admin.health import describe_loss
+from raytx.admin.number_text import number, plural
 from raytx.orchestrator.errors import DefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.storage.place import DeploymentRecord

@@ -8,7 +8,7 @@ import typer
 
 from raytx.cli.options import DATA_DEFAULT, AnswerTimeout, Data, Json, open_client
 from raytx.cli.output import EXIT_BAD, print_result
-from raytx.orchestrator.client import json_forms
+from raytx.client import json_forms
 from raytx.orchestrator.definitions.saga import NAME
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.values.json_documents import read_document

@@ -9,14 +9,14 @@ import typer
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from raytx.admin.deployed import existing, import_app
+from raytx.admin.number_text import plural
+from raytx.admin.reconcile import DoubtfulWork, Reconciliation, reconciliation
 from raytx.cli.operate import Acting, Reason
 from raytx.cli.options import Json, app_path
 from raytx.cli.output import complete_commands, print_note, print_result
-from raytx.orchestrator.admin.deployed import existing, import_app
-from raytx.orchestrator.admin.number_text import plural
-from raytx.orchestrator.admin.reconcile import DoubtfulWork, Reconciliation, reconciliation
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, invalid_input
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.values.redaction import redact

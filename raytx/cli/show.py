@@ -9,6 +9,20 @@ from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderR
 from rich.table import Table
 from rich.text import Text
 
+from raytx.admin.deployed import app_or_outline, existing
+from raytx.admin.number_text import age, format_duration
+from raytx.admin.timeline import (
+    FlowView,
+    StageView,
+    Timeline,
+    TimelineEvent,
+    timeline,
+    tracebacks_of,
+    with_live_state,
+)
+from raytx.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
+from raytx.admin.timeline_steps import StepView
+from raytx.admin.waits import awaited, describe_lock, event_name
 from raytx.cli import output
 from raytx.cli.options import (
     DATA_DEFAULT,
@@ -20,21 +34,7 @@ from raytx.cli.options import (
     statuses_if_running,
 )
 from raytx.cli.output import ReasonLines, print_result
-from raytx.orchestrator.admin.deployed import app_or_outline, existing
-from raytx.orchestrator.admin.number_text import age, format_duration
-from raytx.orchestrator.admin.timeline import (
-    FlowView,
-    StageView,
-    Timeline,
-    TimelineEvent,
-    timeline,
-    tracebacks_of,
-    with_live_state,
-)
-from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
-from raytx.orchestrator.admin.timeline_steps import StepView
-from raytx.orchestrator.admin.waits import awaited, describe_lock, event_name
-from raytx.orchestrator.deploy.own_databases import deployed_databases
+from raytx.deploy.own_databases import deployed_databases
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.event_log import Traceback, iso
 from raytx.orchestrator.values.redaction import redact

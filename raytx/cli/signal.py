@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from raytx.admin.deployed import open_log
 from raytx.cli.operate import Who, default_operator
 from raytx.cli.options import (
     DATA_DEFAULT,
@@ -16,8 +17,7 @@ from raytx.cli.options import (
 )
 from raytx.cli.output import print_result
 from raytx.cli.query import parse_json
-from raytx.orchestrator.admin.deployed import open_log
-from raytx.orchestrator.client.json_forms import event_models, exact_event
+from raytx.client.json_forms import event_models, exact_event
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.wire.records import StoredTransaction
 

@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
+from raytx.admin.number_text import plural
 from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, open_client
 from raytx.cli.output import EXIT_UNREACHABLE, EXIT_WRONG_USE
@@ -18,9 +19,8 @@ from raytx.cli.submit import (
     check_file,
     open_twice,
 )
-from raytx.orchestrator.admin.number_text import plural
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.handle import AnswerHandle
+from raytx.client.client import Client
+from raytx.client.handle import AnswerHandle
 from raytx.orchestrator.errors import DefiniteError, RaytxError, invalid_input
 from raytx.orchestrator.values.redaction import redact
 

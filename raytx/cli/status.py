@@ -11,26 +11,26 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from raytx.cli import output
-from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json, actor_statuses
-from raytx.cli.output import complete_commands, print_result
-from raytx.orchestrator.admin.deployed import open_log
-from raytx.orchestrator.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
-from raytx.orchestrator.admin.locked_rows import locked_rows
-from raytx.orchestrator.admin.number_text import number, plural
-from raytx.orchestrator.admin.schedules import schedule_reports
-from raytx.orchestrator.admin.waits import (
+from raytx.admin.deployed import open_log
+from raytx.admin.health import Advice, Observed, Severity, advise, is_healthy, observe
+from raytx.admin.locked_rows import locked_rows
+from raytx.admin.number_text import number, plural
+from raytx.admin.schedules import schedule_reports
+from raytx.admin.waits import (
     database_lines,
     hold_lines,
     holds_by_service,
     lock_wait_lines,
     lock_waiters,
 )
-from raytx.orchestrator.deploy.app_folder import switched_link
-from raytx.orchestrator.deploy.attachment import Deployment, attach
-from raytx.orchestrator.deploy.code_copy import DeployedCode, read_code
-from raytx.orchestrator.deploy.open_votes import database_reports
-from raytx.orchestrator.deploy.record import describe_restart
+from raytx.cli import output
+from raytx.cli.options import DATA_DEFAULT, ActorTimeout, Data, Json, actor_statuses
+from raytx.cli.output import complete_commands, print_result
+from raytx.deploy.app_folder import switched_link
+from raytx.deploy.attachment import Deployment, attach
+from raytx.deploy.code_copy import DeployedCode, read_code
+from raytx.deploy.open_votes import database_reports
+from raytx.deploy.record import describe_restart
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version

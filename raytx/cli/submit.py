@@ -25,16 +25,17 @@ from pydantic import AwareDatetime, BaseModel, ConfigDict, Field, ValidationErro
 from rich.console import Group, RenderableType
 from rich.text import Text
 
+from raytx.admin.deployed import open_log
+from raytx.admin.number_text import plural
 from raytx.cli import output
 from raytx.cli.options import DATA_DEFAULT, SECONDS_MAX, Data, Json, flow_option, open_client
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, EXIT_WRONG_USE
-from raytx.orchestrator.admin.deployed import open_log
-from raytx.orchestrator.admin.number_text import plural
+from raytx.client import spelling
+from raytx.client.client import Client
+from raytx.client.handle import Handle, Outcome, Waiting
+from raytx.client.json_forms import json_outcome, needs_log
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
-from raytx.orchestrator.client import spelling
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.handle import Handle, Outcome, Waiting
-from raytx.orchestrator.client.json_forms import json_outcome, needs_log
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga, check_key, describe
 from raytx.orchestrator.errors import (
@@ -45,7 +46,6 @@ from raytx.orchestrator.errors import (
     invalid_input,
 )
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.values.codec import field_name, input_reader
 from raytx.orchestrator.values.json_documents import (

@@ -13,6 +13,13 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
+from raytx.admin.audit import audit as run_audit
+from raytx.admin.deployed import deployed_app, deployed_names, existing, import_app, open_log
+from raytx.admin.failing_steps import failing_in
+from raytx.admin.label_names import unknown_label
+from raytx.admin.number_text import age, format_duration
+from raytx.admin.timeline import TimelineEvent, log_events
+from raytx.admin.waits import awaited, wait_json
 from raytx.cli import output
 from raytx.cli.options import (
     DATA_DEFAULT,
@@ -25,19 +32,6 @@ from raytx.cli.options import (
     statuses_if_running,
 )
 from raytx.cli.output import EXIT_BAD, EXIT_UNREACHABLE, print_note, print_result, styled_state
-from raytx.orchestrator.admin.audit import audit as run_audit
-from raytx.orchestrator.admin.deployed import (
-    deployed_app,
-    deployed_names,
-    existing,
-    import_app,
-    open_log,
-)
-from raytx.orchestrator.admin.failing_steps import failing_in
-from raytx.orchestrator.admin.label_names import unknown_label
-from raytx.orchestrator.admin.number_text import age, format_duration
-from raytx.orchestrator.admin.timeline import TimelineEvent, log_events
-from raytx.orchestrator.admin.waits import awaited, wait_json
 from raytx.orchestrator.limits import escape_control_characters
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.event_log import iso

@@ -20,10 +20,10 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
+from raytx.admin.deployed import existing
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_path, option
-from raytx.orchestrator.admin.deployed import existing
-from raytx.orchestrator.deploy.code_copy import prefer_deployed_code
-from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.deploy.code_copy import prefer_deployed_code
+from raytx.deploy.loopback import is_loopback
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
@@ -274,7 +274,7 @@ def serve(
     urls = _by_saga("--webhook", "URLs", webhook or [])
     secret = _webhook_secret(webhook_secret_file or [])
     # Import these lazily, because the extra's packages and Ray's client take a second to load.
-    from raytx.orchestrator.client.connecting import connect  # noqa: PLC0415
+    from raytx.client.connecting import connect  # noqa: PLC0415
     from raytx.serve.app import create_app  # noqa: PLC0415
     from raytx.serve.tokens import read_tokens  # noqa: PLC0415
 

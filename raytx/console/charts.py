@@ -12,9 +12,9 @@ from collections import defaultdict, deque
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from raytx.orchestrator.admin.number_text import format_duration, plain_number, plural, short_number
-from raytx.orchestrator.admin.timeline import Timeline
-from raytx.orchestrator.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
+from raytx.admin.number_text import format_duration, plain_number, plural, short_number
+from raytx.admin.timeline import Timeline
+from raytx.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
 from raytx.orchestrator.telemetry.event_log import Traceback
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 

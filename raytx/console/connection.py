@@ -8,12 +8,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from raytx.admin.operator import TIMEOUT_S, Operator
+from raytx.client.client import Client
 from raytx.console.charts import ChartSample, Point, RecentMetrics
-from raytx.orchestrator.admin.operator import TIMEOUT_S, Operator
+from raytx.deploy.attachment import Deployment, attach
 from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.definitions.event import Event
-from raytx.orchestrator.deploy.attachment import Deployment, attach
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.storage.place import Place

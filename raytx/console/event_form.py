@@ -14,10 +14,10 @@ from pydantic import BaseModel, PydanticUserError, ValidationError
 from starlette.requests import Request
 from starlette.responses import RedirectResponse, Response
 
+from raytx.admin.timeline import timeline
+from raytx.client.spelling import typo_in_event
 from raytx.console.pages import Site
 from raytx.console.security import NAME_DEFAULT, RequestRefused
-from raytx.orchestrator.admin.timeline import timeline
-from raytx.orchestrator.client.spelling import typo_in_event
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.errors import (
     DefiniteError,

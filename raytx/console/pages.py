@@ -13,6 +13,14 @@ from markupsafe import Markup, escape
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
+from raytx.admin import health, number_text
+from raytx.admin.abort_kinds import abort_kind
+from raytx.admin.deployed import open_log
+from raytx.admin.health import Observed
+from raytx.admin.number_text import UNKNOWN, number, plural, size, zone_of
+from raytx.admin.schedules import schedule_reports
+from raytx.admin.timeline import timeline, tracebacks_of, with_live_state
+from raytx.admin.waits import awaited, describe_lock, lock_waiters, quoted
 from raytx.console.charts import picture, plots
 from raytx.console.connection import (
     SAMPLE_AGE_MS_MAX,
@@ -23,15 +31,7 @@ from raytx.console.connection import (
 from raytx.console.failures import fresh_bugs, raised_in
 from raytx.console.queries import BULK_ACTIONS, LIMIT_MAX, TEXT_LENGTH_MAX, Queries, filters_of
 from raytx.console.security import NAME_DEFAULT, Access
-from raytx.orchestrator.admin import health, number_text
-from raytx.orchestrator.admin.abort_kinds import abort_kind
-from raytx.orchestrator.admin.deployed import open_log
-from raytx.orchestrator.admin.health import Observed
-from raytx.orchestrator.admin.number_text import UNKNOWN, number, plural, size, zone_of
-from raytx.orchestrator.admin.schedules import schedule_reports
-from raytx.orchestrator.admin.timeline import timeline, tracebacks_of, with_live_state
-from raytx.orchestrator.admin.waits import awaited, describe_lock, lock_waiters, quoted
-from raytx.orchestrator.deploy.open_votes import database_reports
+from raytx.deploy.open_votes import database_reports
 from raytx.orchestrator.errors import aborted_remedy_of, parked_remedy_of
 from raytx.orchestrator.rpc.transport import service_of_worker
 from raytx.orchestrator.telemetry.event_log import failed_attempts, iso

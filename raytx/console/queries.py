@@ -11,14 +11,14 @@ from urllib.parse import urlencode
 
 import msgspec
 
+from raytx.admin.deployed import app_or_outline, open_log
+from raytx.admin.health import Observed, observe
+from raytx.admin.number_text import zone_of
+from raytx.admin.typed_times import parse_moment
 from raytx.console.failures import FailureGroup, failure_groups
-from raytx.orchestrator.admin.deployed import app_or_outline, open_log
-from raytx.orchestrator.admin.health import Observed, observe
-from raytx.orchestrator.admin.number_text import zone_of
-from raytx.orchestrator.admin.typed_times import parse_moment
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.names import Names, correct_names
 from raytx.orchestrator.transaction_log.queries import (

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable, Iterator
 
+from raytx.deploy.open_votes import open_votes
+from raytx.deploy.own_databases import ServiceDatabases, deployed_databases
 from raytx.doctor import Diagnosis, Health
 from raytx.doctor.web_services import examine_web_services
-from raytx.orchestrator.deploy.open_votes import open_votes
-from raytx.orchestrator.deploy.own_databases import ServiceDatabases, deployed_databases
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import RaytxError
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
 

@@ -1,7 +1,7 @@
 """Checks the set-up of each `WebService`."""
 
 from raytx.doctor import Diagnosis, Health
-from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.application.app import App
 
 
 def examine_web_services(app: App) -> list[Diagnosis]:

@@ -20,14 +20,14 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
-from raytx.orchestrator.admin.deployed import open_log
+from raytx.admin.deployed import open_log
+from raytx.client import json_forms
+from raytx.client.client import Client
+from raytx.client.connecting import connect
+from raytx.client.handle import Handle, Outcome, Waiting, waiting_in
+from raytx.client.locate import named_directory
+from raytx.client.starts import blaming_the_code, is_only_deployed
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
-from raytx.orchestrator.client import json_forms
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.connecting import connect
-from raytx.orchestrator.client.handle import Handle, Outcome, Waiting, waiting_in
-from raytx.orchestrator.client.locate import named_directory
-from raytx.orchestrator.client.starts import blaming_the_code, is_only_deployed
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.errors import (

@@ -6,9 +6,9 @@ from collections.abc import Callable
 
 from starlette.requests import ClientDisconnect, Request
 
-from raytx.orchestrator.client.changes import POLL_S, read_page, start_of
-from raytx.orchestrator.client.json_forms import json_commit
-from raytx.orchestrator.deploy.attachment import Deployment
+from raytx.client.changes import POLL_S, read_page, start_of
+from raytx.client.json_forms import json_commit
+from raytx.deploy.attachment import Deployment
 from raytx.orchestrator.transaction_log.positions import FeedPosition
 from raytx.serve import requests
 from raytx.serve.documents import ChangeDocument, ChangePage

@@ -11,8 +11,9 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.responses import Response
 
-from raytx.orchestrator.client.handle import Outcome, Waiting
-from raytx.orchestrator.client.json_forms import json_outcome
+from raytx.client.handle import Outcome, Waiting
+from raytx.client.json_forms import json_outcome
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import (
     CATALOGUE,
     DefiniteError,
@@ -23,7 +24,6 @@ from raytx.orchestrator.errors import (
     entry_of,
 )
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.transaction_log.queries import TransactionSummary
 from raytx.orchestrator.values.json_styles import NO_STYLES, JsonStyles

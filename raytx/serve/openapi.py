@@ -18,12 +18,12 @@ from starlette.responses import HTMLResponse, JSONResponse, RedirectResponse, Re
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.service import Service
 from raytx.orchestrator.app_code.user_code import fresh_context
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.limits import ITEM_CHARS_MAX
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.transaction_log.queries import STATES
 from raytx.orchestrator.values.boxes import Box
 from raytx.orchestrator.wire.ids import KEY_BYTES_MAX

@@ -8,10 +8,10 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final, Literal
 
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.transaction_log.names import did_you_mean
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
 from raytx.serve.documents import RequestError

@@ -24,11 +24,12 @@ from typing import Final, NamedTuple, Self
 
 import msgspec
 
-from raytx.orchestrator.admin.deployed import open_log
+from raytx.admin.deployed import open_log
+from raytx.client.client import Client
+from raytx.client.handle import Outcome
+from raytx.client.json_forms import needs_log
 from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.client.client import Client
-from raytx.orchestrator.client.handle import Outcome
-from raytx.orchestrator.client.json_forms import needs_log
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,
@@ -43,7 +44,6 @@ from raytx.orchestrator.rpc.http_connections import (
     configured_proxy,
     is_http_url,
 )
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.owner_lock import try_lock
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.orchestrator.telemetry.event_log import iso

@@ -27,12 +27,12 @@ from raytx.actors.sql_service import SqlService
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.app_code.user_code import fresh_context
+from raytx.orchestrator.application.app_loop import run_on_app_loop
+from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit, refuse_in_memory
 from raytx.orchestrator.compatibility.client_loops import loop_of_clients
 from raytx.orchestrator.definitions.saga import decode_plain, describe
 from raytx.orchestrator.errors import DefiniteError, config_error, invalid_input
 from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.runtime.app_loop import run_on_app_loop
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit, refuse_in_memory
 from raytx.orchestrator.storage.postgres.url import find_url
 from raytx.orchestrator.storage.tables import ANY_LENGTH
 from raytx.orchestrator.telemetry.event_log import tell_program

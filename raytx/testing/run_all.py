@@ -24,13 +24,13 @@ from raytx.orchestrator.app_code.user_code import (
     failed_in_app,
     tracebacks_collected,
 )
+from raytx.orchestrator.application.app import App, load_app
+from raytx.orchestrator.application.participant import refuse_own_tables
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
 from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.runtime.app import App, load_app
-from raytx.orchestrator.runtime.participant import refuse_own_tables
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.testing.contract.check import check_app, services_of
 from raytx.testing.contract.events import bodies_of

@@ -3,7 +3,7 @@
 import ipaddress
 from urllib.parse import urlsplit
 
-from raytx.orchestrator.deploy.loopback import is_loopback
+from raytx.deploy.loopback import is_loopback
 
 WRONG_HOST = 421
 

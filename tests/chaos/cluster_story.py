@@ -8,8 +8,8 @@ import time
 from integration.two_machines import APP, WAIT_S_MAX, Site, draw
 from integration.two_machines import site as site
 from raytx import connect
-from raytx.orchestrator.deploy.record import POLL_S
-from raytx.orchestrator.deploy.start_stop import bring_down
+from raytx.deploy.record import POLL_S
+from raytx.deploy.start_stop import bring_down
 from raytx.orchestrator.storage.engines import place_at
 
 

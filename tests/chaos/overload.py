@@ -28,13 +28,13 @@ import psutil
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from chaos.shop_experiment import PATIENCE_S, conclude, make_parser, run_on_shop
+from raytx.client.client import Client
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.cpu_usage import Meter
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop, Second
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, Work
-from raytx.orchestrator.client.client import Client
 
 GOODPUT_SHARE_MIN = 0.80
 RECOVERED_SHARE = 0.95

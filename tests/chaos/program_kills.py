@@ -20,7 +20,7 @@ from collections import deque
 from pathlib import Path
 
 from raytx import Client, DefiniteError, connect
-from raytx.orchestrator.admin.audit import audit
+from raytx.admin.audit import audit
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.processes import end_process
 from raytx.orchestrator.transaction_log.reader import wait_until_finished

@@ -31,12 +31,12 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from chaos.shop_experiment import PATIENCE_S, conclude, make_parser, run_on_shop
+from raytx.admin.health import advise, observe
+from raytx.client.client import Client
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.workloads.workload import Answer, OrderFeed
-from raytx.orchestrator.admin.health import advise, observe
-from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 BEFORE_S, AFTER_S = 5, 15

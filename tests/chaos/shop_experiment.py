@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from raytx.admin.audit import audit
+from raytx.client.client import Client
 from raytx.loadgen.load import connected
 from raytx.loadgen.load_plan import LoadPlan, Prepared
 from raytx.loadgen.place import load_seed_data
 from raytx.loadgen.workloads.apps import SHOP_APP
 from raytx.loadgen.workloads.retail import make_baskets
 from raytx.loadgen.workloads.workload import OrderFeed, ShopWorkload, new_run
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pydantic import BaseModel
 
 from raytx.actors.service import NotYet, Refused, Service, State
-from raytx.orchestrator.runtime.participant import ServiceAudit
+from raytx.orchestrator.application.participant import ServiceAudit
 
 POISON, LATER, REFUSE = 7, 6, 5
 

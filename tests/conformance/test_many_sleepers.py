@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from conformance.flow_log import FlowLog, event, flow_begun, step, wait
-from raytx.orchestrator.admin.backup import back_up, loaded
+from raytx.admin.backup import back_up, loaded
 from raytx.orchestrator.storage.contents import digest_of
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.postgres.days import MANY_KEPT

@@ -98,6 +98,7 @@ LAYERS = (
     "orchestrator.telemetry",
     "orchestrator.storage",
     "orchestrator.rpc",
+    "orchestrator.application",
     "orchestrator.runtime",
     "orchestrator.compatibility",
     "orchestrator.transaction_log",
@@ -109,16 +110,16 @@ LAYERS = (
     "actors.database_service",
     "actors.web_service",
     "django_orm",
-    "orchestrator.deploy",
+    "deploy",
     "doctor",
-    "orchestrator.client",
+    "client",
     "orchestrator",
     "actors.models",
     "actors.accounting",
     "actors.shop",
     "actors.bank",
     "actors",
-    "orchestrator.admin",
+    "admin",
     "web",
     "console",
     "serve",
@@ -147,8 +148,8 @@ DRIVEN_BY_HAND = {
         *("core/flows/run", "core/flows/what_if"),
     )
 }
-ENGINE = frozenset({"orchestrator", "actors.runtime", "lending"})
-RAY_EDGE = PurePosixPath("orchestrator/deploy/supervisor/launcher.py")
+ENGINE = frozenset({"orchestrator", "actors.runtime", "lending", "deploy", "client", "admin"})
+RAY_EDGE = PurePosixPath("raytx/deploy/supervisor/launcher.py")
 # The benchmarks compare raytx with plain Ray actors.
 RIVALS = "benchmarks"
 
@@ -451,9 +452,9 @@ def test_every_module_is_named_after_a_concept(found: Findings) -> None:
         ("orchestrator/definitions/saga.py", "from raytx.orchestrator.core import effects"),
         (
             "actors/runtime/actor.py",
-            "from raytx.orchestrator.deploy.supervisor.deployment import start_deployment",
+            "from raytx.deploy.supervisor.deployment import start_deployment",
         ),
-        ("actors/runtime/actor.py", "from raytx.orchestrator import client"),
+        ("actors/runtime/actor.py", "from raytx import client"),
     ],
 )
 def test_a_wrong_import_is_caught(path: str, text: str) -> None:
@@ -548,4 +549,4 @@ def test_a_module_with_a_meaningless_name_is_caught(path: str) -> None:
 def test_the_core_and_the_ledger_must_be_pure() -> None:
     assert is_pure(PurePosixPath("orchestrator/core/coordinator.py"))
     assert is_pure(PurePosixPath("actors/runtime/batches/ledger.py"))
-    assert not is_pure(PurePosixPath("orchestrator/client/client.py"))
+    assert not is_pure(PurePosixPath("raytx/client/client.py"))

@@ -9,16 +9,16 @@ from typer.testing import CliRunner
 from databases.banks import sql, transfer
 from polling import until
 from raytx.actors.runtime.databases.core import DatabaseCore
+from raytx.admin.audit import audit
+from raytx.admin.backup import back_up
+from raytx.admin.deployed import open_log
+from raytx.admin.operator import Operator
 from raytx.cli.main import cli
 from raytx.console.queries import Queries
 from raytx.console.security import Access
 from raytx.console.site import build_site
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.admin.backup import back_up
-from raytx.orchestrator.admin.deployed import open_log
-from raytx.orchestrator.admin.operator import Operator
+from raytx.deploy.in_process.host import Host
 from raytx.orchestrator.core.flows.driver import FlowDriver
-from raytx.orchestrator.deploy.in_process.host import Host
 from raytx.orchestrator.storage.engines import place_at
 from unit.console.site import FakeConnection
 
@@ -36,7 +36,7 @@ class Incidents:
 
     def __init__(self, rig, monkeypatch, folder) -> None:
         self.rig, self._patch, self._folder = rig, monkeypatch, folder
-        monkeypatch.setattr("raytx.orchestrator.admin.deployed.load_app", lambda _: rig.app)
+        monkeypatch.setattr("raytx.admin.deployed.load_app", lambda _: rig.app)
 
     @property
     def place(self):

@@ -6,7 +6,7 @@ from databases.banks import PATIENCE_S, sql, transfer
 from databases.incidents import NOWHERE, purchase
 from polling import until
 from raytx import IndefiniteError, ServiceAudit
-from raytx.orchestrator.admin.backup import copy_deployment
+from raytx.admin.backup import copy_deployment
 from raytx.orchestrator.storage.engines import place_at
 
 

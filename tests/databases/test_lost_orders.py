@@ -13,10 +13,10 @@ from raytx import DefiniteError, Settings, connect
 from raytx.actors.runtime.databases import actor, entries
 from raytx.actors.runtime.databases.connection import DatabaseConnection
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
-from raytx.orchestrator.admin.deployed import open_log
+from raytx.admin.deployed import open_log
+from raytx.deploy import own_databases
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.transaction import Transaction
-from raytx.orchestrator.deploy import own_databases
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.wire.ids import began_ms_of
 from raytx.orchestrator.wire.receipt_names import OrderName
@@ -258,7 +258,7 @@ def test_settle_needs_only_the_log_and_the_urls(rig, ops, monkeypatch):
 
     with ops.stalled("west"):
         ops.kill()
-    monkeypatch.setattr("raytx.orchestrator.admin.deployed.load_app", broken)
+    monkeypatch.setattr("raytx.admin.deployed.load_app", broken)
     monkeypatch.setenv("RAYTX_EAST_URL", rig.urls[0])
     assert "RAYTX_WEST_URL" in ops.command("settle", exit_code=1)["problems"]["west"]
     monkeypatch.setenv("RAYTX_WEST_URL", rig.urls[1])

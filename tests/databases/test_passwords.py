@@ -10,7 +10,7 @@ import pytest
 from databases.banks import PATIENCE_S, new_database, sql
 from databases.incidents import purchase
 from raytx import DefiniteError
-from raytx.orchestrator.deploy.own_databases import password_warnings
+from raytx.deploy.own_databases import password_warnings
 
 CANARY = "canary-5f1c9e"
 APP = """

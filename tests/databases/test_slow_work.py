@@ -12,9 +12,9 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from databases.banks import PATIENCE_S, Bank, sql, transfer
 from polling import until
 from raytx import DefiniteError, StepError
+from raytx.deploy.open_votes import await_callbacks, live_reports
 from raytx.lending.loan import LOAN
 from raytx.orchestrator.app_code import cpu_limit
-from raytx.orchestrator.deploy.open_votes import await_callbacks, live_reports
 from raytx.orchestrator.storage.engines import place_at
 
 

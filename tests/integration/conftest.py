@@ -10,17 +10,13 @@ from pathlib import Path
 import pytest
 
 from integration.shop import Shop, open_shop
+from raytx.deploy.supervisor.ray_head import leave, open_head
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy.supervisor.ray_head import leave, open_head
 
 # By default, Ray samples the machine and all processes every 5 s. No test reads these samples.
 os.environ["REPORTER_UPDATE_INTERVAL_MS"] = "600000"
 # Every actor needs these modules, so the head's fork server imports them once.
-MODULES = [
-    "raytx.orchestrator.deploy.supervisor.deployment",
-    "raytx.actors.shop",
-    "raytx.actors.runtime.actor",
-]
+MODULES = ["raytx.deploy.supervisor.deployment", "raytx.actors.shop", "raytx.actors.runtime.actor"]
 
 
 @pytest.fixture(scope="session")

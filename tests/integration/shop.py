@@ -11,9 +11,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from raytx.admin.audit import audit
+from raytx.client.client import Client
 from raytx.orchestrator import Settings, connect
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.client.client import Client
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 
@@ -57,7 +57,7 @@ def order(
 @contextmanager
 def running(data: Path, app: str, settings: Settings | None = None) -> Iterator[Client]:
     """Yield a client of a deployment on this session's Ray; it is stopped even with open orders."""
-    from raytx.orchestrator.deploy.supervisor.deployment import start_deployment  # noqa: PLC0415 - Ray takes a second to import
+    from raytx.deploy.supervisor.deployment import start_deployment  # noqa: PLC0415 - Ray takes a second to import
 
     deployment = start_deployment(data, app, settings)
     try:

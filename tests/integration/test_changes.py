@@ -207,7 +207,7 @@ def test_a_feed_that_does_not_follow_waits_a_while_for_results(
 ) -> None:
     unready = iter([0] * polls)
     monkeypatch.setattr(commits, "_count_ready", lambda _, page: next(unready, len(page)))
-    monkeypatch.setattr("raytx.orchestrator.client.changes.RESULT_POLLS_MAX", 2)
+    monkeypatch.setattr("raytx.client.changes.RESULT_POLLS_MAX", 2)
     with Billing(tmp_path, "", monkeypatch).start() as client:
         commit(client, "ann")
         assert keys_after(client, None) == found

@@ -2,7 +2,7 @@
 
 import pytest
 
-from system.orchestrator.deploy.in_process.inn import run_script
+from system.deploy.in_process.inn import run_script
 
 PROGRAM = """
 import asyncio, raytx, raytx.testing

@@ -7,7 +7,7 @@ import pytest
 from integration.two_machines import Site, draw
 from integration.two_machines import site as site
 from raytx import connect
-from raytx.orchestrator.deploy.start_stop import bring_down
+from raytx.deploy.start_stop import bring_down
 from raytx.orchestrator.storage.engines import place_at
 
 pytestmark = pytest.mark.slow

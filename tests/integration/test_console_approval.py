@@ -16,7 +16,7 @@ from integration.console_browser import (
 )
 from integration.shop import running
 from raytx import OutcomeKind, Settings
-from raytx.orchestrator.admin.audit import audit
+from raytx.admin.audit import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from unit.cli.operator_commands import run

@@ -10,7 +10,7 @@ import pytest
 
 from raytx import connect
 from raytx.cli.lifecycle import _report_lines
-from raytx.orchestrator.deploy.drain import drain
+from raytx.deploy.drain import drain
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.reader import LogReader, wait_until_finished
 
@@ -23,7 +23,7 @@ def sleepers(place: DataDirectory) -> int:
 @pytest.mark.slow
 def test_a_drain_leaves_sleepers_asleep(tmp_path: Path) -> None:
     place = DataDirectory(tmp_path / "data")
-    with connect(place.path, app="system.orchestrator.deploy.check.hostel_flow:app") as client:
+    with connect(place.path, app="system.deploy.check.hostel_flow:app") as client:
         client.submit("stay", {"guest": "waits"})
         assert client.submit("stay", {"guest": "ends"}).outcome(30).committed
         end_s = time.monotonic() + 30

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from integration import versions_app
-from raytx.orchestrator.deploy.supervisor.deployment import _modules, start_deployment
+from raytx.deploy.supervisor.deployment import _modules, start_deployment
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
@@ -32,6 +32,6 @@ def test_a_start_error_names_the_line_in_the_app(
 
 def test_the_fork_server_does_not_import_the_app() -> None:
     assert _modules(versions_app.old, "integration.versions_app:old") == [
-        "raytx.orchestrator.deploy.supervisor.deployment",
+        "raytx.deploy.supervisor.deployment",
         "raytx.actors.runtime.actor",
     ]

@@ -18,10 +18,10 @@ from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.storage.place import WEBHOOKS
 from raytx.serve import create_app
 from system.serve.webhook_receiver import SECRET, receiver  # noqa: F401 - a fixture
-from unit.orchestrator.client.market import YES, Order, approval, place_order
+from unit.client.market import YES, Order, approval, place_order
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("flows-outside")]
-APP = "unit.orchestrator.client.market:app"
+APP = "unit.client.market:app"
 
 
 @pytest.fixture(scope="module")

@@ -28,7 +28,7 @@ from integration.releases import (
 )
 from polling import until
 from raytx import connect
-from raytx.orchestrator.deploy.reload_requests import wanted_code
+from raytx.deploy.reload_requests import wanted_code
 
 pytestmark = pytest.mark.slow
 

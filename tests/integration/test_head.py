@@ -12,9 +12,9 @@ import psutil
 import pytest
 
 from integration.lifecycle_commands import UP_S_MAX, LifecycleCommands
+from raytx.deploy.leftovers import processes_of_head
+from raytx.deploy.loopback import is_loopback
 from raytx.doctor.cluster import _ray_settings
-from raytx.orchestrator.deploy.leftovers import processes_of_head
-from raytx.orchestrator.deploy.loopback import is_loopback
 
 # Replaces the function that queries the metadata addresses, and records the dashboard's calls. The
 # test run's home directory also contains Ray's configuration file, so no query is sent even if this

@@ -10,7 +10,7 @@ from raytx.checkers.serial_replay import replay_serially
 from raytx.loadgen.checker.report import Invariant
 from raytx.loadgen.checker.stores import open_stores
 from raytx.loadgen.results.schema import LoadResult
-from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.application.app import load_app
 
 
 @pytest.mark.slow

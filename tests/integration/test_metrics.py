@@ -7,9 +7,9 @@ import time
 import pytest
 
 from integration.shop import Shop, order
+from raytx.deploy.ray_logs import session_of
+from raytx.deploy.supervisor.ray_head import _Connection
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy.ray_logs import session_of
-from raytx.orchestrator.deploy.supervisor.ray_head import _Connection
 from raytx.orchestrator.telemetry.metrics import series, total
 
 SETTINGS = Settings(metrics_ms=100)

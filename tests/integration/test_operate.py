@@ -11,10 +11,10 @@ import pytest
 
 from polling import until
 from raytx import connect
-from raytx.orchestrator.admin.audit import AuditReport, audit
-from raytx.orchestrator.admin.operator import ActionStatus, Operator
-from raytx.orchestrator.admin.timeline import timeline
-from raytx.orchestrator.client.client import Client
+from raytx.admin.audit import AuditReport, audit
+from raytx.admin.operator import ActionStatus, Operator
+from raytx.admin.timeline import timeline
+from raytx.client.client import Client
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery

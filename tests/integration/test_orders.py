@@ -14,9 +14,9 @@ import pytest
 
 from integration.shop import POOR, Shop, open_shop, order
 from raytx.actors.shop import place_order
+from raytx.admin.audit import audit
+from raytx.admin.backup import back_up
 from raytx.orchestrator import DefiniteError, FaultSettings, IndefiniteError, OutcomeKind, Settings
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.admin.backup import back_up
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 

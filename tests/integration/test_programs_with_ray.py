@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from system.orchestrator.deploy.small_deployment import SmallDeployment
+from system.deploy.small_deployment import SmallDeployment
 
 APP = """
 from pydantic import BaseModel

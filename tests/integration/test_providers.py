@@ -12,7 +12,7 @@ import ray
 from integration.bank_app import NAMESPACE, SILENT, Bank
 from integration.shop import running
 from polling import until
-from raytx.orchestrator.admin.audit import audit
+from raytx.admin.audit import audit
 
 APP = "integration.bank_app:app"
 WAIT_S = 30

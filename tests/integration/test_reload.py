@@ -12,7 +12,7 @@ import pytest
 
 from integration.project_commands import RUN_S_MAX, raytx
 from raytx import DefiniteError, connect
-from raytx.orchestrator.deploy import reload
+from raytx.deploy import reload
 from raytx.orchestrator.storage.data_directory import DataDirectory
 
 pytestmark = pytest.mark.slow

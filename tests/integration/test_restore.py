@@ -16,7 +16,7 @@ from integration.billing_app import DAY, Bill, scheduled
 from polling import until
 from postgres.dumps import dump
 from raytx import App, Client, DefiniteError, Flow, IndefiniteError, Tx, connect
-from raytx.orchestrator.deploy.record import unreachable
+from raytx.deploy.record import unreachable
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
 

@@ -14,8 +14,8 @@ from integration.billing import Billing, billing, keys  # noqa: F401 - a fixture
 from integration.renewals_app import PERIOD, Books, Cards, Fee, app, approval, ticks
 from polling import until
 from raytx import TransactionQuery
-from raytx.orchestrator.admin import loss_advice
-from raytx.orchestrator.admin.deployed import open_log
+from raytx.admin import loss_advice
+from raytx.admin.deployed import open_log
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.log_messages import ScheduleState
 from raytx.orchestrator.wire.records import Act

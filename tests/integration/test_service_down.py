@@ -12,8 +12,8 @@ import pytest
 
 from integration.shop import Shop, order
 from polling import until
+from raytx.admin.health import Severity, advise, observe
 from raytx.orchestrator import Outcome, Settings
-from raytx.orchestrator.admin.health import Severity, advise, observe
 from raytx.orchestrator.errors import RefusedForNowError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 

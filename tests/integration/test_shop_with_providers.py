@@ -15,11 +15,11 @@ from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.shop.card_payment import CardPayment
 from raytx.actors.shop.payment_intents import PaymentIntents
 from raytx.actors.shop.with_providers import app, make_app
-from raytx.orchestrator.admin.timeline import timeline
+from raytx.admin.timeline import timeline
+from raytx.deploy.supervisor.deployment import start_deployment
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 
 APP = "integration.quick_cards_app:app"
 ORDERS, RETURNED = 160, 40

@@ -12,7 +12,7 @@ import pytest
 
 from integration.shop import SETTLE_S, running
 from raytx import FaultSettings, Settings, SqlService
-from raytx.orchestrator.admin.audit import audit
+from raytx.admin.audit import audit
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.transaction_log.reader import wait_until_finished
 from sql_example import FILES, PAGE, own_tables

@@ -40,7 +40,7 @@ import os, subprocess, sys
 
 if any(word.endswith("dashboard/agent.py") for word in sys.orig_argv[:4]):
     os.execvp("cat", ["cat"])
-if "raytx.orchestrator.deploy.supervisor" in sys.orig_argv:
+if "raytx.deploy.supervisor" in sys.orig_argv:
     start, failures = subprocess.Popen.__init__, [*range(int(os.environ["FAILED_RAYLETS"]))]
 
     def spoiled(self, command, *more, **options):

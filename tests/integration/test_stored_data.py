@@ -28,7 +28,7 @@ def late(key, value):
     import time
 
     import ray
-    from raytx.orchestrator.deploy.check.migration_check import applied_migrations
+    from raytx.deploy.check.migration_check import applied_migrations
     from raytx.orchestrator.errors import config_error
     from raytx.orchestrator.storage.engines import place_at
 

@@ -14,8 +14,8 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags
 
 from integration.shop import SETTLE_S, Shop, order
 from integration.span_tree import Span, parent, problems, spans_of, transactions_spans
+from raytx.admin.timeline import timeline
 from raytx.orchestrator import DefiniteError, FaultSettings, Settings
-from raytx.orchestrator.admin.timeline import timeline
 
 TRACE, DRIVER = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 STEPS = ["reserve", "authorize", "ship", "notify"]

@@ -14,8 +14,8 @@ from integration import versions_app
 from integration.log_polling import WAIT_S, found
 from integration.shop import running
 from polling import until
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.admin.timeline import timeline
+from raytx.admin.audit import audit
+from raytx.admin.timeline import timeline
 
 
 @pytest.mark.slow

@@ -32,7 +32,7 @@ QUICK_TESTS = (
     "tests/smoke/test_generated.py",
     "tests/unit/actors/runtime",
     "tests/unit/actors/test_service.py",
-    "tests/unit/orchestrator/client",
+    "tests/unit/client",
     "tests/unit/orchestrator/core",
     "tests/unit/orchestrator/shard",
     "tests/unit/orchestrator/telemetry/test_metrics_shipped.py",

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from postgres.copy_command import copy
 from raytx.actors.shop import app
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.admin.backup import back_up
+from raytx.admin.audit import audit
+from raytx.admin.backup import back_up
+from raytx.deploy.code_copy import CodeCopier, read_code
 from raytx.orchestrator.app_code.import_path import import_path
-from raytx.orchestrator.deploy.code_copy import CodeCopier, read_code
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import WEBHOOKS

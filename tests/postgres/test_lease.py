@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from raytx import connect
 from raytx.actors.shop import app
+from raytx.deploy import code_copy
+from raytx.deploy.record import RecordWatch
+from raytx.deploy.start_stop import bring_down
+from raytx.deploy.supervisor.cluster import refuse_other_options
 from raytx.loadgen.load_plan import app_for
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
-from raytx.orchestrator.deploy import code_copy
-from raytx.orchestrator.deploy.record import RecordWatch
-from raytx.orchestrator.deploy.start_stop import bring_down
-from raytx.orchestrator.deploy.supervisor.cluster import refuse_other_options
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, split_settings, stopped

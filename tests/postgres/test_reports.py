@@ -9,13 +9,13 @@ from typer.testing import CliRunner
 
 from postgres.owners import Log, Stores
 from raytx.actors.shop import app as shop
+from raytx.admin.health import Observed, advise
 from raytx.cli.main import cli
 from raytx.console.security import Access
 from raytx.doctor.database import examine_database, judge
 from raytx.loadgen.chaos.fault_plan import DISK_KINDS, USUAL
 from raytx.loadgen.chaos.faults import possible_kinds
 from raytx.loadgen.chaos.options import ChaosOptions
-from raytx.orchestrator.admin.health import Observed, advise
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import DeploymentRecord, Loss
 from raytx.orchestrator.storage.postgres.days import DAY_MS

@@ -31,8 +31,8 @@ from postgres.scripted_sql_service import (
 )
 from raytx import DefiniteError, FaultSettings, NotYet, Refused, ServiceAudit
 from raytx.actors.runtime.handlers import invocation
+from raytx.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
-from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.wire.messages import Kind, Status

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raytx import connect
-from raytx.orchestrator.deploy.record import poll
+from raytx.deploy.record import poll
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.transaction_log.reader import LogReader

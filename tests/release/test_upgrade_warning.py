@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raytx import App, DatabaseService
-from raytx.orchestrator.deploy.launch import prepare_place
+from raytx.deploy.launch import prepare_place
 from raytx.orchestrator.storage.engines import place_at
 from release import cinema
 from release.reading import unpack

@@ -126,7 +126,7 @@ CORE: Final = (
         "a new shard repeats the execution numbers of its predecessor",
         (
             Edit(
-                "raytx.orchestrator.core.executions:execution_of",
+                "raytx.orchestrator.core.locking_steps:execution_of",
                 "first_execution(txn.epoch)",
                 "first_execution(1)",
             ),

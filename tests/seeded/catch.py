@@ -14,7 +14,7 @@ from pathlib import Path
 
 from conformance.engines import SqliteEngine
 from conformance.log_batches import run_log
-from raytx.orchestrator.runtime.app import load_app
+from raytx.orchestrator.application.app import load_app
 from raytx.testing import Options, Scenario, Simulator, Workload, given
 from seeded.patching import Bug
 from simulation import generated

@@ -7,8 +7,8 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.actors.service import Call, NotYet, Refused, Service, State
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
-from raytx.orchestrator.runtime.app import App
 
 
 class Purchase(BaseModel):

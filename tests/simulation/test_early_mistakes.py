@@ -7,7 +7,7 @@ from raytx.actors.runtime.locking import runner
 from raytx.actors.runtime.locking.locks import LockTable
 from raytx.actors.runtime.stored_state import erasure
 from raytx.actors.runtime.stored_state.store import Retention
-from raytx.orchestrator.client.connection import Connection
+from raytx.client.connection import Connection
 from raytx.orchestrator.rpc.transport import RemoteOwners
 from raytx.testing.simulation.erasures import Erasures
 from simulation.hunt import FOCUSED_ON_DISK_EVERY, run_case

@@ -16,8 +16,8 @@ from pydantic import BaseModel, ConfigDict, Field
 from raytx import App, Event
 from raytx.actors.runtime.queries import query_server
 from raytx.checkers import list_append
+from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import FlowWait
 from raytx.orchestrator.wire.records import Begun, Decided, Decision, Signalled, Staged, Woken

@@ -5,7 +5,7 @@ from unittest.mock import patch
 import pytest
 
 from raytx.actors.runtime.stored_state import settled_state
-from raytx.orchestrator.client.changes import Change, Changes
+from raytx.client.changes import Change, Changes
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log import commits, positions
 from simulation.generated import simulator

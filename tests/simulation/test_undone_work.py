@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from raytx import Abort, App, Event, Flow, Tx
-from raytx.orchestrator.admin import health
-from raytx.orchestrator.admin.undone_work import undone_work
+from raytx.admin import health
+from raytx.admin.undone_work import undone_work
 from raytx.orchestrator.wire.records import Act, ActKind
 from simulation.club import Entry
 from simulation.club_cluster import driven

@@ -13,9 +13,9 @@ from typing import Any
 from pydantic import BaseModel
 
 from raytx.actors.service import Refused, Service, State
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.saga import Context, RollbackOrder, Saga, Step
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerRow, ServiceAudit
 
 PLACES = 40
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 
 from raytx import App, Event, Flow, Tx, connect
-from raytx.orchestrator.admin.timeline import timeline
+from raytx.admin.timeline import timeline
 from stored_data import clinic
 from stored_data.clinic import ANN, Note, Visit, assert_audit_passes, settle
 from stored_data.erasing import forget, places_of

@@ -16,8 +16,8 @@ from typer.testing import CliRunner
 from polling import until
 from raytx import App, Call, DefiniteError, Service, connect
 from raytx.actors.runtime.batches.batch import BatchRunner
+from raytx.admin.export import export
 from raytx.cli.main import cli
-from raytx.orchestrator.admin.export import export
 from raytx.orchestrator.values.exported import JsonValues
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import clinic

@@ -22,9 +22,9 @@ from raytx import (
     TransactionQuery,
     connect,
 )
+from raytx.admin.forget import Erasure
+from raytx.admin.timeline import timeline
 from raytx.cli.main import cli
-from raytx.orchestrator.admin.forget import Erasure
-from raytx.orchestrator.admin.timeline import timeline
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.postgres.tables import PostgresTables
 from raytx.orchestrator.storage.sqlite.tables import SqliteTables
@@ -234,8 +234,7 @@ def test_an_erasure_finishes_by_itself_after_a_crash_at_every_write(
 def test_a_blocked_erasure_says_why_and_finishes_after_a_restart(data, monkeypatch) -> None:
     # Shorten only the wait for the erasure, because `timeout_s` also limits each call to the log.
     monkeypatch.setattr(
-        "raytx.orchestrator.admin.operator.Erasure",
-        lambda call, _, progress: Erasure(call, 0.5, progress),
+        "raytx.admin.operator.Erasure", lambda call, _, progress: Erasure(call, 0.5, progress)
     )
     with connect(data, app=clinic.app, in_process=True) as client:
         visit(client, ANN)

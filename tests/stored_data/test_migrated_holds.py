@@ -9,8 +9,8 @@ import pytest
 from polling import until
 from raytx import App, DefiniteError, Service
 from raytx.actors.runtime.migrations import migrator
-from raytx.orchestrator.core import executions
-from raytx.orchestrator.deploy.check import check_process
+from raytx.deploy.check import check_process
+from raytx.orchestrator.core import locking_steps
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import theatre
@@ -59,8 +59,8 @@ def test_a_part_of_a_flow_that_has_woken_very_often_is_kept(data, monkeypatch) -
         await tx.wait(theatre.paid, timeout=theatre.DAY)
 
     # One wake counts as 5,000.
-    step = executions.EXECUTIONS_PER_WAKE * 5_000
-    for module in (executions, migrator):
+    step = locking_steps.EXECUTIONS_PER_WAKE * 5_000
+    for module in (locking_steps, migrator):
         monkeypatch.setattr(module, "EXECUTIONS_PER_WAKE", step)
     with (
         theatre.losing(monkeypatch, lambda one: one.held),

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from raytx import backward_compatible
-from raytx.orchestrator.deploy.check.migration_check import MigrationTrials, one_way_warnings
+from raytx.deploy.check.migration_check import MigrationTrials, one_way_warnings
 from raytx.orchestrator.storage.engines import place_at
 from stored_data.theatre import Hall, app_with, asleep, run, start
 

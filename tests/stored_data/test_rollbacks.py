@@ -10,10 +10,10 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 from raytx import App, DefiniteError, Flow, Operator, Saga, Step, Tx, connect
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.admin.backup import copy_deployment
-from raytx.orchestrator.admin.health import advise, observe
-from raytx.orchestrator.admin.timeline import timeline
+from raytx.admin.audit import audit
+from raytx.admin.backup import copy_deployment
+from raytx.admin.health import advise, observe
+from raytx.admin.timeline import timeline
 from raytx.orchestrator.storage.engines import place_at
 from stored_data import clinic
 from stored_data.clinic import ANN, Visit, rooms, till

@@ -8,14 +8,14 @@ import pytest
 from rich.console import Console
 
 from polling import until
+from raytx.admin.health import advise, observe
+from raytx.admin.timeline import timeline, with_live_state
+from raytx.admin.timeline_chart import lanes
+from raytx.admin.timeline_steps import GrantedLock, HeldKey
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
-from raytx.orchestrator.admin.health import advise, observe
-from raytx.orchestrator.admin.timeline import timeline, with_live_state
-from raytx.orchestrator.admin.timeline_chart import lanes
-from raytx.orchestrator.admin.timeline_steps import GrantedLock, HeldKey
-from raytx.orchestrator.client.changes import read_page
-from raytx.orchestrator.client.json_forms import json_commit
+from raytx.client.changes import read_page
+from raytx.client.json_forms import json_commit
 from raytx.orchestrator.storage.engines import place_at
 from stored_data import theatre
 from stored_data.theatre import asleep, lock_rows, pay, run, start

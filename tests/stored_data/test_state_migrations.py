@@ -14,9 +14,9 @@ from raytx import App, DefiniteError, ServiceAudit, SqlService, State, backward_
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.migrations import migrator
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
-from raytx.orchestrator.admin.backup import copy_deployment
-from raytx.orchestrator.deploy.check.migration_check import applied_migrations
-from raytx.orchestrator.deploy.in_process import actor_group, host
+from raytx.admin.backup import copy_deployment
+from raytx.deploy.check.migration_check import applied_migrations
+from raytx.deploy.in_process import actor_group, host
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.tables import StoreError
 from raytx.orchestrator.wire.messages import Caution, Kind

@@ -22,7 +22,7 @@ from raytx import (
 )
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.stored_state.store_reader import SnapshotState
-from raytx.orchestrator.deploy.in_process import host
+from raytx.deploy.in_process import host
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 

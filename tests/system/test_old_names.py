@@ -12,7 +12,7 @@ import pytest
 import raytx
 from raytx import testing
 from raytx.old_names import MOVED
-from raytx.orchestrator.runtime.app import same_app
+from raytx.orchestrator.application.app import same_app
 from raytx.orchestrator.values.class_names import class_named
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -63,7 +63,7 @@ OLD_NAMES = {
     "actors.service": "raytx.actors.service",
     "actors.orders": "raytx.actors.shop",
     "actors.bank": "raytx.actors.bank",
-    "orchestrator.client": "raytx.orchestrator.client",
+    "orchestrator.client": "raytx.client",
     "orchestrator.log.finding": "raytx.orchestrator.transaction_log.queries",
     "orchestrator.protocol.messages": "raytx.orchestrator.core.messages",
 }
@@ -119,7 +119,7 @@ def test_a_users_module_with_an_old_name_does_not_shadow_raytx(
         own.parent.mkdir(parents=True)
         own.write_text("MINE = 1\n")
         code = (
-            f"import {name}; from raytx.orchestrator.runtime.app import load_app as load; "
+            f"import {name}; from raytx.orchestrator.application.app import load_app as load; "
             f"print({name}.MINE, load('actors.orders:app') is load('raytx.actors.shop:app'))"
         )
         codes.append((code, tmp_path / name))

@@ -5,11 +5,11 @@ import sys
 from pathlib import Path
 
 from manual import write_examples
-from system.orchestrator.deploy.in_process import inn
+from system.deploy.in_process import inn
 
 USERS_TESTS = """
 import pytest
-from system.orchestrator.deploy.in_process.inn import app, book, booked
+from system.deploy.in_process.inn import app, book, booked
 
 @pytest.fixture
 def raytx_app():

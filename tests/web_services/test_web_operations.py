@@ -42,7 +42,7 @@ def unsealed(rig):
 
 
 def test_a_stop_rolls_back_the_unsealed_writes(rig, ops, caplog, monkeypatch):
-    monkeypatch.setattr("raytx.orchestrator.deploy.in_process.host.FINISH_S_MAX", 0)
+    monkeypatch.setattr("raytx.deploy.in_process.host.FINISH_S_MAX", 0)
     with unsealed(rig):
         (report,) = (
             one["database"] for one in rig.client.deployment.statuses() if one["role"] == "east"

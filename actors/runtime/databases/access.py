@@ -16,8 +16,8 @@ from raytx.actors.runtime.databases.connection import (
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.jobs import Receipt, Vote
 from raytx.actors.runtime.databases.session import AppSession
+from raytx.orchestrator.application.participant import ServiceAudit
 from raytx.orchestrator.errors import unreachable_error
-from raytx.orchestrator.runtime.participant import ServiceAudit
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts
 from raytx.orchestrator.storage.postgres.connection import describe
 from raytx.orchestrator.wire.ids import make_id

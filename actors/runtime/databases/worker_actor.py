@@ -9,9 +9,9 @@ from raytx.actors.runtime.databases.worker import Worker
 from raytx.actors.runtime.databases.worker_messages import MESSAGES, PING_S, REFUSED, SILENT_S, Ping
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.under_test.fault_injection import FaultyService
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.runtime.actor import Actor
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot

@@ -40,10 +40,10 @@ from raytx.orchestrator.app_code.user_code import (
     is_app_error,
     traceback_end,
 )
+from raytx.orchestrator.application.app_loop import take_app_loop
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import PROVIDER_IS_DOWN
-from raytx.orchestrator.runtime.app_loop import take_app_loop
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 from raytx.orchestrator.values.redaction import redact

@@ -16,14 +16,14 @@ from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.locks import EXCLUSIVE, INSERT, SHARED, LockRow, LockTable
 from raytx.actors.runtime.stored_state.state import QueryState, State, paged
 from raytx.actors.runtime.stored_state.store import intact_locks, lock_of, row_of, value_crc
-from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.runtime.participant import (
+from raytx.orchestrator.application.participant import (
     LedgerRow,
     LockedStep,
     Payloads,
     ServiceAudit,
     StepState,
 )
+from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.storage.sql_tables import load_lock_rows, scan_state
 from raytx.orchestrator.storage.tables import LEDGER_COLUMNS, PURGED, StoreError, StoreSnapshot
 from raytx.orchestrator.values.notes import decode_with_types

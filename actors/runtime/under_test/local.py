@@ -27,8 +27,7 @@ from raytx.actors.runtime.stored_state.store_reader import ledger_row, locked_st
 from raytx.actors.runtime.under_test.lost_changes import reporting_lost_changes
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
 from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context, is_app_error
-from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.runtime.participant import (
+from raytx.orchestrator.application.participant import (
     HandlerCall,
     LedgerRow,
     LockedStep,
@@ -37,6 +36,7 @@ from raytx.orchestrator.runtime.participant import (
     StepState,
     Watch,
 )
+from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import (
     MemoryServiceTables,

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.chains import conclude, may_be_misled, rests_on_others
 from raytx.orchestrator.core.driver import Driver, FinishPlan
-from raytx.orchestrator.core.executions import execution_of
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
 from raytx.orchestrator.core.flows.progress import (
@@ -37,6 +36,7 @@ from raytx.orchestrator.core.flows.replacements import (
 )
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.core.flows.what_if import is_certain
+from raytx.orchestrator.core.locking_steps import execution_of
 from raytx.orchestrator.core.parking import STEP_TIMEOUTS
 from raytx.orchestrator.core.served_requests import may_send
 from raytx.orchestrator.core.states import Phase, StepEvent

@@ -20,6 +20,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from pydantic import BaseModel
 
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import Participant, refuse_in_memory
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
@@ -32,8 +34,6 @@ from raytx.orchestrator.definitions.saga import (
     decode_plain,
 )
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import Participant, refuse_in_memory
 from raytx.orchestrator.values.codec import encode_data
 from raytx.orchestrator.wire.messages import NO_FIELDS, UNDO, Kind, Reply, Status
 from raytx.orchestrator.wire.records import LoggedStep, Staged, StepAnswer

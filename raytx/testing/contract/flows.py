@@ -23,6 +23,7 @@ import msgspec
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_DECLINE
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import location_of
+from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
 from raytx.orchestrator.core.flows.replay import wait_identity
 from raytx.orchestrator.core.flows.run import FlowRun
@@ -30,7 +31,6 @@ from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.runtime.app import App, load_app
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Staged, StepAnswer, Woken
 from raytx.testing.contract.events import HOW_TO_GIVE_EXAMPLES, bodies_of, sample_item

@@ -5,11 +5,11 @@ from typing import Any
 
 from raytx.actors.runtime.databases.attributes import isolation_of
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.flows.moves import Send
 from raytx.orchestrator.core.flows.replacements import CURES, LOST_CALLS_MAX
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.wire.records import Begun, FlowRecords, Signalled, Staged, StepAnswer, Woken
 
 

@@ -12,10 +12,10 @@ from raytx.actors.runtime.locking.locks import LockRow
 from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.actors.runtime.under_test.local import LocalService
+from raytx.orchestrator.application.participant import HandlerCall, LocalParticipant, Participant
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.participant import HandlerCall, LocalParticipant, Participant
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.plain import encode_unchecked

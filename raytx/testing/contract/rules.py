@@ -15,10 +15,10 @@ from typing import Any, Final, cast
 from pydantic import BaseModel
 
 from raytx.actors.runtime.handlers.operation import BoundService
+from raytx.orchestrator.application.participant import Participant
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
 from raytx.testing.contract.harness import ContractHarness, Sample, StepMessage, number_of
 from raytx.testing.contract.report import Rule, differences, differing

@@ -59,7 +59,15 @@ _TIMERS = frozenset(
         "sqlalchemy.sql.compiler",
     }
 )
-_RUNTIME = ("raytx.orchestrator.", "raytx.actors.runtime.", "raytx.testing.", "raytx.checkers.")
+_RUNTIME = (
+    "raytx.orchestrator.",
+    "raytx.admin.",
+    "raytx.client.",
+    "raytx.deploy.",
+    "raytx.actors.runtime.",
+    "raytx.testing.",
+    "raytx.checkers.",
+)
 _LIBRARIES = tuple(sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib"))
 # The instance behind the functions of the module `random`.
 _SHARED_RANDOM = random.random.__self__  # type: ignore[attr-defined]

@@ -13,9 +13,9 @@ import msgspec
 
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot
-from raytx.orchestrator.client.connection import Connection, Request
-from raytx.orchestrator.client.handle import Handle
-from raytx.orchestrator.client.query_sender import SnapshotQuery
+from raytx.client.connection import Connection, Request
+from raytx.client.handle import Handle
+from raytx.client.query_sender import SnapshotQuery
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, RaytxError
 from raytx.orchestrator.rpc.transport import call_until_answered, shard_actor

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 
-from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.storage.sqlite.disk_failure import complete_copy_path, replace_failed
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot, SqliteServiceSnapshot

@@ -13,7 +13,7 @@ from math import ceil
 from typing import Any, NoReturn, Protocol, TypeVar, TypeVarTuple
 
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process, outside_call
-from raytx.orchestrator.runtime.app_loop import as_running
+from raytx.orchestrator.application.app_loop import as_running
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

@@ -8,8 +8,8 @@ from itertools import islice, takewhile
 
 import msgspec
 
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.schedule import Schedule
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.schedule import Schedule
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.log_messages import ScheduleState
 from raytx.orchestrator.wire.messages import Command, Parent

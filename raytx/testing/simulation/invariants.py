@@ -6,11 +6,11 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
-from raytx.orchestrator.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
+from raytx.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
+from raytx.orchestrator.application.participant import LedgerReader, StepState
 from raytx.orchestrator.core.flows.replacements import CURES
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.runtime.participant import LedgerReader, StepState
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import oldest_id

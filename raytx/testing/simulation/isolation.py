@@ -13,10 +13,10 @@ from raytx.actors.runtime.stored_state.state import BatchState, QueryState, enco
 from raytx.checkers import list_append
 from raytx.checkers.list_append import Observed, Operations, Read
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.values.exported import JsonValues
 from raytx.orchestrator.wire.messages import OutcomeStatus

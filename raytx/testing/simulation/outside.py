@@ -16,8 +16,8 @@ from enum import StrEnum, auto
 from typing import NamedTuple
 
 from raytx.actors.runtime.handlers.operation import Call
+from raytx.orchestrator.application.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow
 from raytx.orchestrator.wire.erasure import ERASED_TEXT
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import Command, Kind

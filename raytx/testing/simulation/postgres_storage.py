@@ -20,10 +20,10 @@ import psycopg
 
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
 from raytx.actors.runtime.under_test.blocked_connections import allow
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, config_error
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import LedgerReader, LedgerRow, ServiceAudit
 from raytx.orchestrator.storage.memory.journal import Point
 from raytx.orchestrator.storage.postgres.app_tables import AppTables
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts

@@ -16,6 +16,7 @@ import msgspec
 
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_thread
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.settings import (
     FaultSettings,
     LogLevel,
@@ -25,7 +26,6 @@ from raytx.orchestrator.definitions.settings import (
 from raytx.orchestrator.errors import IndefiniteError, InvariantViolation, unreachable_error
 from raytx.orchestrator.rpc.transport import CALL_S_MAX, ActorPort, MakePort
 from raytx.orchestrator.runtime.actor import Process
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.writer_thread import Writer
 from raytx.orchestrator.telemetry.watchdog import Watchdog

@@ -11,8 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, NoReturn
 
-from raytx.orchestrator.admin.export import export
-from raytx.orchestrator.client.changes import Change, Changes
+from raytx.admin.export import export
+from raytx.client.changes import Change, Changes
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.tables import LOG_KIND, StoreSnapshot, service_kind
 from raytx.orchestrator.values.plain import decode_for_caller

@@ -14,13 +14,13 @@ from typing import Any
 
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_DECLINE
-from raytx.orchestrator.admin.audit_sends import sends_of
+from raytx.admin.audit_sends import sends_of
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.definitions.event import Event, check_item, encode_again
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, decode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, Decision, Staged, StoredTransaction
 from raytx.testing.simulation.cluster import BOOT_MS

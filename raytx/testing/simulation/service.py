@@ -25,10 +25,10 @@ from raytx.actors.runtime.stored_state.state import State
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIMULATED_FAILURE
 from raytx.actors.runtime.under_test.virtual_time_loop import VirtualTimeLoop
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.shard.actor import ServiceChannel
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.orchestrator.storage.vote_rows import read_votes

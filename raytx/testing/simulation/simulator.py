@@ -9,9 +9,9 @@ from contextlib import closing
 from dataclasses import asdict, dataclass, field, replace
 from functools import lru_cache
 
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import refuse_in_memory
 from raytx.orchestrator.extras import from_extra
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import refuse_in_memory
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options

@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from raytx.orchestrator.admin.audit_sends import broken_links
-from raytx.orchestrator.runtime.schedule import Schedule
+from raytx.admin.audit_sends import broken_links
+from raytx.orchestrator.application.schedule import Schedule
 from raytx.orchestrator.wire.messages import Tick
 from raytx.orchestrator.wire.records import (
     Begun,

@@ -10,15 +10,15 @@ from typing import Any, NamedTuple
 
 from raytx.actors.runtime.queries.query import Query, bind_queries
 from raytx.checkers.serial_replay import TakenSnapshot
-from raytx.orchestrator.client.query_sender import SnapshotQuery
+from raytx.client.query_sender import SnapshotQuery
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import Participant
 from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, Step, encode_plain
 from raytx.orchestrator.definitions.tx import Abort, Tx
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.wire.messages import OutcomeMessage
 from raytx.testing.contract.harness import Sample

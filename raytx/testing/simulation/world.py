@@ -11,8 +11,8 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import NoReturn
 
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Saga
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.wire.messages import Kind, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Decided, Decision, StoredTransaction

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from openapi_spec_validator import validate
 
-from unit.orchestrator.client.market import Market
+from unit.client.market import Market
 from unit.serve.api import caller
 from unit.serve.served_market import (
     BALANCE,

@@ -13,8 +13,8 @@ from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.jobs import Database, Vote
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.service_kinds import operations_of
+from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,

@@ -12,8 +12,8 @@ from raytx.actors.runtime.databases.worker_actor import DatabaseWorker, WorkerSp
 from raytx.actors.runtime.databases.worker_messages import MESSAGES, Assignment
 from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.process import ServiceProcess
+from raytx.orchestrator.application.participant import Participant, ParticipantSpec
 from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
-from raytx.orchestrator.runtime.participant import Participant, ParticipantSpec
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
 from simulation.databases.lanes import Done, SimulatedDatabase

@@ -27,9 +27,9 @@ from raytx.actors.http_service import JsonObject
 from raytx.actors.runtime.providers.async_calls import CallThread
 from raytx.actors.runtime.providers.provider import is_unreachable
 from raytx.orchestrator.app_code.user_code import describe_failure
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OutsideCall
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.wire.messages import Command, Kind
 from raytx.testing import check_app
 from system.actors.http_server import Request, answer, no, served, yes

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.orchestrator import connect
-from system.orchestrator.deploy.small_deployment import in_a_process
+from system.deploy.small_deployment import in_a_process
 
 
 @pytest.mark.parametrize("options", [[], ["--drain"]])

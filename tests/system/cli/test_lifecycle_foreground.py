@@ -15,11 +15,11 @@ from polling import until
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import identify
 
-WITHOUT_RAY = Path(__file__).parents[1] / "orchestrator/deploy/supervisor_without_ray"
+WITHOUT_RAY = Path(__file__).parents[1] / "deploy/supervisor_without_ray"
 APP = "from raytx import App\napp = App([], [])\nTEXT = ''\n"
 SLOW_APP = f"""{APP}
 import pathlib, sys, time
-if "raytx.orchestrator.deploy.supervisor" in sys.orig_argv:
+if "raytx.deploy.supervisor" in sys.orig_argv:
     pathlib.Path("starting").touch()
     time.sleep(600)
 """

@@ -13,10 +13,10 @@ from typer.testing import CliRunner
 
 from raytx import App, connect
 from raytx.cli.main import DEFAULT_APP, cli
-from raytx.orchestrator.deploy import start_stop
+from raytx.deploy import start_stop
 from raytx.orchestrator.storage.place import Place
-from system.orchestrator.deploy.in_process import inn
-from system.orchestrator.deploy.small_deployment import SmallDeployment
+from system.deploy.in_process import inn
+from system.deploy.small_deployment import SmallDeployment
 
 NOTE = f"raytx: this is the example shop, {DEFAULT_APP}; to deploy your own app, give --app "
 

@@ -8,8 +8,8 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.actors.shop import app as shop
+from raytx.admin.typed_times import parse_time
 from raytx.cli.lifecycle import parse_settings
-from raytx.orchestrator.admin.typed_times import parse_time
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory

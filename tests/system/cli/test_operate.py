@@ -11,9 +11,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from raytx.admin.operator import ActionStatus, Operator
 from raytx.cli.operate import default_operator, exit_code
-from raytx.orchestrator.admin.operator import ActionStatus, Operator
-from raytx.orchestrator.client.handle import OutcomeKind
+from raytx.client.handle import OutcomeKind
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory

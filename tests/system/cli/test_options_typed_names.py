@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from system.orchestrator.deploy.small_deployment import SmallDeployment
+from system.deploy.small_deployment import SmallDeployment
 from unit.cli.options_typed_names_fixtures import (
     data,  # noqa: F401 - a fixture
     run,

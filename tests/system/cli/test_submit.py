@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.orchestrator.definitions.settings import Settings
-from system.orchestrator.deploy.small_deployment import APP, SmallDeployment
+from system.deploy.small_deployment import APP, SmallDeployment
 from unit.orchestrator.transaction_log.log_bench import Log
 
 COMMANDS = build_cli(APP)

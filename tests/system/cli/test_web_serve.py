@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.cli import web
-from raytx.orchestrator.client import connecting
+from raytx.client import connecting
 from raytx.serve import app as app_module
 from system.cli.empty_deployment import data  # noqa: F401 - a fixture
 

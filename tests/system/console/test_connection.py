@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from polling import until
+from raytx.admin.operator import Operator
 from raytx.console import connection as module
 from raytx.console.connection import ConnectionState, ConsoleConnection
-from raytx.orchestrator.admin.operator import Operator
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from system.orchestrator.deploy.small_deployment import SmallDeployment
+from system.deploy.small_deployment import SmallDeployment
 
 WAIT_S = 60.0
 PAUSE = {"saga": "added_later", "who": "ann", "reason": "a test"}

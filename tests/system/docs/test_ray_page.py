@@ -10,7 +10,7 @@ import pytest
 
 from manual import EXAMPLES
 from raytx import connect
-from raytx.orchestrator.client import copies
+from raytx.client import copies
 
 
 def defined_in(example, name):

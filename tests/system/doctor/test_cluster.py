@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.deploy.supervisor.launcher import check_own_address
+from raytx.deploy.supervisor.launcher import check_own_address
 from raytx.orchestrator.errors import DefiniteError
 
 

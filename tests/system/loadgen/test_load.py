@@ -12,13 +12,13 @@ import pytest
 from rich.console import Console
 
 from polling import until
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.loadgen import load, place
 from raytx.loadgen.chaos import during_load
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.load import run_load
 from raytx.loadgen.load_plan import LoadPlan
 from raytx.loadgen.results.schema import CapacityResult
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -13,7 +13,7 @@ from raytx import DefiniteError, TransactionQuery, connect
 from raytx.cli.main import cli
 from raytx.console.security import Access
 from raytx.serve.app import create_app
-from system.orchestrator.deploy.small_deployment import SmallDeployment
+from system.deploy.small_deployment import SmallDeployment
 from unit.console.site import ConsoleSite, begun, transaction_id, usual_records, write_log
 from unit.serve.api import URL
 

@@ -12,7 +12,7 @@ import pytest
 
 from polling import async_until
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.client.handle import Outcome, OutcomeKind
+from raytx.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.retry import RetryPolicy

@@ -9,10 +9,10 @@ from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.stored_state.state import BatchState, OperationState
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.service import NotYet, Refused, Service, State
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import Participant
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import Participant
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

@@ -12,9 +12,9 @@ import pytest
 from pydantic import BaseModel, Field, RootModel
 
 from raytx.actors.service import Refused, Service, State
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Context, Saga, Step
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
-from raytx.orchestrator.runtime.app import App
 
 
 class Seat(BaseModel):

@@ -19,12 +19,12 @@ from benchmarks.systems.raytx import last_prepared, served_again
 from benchmarks.systems.rivals import AsyncPort, ThreadedPort
 from raytx.actors.runtime.batches.ledger import Row, RowState
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.loadgen.clients.cpu_usage import Usage
 from raytx.loadgen.clients.measurements import Tally
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, Answer, Feed
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
+from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
-from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables

@@ -24,9 +24,9 @@ from raytx import (
 )
 from raytx.checkers.serial_replay import QueryAnswer, TakenSnapshot, replay_serially
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
+from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.saga import encode_plain
-from raytx.orchestrator.runtime.participant import LedgerRow
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.messages import BUILT_IN, NO_FIELDS
 from raytx.orchestrator.wire.records import (

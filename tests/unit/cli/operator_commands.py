@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from built_commands import build_cli
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.messages import ActKind
 

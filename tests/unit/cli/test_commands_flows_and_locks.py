@@ -13,15 +13,15 @@ import pytest
 from rich.console import Console
 
 from raytx import OutcomeKind, TransactionQuery
+from raytx.admin.health import Observed, advise
+from raytx.admin.operator import Operator
+from raytx.admin.timeline import join_timeline, timeline, with_live_state
+from raytx.admin.timeline_chart import LanePhase, lanes
+from raytx.admin.waits import lock_waiters
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
 from raytx.cli.top import frame, view
-from raytx.orchestrator.admin.health import Observed, advise
-from raytx.orchestrator.admin.operator import Operator
-from raytx.orchestrator.admin.timeline import join_timeline, timeline, with_live_state
-from raytx.orchestrator.admin.timeline_chart import LanePhase, lanes
-from raytx.orchestrator.admin.waits import lock_waiters
-from raytx.orchestrator.runtime.participant import LedgerRow, LockedStep
+from raytx.orchestrator.application.participant import LedgerRow, LockedStep
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 from raytx.orchestrator.transaction_log.reader import LogReader

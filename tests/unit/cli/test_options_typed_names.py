@@ -11,7 +11,7 @@ import pytest
 
 from raytx.actors.shop import app as shop
 from raytx.cli.lifecycle import parse_settings
-from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
+from raytx.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.transaction_log.names import (
@@ -21,7 +21,7 @@ from raytx.orchestrator.transaction_log.names import (
     unknown_code_hint,
 )
 from raytx.orchestrator.transaction_log.reader import LogReader, TransactionQuery
-from system.orchestrator.deploy.small_deployment import APP
+from system.deploy.small_deployment import APP
 from unit.cli.options_typed_names_fixtures import (
     IDS,
     UUID,

@@ -26,7 +26,7 @@ from raytx.cli.submit import (
     read_submissions,
     submit_all,
 )
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, RaytxError
 from raytx.orchestrator.values.json_styles import NO_STYLES
 from unit.serve import till

@@ -11,9 +11,9 @@ from pydantic import AliasChoices, BaseModel, ConfigDict, Field, StrictInt
 
 from raytx.actors.service import Service, State
 from raytx.cli.submit import Submission, read_submissions
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import App
 
 
 class Room(BaseModel):

@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import pytest
 
+from raytx.admin.number_text import UNKNOWN, number, size
 from raytx.console.charts import (
     HEIGHT,
     KEPT_MS,
@@ -17,7 +18,6 @@ from raytx.console.charts import (
     plots,
 )
 from raytx.console.pages import saga_metrics
-from raytx.orchestrator.admin.number_text import UNKNOWN, number, size
 from raytx.orchestrator.core.counters import Histogram
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot, MetricsWindow
 from unit.growth import LINEAR, growth

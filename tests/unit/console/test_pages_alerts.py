@@ -2,9 +2,9 @@ from __future__ import annotations
 
 import pytest
 
+from raytx.admin.health import RULES, Backlog, Observed, breakers_of
 from raytx.console.connection import ConnectionState, ConnectionStatus
 from raytx.console.pages import _PAGES, Alert, FirstSeen, alerts_of
-from raytx.orchestrator.admin.health import RULES, Backlog, Observed, breakers_of
 from unit.console.site import status_of
 
 ATTACHED = ConnectionStatus(ConnectionState.ATTACHED, 5, "")

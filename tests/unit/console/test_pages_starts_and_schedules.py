@@ -2,8 +2,8 @@
 
 import pytest
 
+from raytx.admin.audit import audit
 from raytx.console.security import Access
-from raytx.orchestrator.admin.audit import audit
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.wire.messages import FlowWait, Parent
 from raytx.orchestrator.wire.records import Ended, Staged

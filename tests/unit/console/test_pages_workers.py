@@ -1,7 +1,7 @@
 """The page of services lists workers under their service."""
 
 from raytx.console.security import Access
-from raytx.orchestrator.deploy.record import unreachable
+from raytx.deploy.record import unreachable
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from unit.console.site import HOSTILE, ConsoleSite, status_of, usual_records, write_log
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raytx.deploy.supervisor.launcher import problem_of_this_node
 from raytx.doctor import Health
 from raytx.doctor.cluster import (
     HEALTH_CHECKS,
@@ -11,7 +12,6 @@ from raytx.doctor.cluster import (
     health_checks,
     self_check,
 )
-from raytx.orchestrator.deploy.supervisor.launcher import problem_of_this_node
 
 
 def test_rays_default_health_checks_are_too_slow_and_the_recommended_ones_pass() -> None:

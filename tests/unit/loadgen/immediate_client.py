@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 
 COMMITTED = Outcome("t", "k", OutcomeKind.COMMITTED)
 

@@ -8,7 +8,7 @@ from raytx.loadgen.checker.report import CheckReport
 from raytx.loadgen.clients.history import ClientCall, History, Read, RecordedOperation
 from raytx.loadgen.tables import table, times
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.runtime.participant import LedgerRow
+from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.storage.place import Loss
 from unit.growth import LINEAR, growth
 

@@ -10,7 +10,7 @@ import msgspec
 
 from integration.shop import order
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from unit.orchestrator.client.market import Market, open_market
+from unit.client.market import Market, open_market
 
 PLACE, TRANSFER = "/v1/sagas/place/transactions", "/v1/sagas/transfer/transactions"
 BY_KEY = "/v1/transactions/events/approval?key=k"

@@ -9,7 +9,7 @@ from starlette.applications import Starlette
 from starlette.routing import Mount
 
 from integration.shop import order
-from raytx.orchestrator.client.handle import Outcome, OutcomeKind
+from raytx.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import (
     DefiniteError,

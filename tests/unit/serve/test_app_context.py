@@ -10,7 +10,7 @@ from pydantic import BaseModel, model_validator
 
 from raytx import App, DefiniteError, Saga
 from raytx.cli.submit import read_submissions
-from raytx.orchestrator.client.json_forms import _read_exactly
+from raytx.client.json_forms import _read_exactly
 from raytx.orchestrator.values.json_documents import read_document
 from raytx.serve.openapi import openapi_document
 from unit.serve import till

@@ -9,9 +9,9 @@ import pytest
 from pydantic import BaseModel
 
 from integration.shop import order
+from raytx.client.handle import Outcome, OutcomeKind
+from raytx.client.json_forms import json_value
 from raytx.orchestrator.app_code.user_code import describe_failure
-from raytx.orchestrator.client.handle import Outcome, OutcomeKind
-from raytx.orchestrator.client.json_forms import json_value
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 from raytx.orchestrator.wire.messages import StepResult

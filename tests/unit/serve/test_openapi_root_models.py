@@ -10,7 +10,7 @@ from pydantic import Base64Bytes, BaseModel, ConfigDict, Field, RootModel
 from raytx import App, Event, Flow, Service, State, Tx
 from raytx.orchestrator.values.boxes import model_for
 from raytx.serve.openapi import _model_schemas
-from unit.orchestrator.client import market
+from unit.client import market
 from unit.orchestrator.values.type_grammar import CENTS
 from unit.serve.api import caller
 

@@ -13,7 +13,7 @@ from raytx.orchestrator.rpc.http_connections import Signer
 from raytx.serve import Token, create_app
 from raytx.serve.tokens import read_tokens
 from raytx.serve.webhooks import _signers
-from unit.orchestrator.client.market import app
+from unit.client.market import app
 from unit.serve.api import ID, caller
 from unit.serve.served_market import BALANCE, BY_KEY, KEY, PLACE, TRANSFER, YES, market  # noqa: F401
 

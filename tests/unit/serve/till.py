@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import BaseModel, ConfigDict, Field
 
 from raytx import App, DefiniteError, Saga, Service, Settings, State, Step
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.values.json_styles import NO_STYLES
 from raytx.orchestrator.wire.messages import StepResult

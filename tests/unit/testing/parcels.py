@@ -23,7 +23,7 @@ from raytx import (
     StepFailed,
     Tx,
 )
-from raytx.orchestrator.runtime.participant import ServiceAudit
+from raytx.orchestrator.application.participant import ServiceAudit
 
 
 class Parcel(BaseModel):

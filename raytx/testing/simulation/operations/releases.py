@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from raytx.actors.runtime.migrations.state_migrations import StateMigration
-from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.application.app import App
 from raytx.testing.simulation.event_loop import SimulatedLoop
 from raytx.testing.simulation.workload import released
 

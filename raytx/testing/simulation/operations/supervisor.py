@@ -12,14 +12,14 @@ from functools import lru_cache, partial
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.deploy.check.app_definitions import definitions_of
-from raytx.orchestrator.deploy.check.deploy_check import next_requests, obstacles_of
-from raytx.orchestrator.deploy.check.migration_check import PROGRESS_S, MigrationTrials
-from raytx.orchestrator.deploy.check.obstacles import Obstacle
-from raytx.orchestrator.deploy.check.release_check import DeployClock, ReleaseCheck
-from raytx.orchestrator.deploy.handover import LEASE_MS
+from raytx.deploy.check.app_definitions import definitions_of
+from raytx.deploy.check.deploy_check import next_requests, obstacles_of
+from raytx.deploy.check.migration_check import PROGRESS_S, MigrationTrials
+from raytx.deploy.check.obstacles import Obstacle
+from raytx.deploy.check.release_check import DeployClock, ReleaseCheck
+from raytx.deploy.handover import LEASE_MS
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import IndefiniteError
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.place import Definitions
 from raytx.orchestrator.wire.runs import of_start
 from raytx.testing.simulation.cluster import SimulatedCluster

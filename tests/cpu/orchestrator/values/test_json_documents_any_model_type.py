@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from raytx.orchestrator.client.json_forms import json_value
+from raytx.client.json_forms import json_value
 from raytx.orchestrator.values.json_documents import json_form
 from raytx.orchestrator.values.plain import decode_plain, encode_in_order
 from raytx.orchestrator.values.schemas import is_plain_in_json

@@ -15,11 +15,11 @@ from raytx.actors.runtime import actor as host_module
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
+from raytx.orchestrator.application.participant import LedgerRow, ParticipantSpec
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.definitions.settings import FaultSettings, make_settings
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
-from raytx.orchestrator.runtime.participant import LedgerRow, ParticipantSpec
 from raytx.orchestrator.storage import data_directory
 from raytx.orchestrator.storage import writer_thread as writer_module
 from raytx.orchestrator.storage.data_directory import DataDirectory

@@ -14,9 +14,9 @@ import pytest
 
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.orchestrator.app_code import user_code
+from raytx.orchestrator.application.app import load_app
+from raytx.orchestrator.application.app_decimals import AppDecimals
 from raytx.orchestrator.definitions.saga import Context as BuilderContext
-from raytx.orchestrator.runtime.app import load_app
-from raytx.orchestrator.runtime.app_decimals import AppDecimals
 from raytx.orchestrator.values.codec import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import (
     Command,

@@ -9,6 +9,7 @@ from collections import Counter
 
 import pytest
 
+from raytx.client.handle import Outcome, OutcomeKind
 from raytx.loadgen.clients.closed_loop import Driver
 from raytx.loadgen.clients.measurements import Times
 from raytx.loadgen.workloads.baskets import Basket, Line
@@ -20,7 +21,6 @@ from raytx.loadgen.workloads.workload import (
     SeedDataFeed,
     ShopWorkload,
 )
-from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, IndefiniteError, OverloadedError
 from unit.loadgen.immediate_client import COMMITTED, ImmediateClient
 

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raytx.client.handle import Handle, Outcome, OutcomeKind
 from raytx.loadgen.clients import closed_loop, loop
 from raytx.loadgen.clients.arrivals import Arrivals
 from raytx.loadgen.clients.closed_loop import Driver
@@ -18,7 +19,6 @@ from raytx.loadgen.clients.open_loop import OpenLoop
 from raytx.loadgen.load import describe
 from raytx.loadgen.workloads.baskets import Basket, Line
 from raytx.loadgen.workloads.workload import Answer, OrderFeed, ShopWorkload
-from raytx.orchestrator.client.handle import Handle, Outcome, OutcomeKind
 from unit.loadgen.immediate_client import ImmediateClient
 
 COMMITTED = Outcome("t", "k", OutcomeKind.COMMITTED)

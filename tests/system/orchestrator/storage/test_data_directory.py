@@ -10,7 +10,7 @@ import sys
 import msgspec
 
 from child_processes import ChildProcess
-from raytx.orchestrator.deploy.leftovers import clean_up
+from raytx.deploy.leftovers import clean_up
 from raytx.orchestrator.storage.processes import ProcessId, identify
 from unit.orchestrator.storage.data_directory_fixtures import (
     code_of,

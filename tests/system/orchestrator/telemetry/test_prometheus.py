@@ -10,9 +10,9 @@ from typer.testing import CliRunner
 
 from raytx.cli.main import cli
 from raytx.cli.status import FALLBACK
-from raytx.orchestrator.deploy.attachment import Deployment
+from raytx.deploy.attachment import Deployment
 from raytx.orchestrator.telemetry.prometheus import has_samples, scrape
-from system.orchestrator.deploy.small_deployment import in_a_process
+from system.deploy.small_deployment import in_a_process
 from unit.orchestrator.telemetry.prometheus_fixtures import status_of_a_shard
 
 

@@ -20,10 +20,10 @@ from pydantic import BaseModel
 
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.service import Call, Service, State
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.saga import Context, Saga, Step, encode_plain
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.schema import create_log, create_store

@@ -10,11 +10,11 @@ from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.service import Call, Refused, Service, State
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.sqlite.schema import create_store

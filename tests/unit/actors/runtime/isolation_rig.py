@@ -10,10 +10,10 @@ import pytest
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.stored_state.store import Store
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.memory.service_tables import MemoryServiceTables
 from raytx.orchestrator.wire.log_messages import RedoReply

@@ -8,9 +8,9 @@ from raytx import App, InvariantViolation
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.stored_state.store import Retention
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.rpc.transport import RemoteOwners
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.values.codec import decode_plain

@@ -18,7 +18,7 @@ from raytx.orchestrator.wire.messages import SCHEMA_VERSION, Command, OutcomeMes
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from raytx.orchestrator.runtime.app import App
+    from raytx.orchestrator.application.app import App
 
 START_MS = 1_700_000_000_000
 RETENTION_MS = 7 * 24 * 3_600_000

@@ -6,9 +6,9 @@ import pytest
 from pydantic import BaseModel, StrictInt
 
 from raytx.actors.shop import app, place_order
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import App
 
 
 class Input(BaseModel):

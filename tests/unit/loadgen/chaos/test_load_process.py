@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from raytx.cli.main import cli
+from raytx.client.handle import Outcome, OutcomeKind
 from raytx.loadgen.chaos.chaos_workload import (
     OPENING_ORDERS,
     PROBES,
@@ -37,7 +38,6 @@ from raytx.loadgen.chaos.recovery_times import RecoveryTimer
 from raytx.loadgen.clients.history import Answer as Heard
 from raytx.loadgen.clients.history import ClientCall, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.wire.ids import partition_of_key

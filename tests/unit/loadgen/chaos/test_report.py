@@ -13,8 +13,8 @@ from raytx.loadgen.chaos.faults import PlannedFaults, possible_kinds
 from raytx.loadgen.chaos.options import ChaosOptions
 from raytx.loadgen.chaos.recovery_times import InjectedFault, Kill, RecoveryTimer
 from raytx.loadgen.chaos.report import ChaosReport, RequiredFaults, spread
+from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.wire.ids import partition_of_key
 
 

@@ -17,8 +17,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
     from pathlib import Path
 
-    from raytx.orchestrator.runtime.app import App
-    from raytx.orchestrator.runtime.participant import LedgerRow
+    from raytx.orchestrator.application.app import App
+    from raytx.orchestrator.application.participant import LedgerRow
     from raytx.orchestrator.wire.records import Record
 
 

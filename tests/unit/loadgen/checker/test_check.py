@@ -9,14 +9,14 @@ import msgspec
 import pytest
 
 from raytx.actors.shop import app
+from raytx.admin.audit import AuditReport
+from raytx.admin.audit_rules import Check, Violation
 from raytx.loadgen.checker.check import Limits, add_audit, check
 from raytx.loadgen.checker.lost_replies import count_lost, delays_ms
 from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import read_log
 from raytx.loadgen.clients.history import History, Note
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.admin.audit import AuditReport
-from raytx.orchestrator.admin.audit_rules import Check, Violation
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.wire.messages import Kind
 from raytx.orchestrator.wire.records import Ended

@@ -6,9 +6,9 @@ from threading import Thread
 
 import pytest
 
+from raytx.client.handle import Outcome, OutcomeKind
 from raytx.loadgen.clients.history import ClientCall, HistoryWriter, read_history
 from raytx.loadgen.workloads.workload import Answer
-from raytx.orchestrator.client.handle import Outcome, OutcomeKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError
 
 

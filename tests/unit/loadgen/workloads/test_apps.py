@@ -6,8 +6,8 @@ import pytest
 
 from raytx import Flow
 from raytx.loadgen.workloads.apps import example_app
+from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import load_app
 
 
 @pytest.mark.parametrize("workload", ["retail", "mixed"])

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from raytx.orchestrator.application.app import load_app
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import load_app
 from raytx.orchestrator.telemetry.tracer import check_tracing
 from raytx.testing.run_all import CheckPlan, find_sagas
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from pydantic import BaseModel
 
 from raytx import MissingResultsError
-from raytx.orchestrator.client.handle import from_message
+from raytx.client.handle import from_message
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.definitions.saga import Saga, encode_plain
 from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus

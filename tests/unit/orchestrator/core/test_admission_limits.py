@@ -19,6 +19,7 @@ from raytx.actors.runtime.handlers.operation import NotYet, Refused
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.service import Service, State
 from raytx.cli.submit import Submission, read_submissions
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.operator_actions import check_act
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga, Step, check_key, encode_plain
 from raytx.orchestrator.errors import DefiniteError
@@ -35,7 +36,6 @@ from raytx.orchestrator.limits import (
     is_deeper,
     is_open_ended,
 )
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.values.redaction import REDACTED, redact

@@ -8,10 +8,10 @@ import pytest
 
 from raytx import App, Flow, StepError, Tx
 from raytx.actors.runtime.batches.ledger import answer
+from raytx.deploy.check.app_definitions import definitions_of, version_key
+from raytx.deploy.check.replay_check import NextRequests, Replay
 from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.deploy.check.app_definitions import definitions_of, version_key
-from raytx.orchestrator.deploy.check.replay_check import NextRequests, Replay
 from raytx.orchestrator.wire.messages import Status
 from raytx.orchestrator.wire.records import StoredTransaction
 from unit.actors.scripted_services import Script

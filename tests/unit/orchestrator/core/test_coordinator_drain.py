@@ -6,7 +6,7 @@ import pickle
 
 import msgspec
 
-from raytx.orchestrator.client.handle import from_message
+from raytx.client.handle import from_message
 from raytx.orchestrator.errors import RefusedForNowError
 from raytx.orchestrator.wire.messages import Kind, OutcomeMessage, OutcomeStatus, Status
 from raytx.orchestrator.wire.records import Decision

@@ -9,8 +9,8 @@ from raytx import Flow, StepError, Tx
 from raytx.actors.runtime.batches.batch import run_batch
 from raytx.actors.runtime.stored_state.store import Retention
 from raytx.orchestrator.core.effects import ReplyTo
-from raytx.orchestrator.core.executions import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.core.inquiries import answer_unknown
+from raytx.orchestrator.core.locking_steps import RESTARTS_BEFORE_STRICT
 from raytx.orchestrator.limits import CARRIED_BYTES_MAX
 from raytx.orchestrator.wire.log_messages import AppendStatus, RedoRequest
 from raytx.orchestrator.wire.messages import Caution, Inquiry, Kind, OutcomeStatus, Until

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from raytx.orchestrator.core.effects import Effects, Lookup, Subscriber
+from raytx.orchestrator.core.quarantine import TRIAL_MS
 from raytx.orchestrator.core.recovery import BATCH_MAX, INTERVAL_MS, PendingRecovery, RecoveryQueue
-from raytx.orchestrator.core.trials import TRIAL_MS
 from raytx.orchestrator.definitions.saga import Saga, encode_plain
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import AppendStatus

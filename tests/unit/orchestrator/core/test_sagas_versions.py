@@ -10,11 +10,11 @@ from typing import Any
 from integration import versions_app
 from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.stored_state.store import Retention
-from raytx.orchestrator.admin.audit import audit
-from raytx.orchestrator.admin.timeline import timeline
+from raytx.admin.audit import audit
+from raytx.admin.timeline import timeline
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.effects import Effects
 from raytx.orchestrator.definitions.saga import decode_plain
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.sqlite.readers import SqliteLogSnapshot
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.transaction_log.reader import LogReader

@@ -11,9 +11,9 @@ import sysconfig
 import msgspec
 import pytest
 
+from raytx.deploy.leftovers import clean_up
 from raytx.orchestrator.app_code.import_path import import_path
 from raytx.orchestrator.definitions.settings import FaultSettings, Settings
-from raytx.orchestrator.deploy.leftovers import clean_up
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage import data_directory
 from raytx.orchestrator.storage.data_directory import DataDirectory

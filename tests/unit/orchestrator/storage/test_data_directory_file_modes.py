@@ -14,9 +14,9 @@ from loguru import logger
 
 from raytx.actors.runtime.stored_state.store import Store
 from raytx.actors.shop import app
+from raytx.deploy.start_stop import _log_path
+from raytx.deploy.supervisor.ray_head import write_private
 from raytx.orchestrator.definitions.settings import LogLevel
-from raytx.orchestrator.deploy.start_stop import _log_path
-from raytx.orchestrator.deploy.supervisor.ray_head import write_private
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.tables import SqliteLogTables, SqliteServiceTables
 from raytx.orchestrator.telemetry.event_log import configure_logging, log_event

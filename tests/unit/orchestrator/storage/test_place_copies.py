@@ -1,8 +1,8 @@
 import shutil
 
 from raytx import App
+from raytx.deploy.launch import Supervision, new_record
 from raytx.orchestrator.definitions.settings import Settings
-from raytx.orchestrator.deploy.launch import Supervision, new_record
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.processes import this_process
 

@@ -29,7 +29,7 @@ from pydantic import (
 
 from raytx import Abort, App, Event, Flow, Refused, SerializableService, Service, State, Tx
 from raytx.actors import shop
-from raytx.orchestrator.client.json_forms import json_value
+from raytx.client.json_forms import json_value
 from raytx.orchestrator.values.codec import Codec, codec_of, encode_request
 from raytx.orchestrator.values.notes import Notes, same_content, with_notes
 from raytx.orchestrator.values.plain import decode_plain, encode_plain

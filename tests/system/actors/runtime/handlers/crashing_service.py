@@ -17,8 +17,8 @@ from pydantic import BaseModel
 
 from raytx import App, Call, Service, State
 from raytx.actors.runtime.actor import ServiceActor
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.settings import make_settings
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.values.codec import encode_plain
 from raytx.orchestrator.wire.log_messages import RedoReply
 from raytx.orchestrator.wire.messages import (

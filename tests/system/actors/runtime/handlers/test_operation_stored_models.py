@@ -15,7 +15,7 @@ from unit.actors.runtime.tagged_models import Tagged
 SETS = """
 import sys
 from datetime import date
-from raytx.orchestrator.runtime.app import App
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.values.codec import encode_plain
 from unit.actors.runtime.tagged_models import Box, Tagged
 words = {f"word-{n}" for n in range(9)}

@@ -40,9 +40,9 @@ from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.work import Work
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.service import Service, State
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.app import App
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.storage.sqlite.tables import SqliteServiceTables
 from raytx.orchestrator.values.codec import encode_plain, stored_reader

@@ -17,12 +17,12 @@ from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.queries import query_server
 from raytx.actors.runtime.stored_state import store
 from raytx.actors.service import Refused, Service, State
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import ParticipantSpec
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.rpc import batching
-from raytx.orchestrator.runtime.app import App
-from raytx.orchestrator.runtime.participant import ParticipantSpec
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.sqlite.schema import create_store
 from raytx.orchestrator.wire.messages import (

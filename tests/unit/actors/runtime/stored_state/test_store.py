@@ -11,8 +11,8 @@ from raytx.actors.runtime.batches.ledger import RowState, finished, tombstone
 from raytx.actors.runtime.stored_state.cache import LruCache, RecentIds
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.runtime.stored_state.store_reader import StoreReader
+from raytx.orchestrator.application.participant import ServiceAudit, StepState
 from raytx.orchestrator.errors import DefiniteError
-from raytx.orchestrator.runtime.participant import ServiceAudit, StepState
 from raytx.orchestrator.storage.sqlite.readers import SqliteServiceSnapshot
 from raytx.orchestrator.storage.sqlite.tables import PURGE_ROWS_MAX, SqliteServiceTables
 from raytx.orchestrator.wire.messages import Kind

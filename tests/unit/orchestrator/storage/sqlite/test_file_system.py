@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from raytx.deploy.supervisor.deployment import start_deployment
 from raytx.doctor import Health
 from raytx.doctor.machine import file_system as check_of_doctor
-from raytx.orchestrator.deploy.supervisor.deployment import start_deployment
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.owner_lock import locked_elsewhere

@@ -1,0 +1,1 @@
+"""`App` and `Schedule`, and how an app is named, imported and described."""

@@ -1,0 +1,439 @@
+"""`App`: the services and sagas that a deployment runs, always identified by an import path.
+
+An import path is `package.module:attribute`.
+"""
+
+import copyreg
+import importlib
+import importlib.util
+import sys
+import threading
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import ModuleType
+from typing import Any, SupportsIndex
+
+from pydantic import BaseModel
+
+from raytx.old_names import OLD_NAMES, current_name
+from raytx.orchestrator.app_code.import_path import import_deployed_first, import_error_message
+from raytx.orchestrator.app_code.user_code import (
+    describe_failure,
+    failed_in_app,
+    note_app_file,
+    use_decimal_context,
+)
+from raytx.orchestrator.application.app_decimals import AppDecimals, without_flags
+from raytx.orchestrator.application.app_loop import call_with_app_loop
+from raytx.orchestrator.application.app_names import module_variables, portable_path
+from raytx.orchestrator.application.input_shape import note_import_of
+from raytx.orchestrator.application.participant import Participant
+from raytx.orchestrator.application.schedule import Schedule
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.locking_steps import lock_plan
+from raytx.orchestrator.definitions.copying import Copyable
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.service_kind import ServiceKind
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
+from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, note_app_module
+
+
+@dataclass(frozen=True, slots=True, eq=False, init=False)
+class App(Copyable):
+    """Services and flows that are deployed together.
+
+    Args:
+        services: the services.
+        flows: the flows and declared sagas, possibly in several versions. The audit and the load
+            generator count transactions of the first one as orders.
+        sagas: the earlier name of `flows`.
+        opening: the transactions that create the seed data for the flows' examples, in order, as
+            (flow name, input). `raytx.testing` and `raytx load --workload MODULE:FLOW` run them.
+        schedules: the schedules that start transactions of these flows.
+
+    Raises:
+        DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION; the message names the saga, step
+            and service.
+    """
+
+    services: Sequence[Participant]
+    sagas: Sequence[Saga]
+    opening: Sequence[tuple[str, Any]] = ()
+    schedules: Sequence[Schedule] = field(default=(), kw_only=True)
+    by_service: Mapping[str, Participant] = field(init=False)
+    # The newest version of each saga, by name.
+    by_saga: Mapping[str, Saga] = field(init=False, repr=False)
+    _decimals: AppDecimals = field(init=False, repr=False, default_factory=AppDecimals)
+
+    def __init__(
+        self,
+        services: Sequence[Participant],
+        sagas: Sequence[Saga] | None = None,
+        opening: Sequence[tuple[str, Any]] = (),
+        *,
+        flows: Sequence[Saga] | None = None,
+        schedules: Sequence[Schedule] = (),
+    ) -> None:
+        if (flows is None) == (sagas is None):
+            problem = "give the app one list, as `flows=[...]` or under its earlier name `sagas`"
+            raise DefiniteError(ErrorCode.SAGA_DEFINITION, f"flows: {problem}")
+        given: dict[str, object] = {
+            "services": services,
+            "sagas": flows if sagas is None else sagas,
+        }
+        given |= {"opening": opening, "schedules": schedules, "_decimals": AppDecimals()}
+        for name, value in given.items():
+            object.__setattr__(self, name, value)
+        self.__post_init__()
+
+    def __post_init__(self) -> None:
+        note_app_file(sys._getframe(2).f_code.co_filename)  # noqa: SLF001 - the caller of `__init__`
+        _check_members("services", "operations", self.services, ErrorCode.SERVICE_DEFINITION)
+        _check_members("sagas", "steps", self.sagas, ErrorCode.SAGA_DEFINITION)
+        for service in self.services:
+            # This raises if the service's `__init__` has not called `super().__init__()`.
+            service.operations()
+        by_service = {service.name: service for service in self.services}
+        if len(by_service) != len(self.services):
+            raise DefiniteError(
+                ErrorCode.SERVICE_DEFINITION, "two services of the app share a name: rename one"
+            )
+        object.__setattr__(self, "by_service", by_service)
+        known: set[tuple[str, int]] = set()
+        for saga in self.sagas:
+            if (saga.name, saga.version) in known:
+                raise DefiniteError(
+                    ErrorCode.SAGA_DEFINITION,
+                    f"saga {saga.name!r} version {saga.version} is defined twice",
+                )
+            known.add((saga.name, saga.version))
+            for step in saga.steps:
+                self._check_step(saga, step)
+            self._check_locks(saga)
+            if isinstance(saga, Flow):
+                self._check_flow(saga)
+        object.__setattr__(self, "by_saga", newest(self.sagas))
+        for saga in self.sagas:
+            versions = (version.input for version in self.sagas if version.name == saga.name)
+            saga.other_inputs.update(version for version in versions if version is not saga.input)
+            note_import_of(saga.input)
+        self._check_schedules()
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
+        """Travel to a Ray task by name, as a class does. Services may hold sockets or passwords."""
+        path = portable_path(self)
+        return (load_app, (path,)) if path else object.__reduce_ex__(self, protocol)
+
+    @property
+    def serializable(self) -> frozenset[str]:
+        """The names of the serializable services, whose steps take locks."""
+        return frozenset(service.name for service in self.services if service.raytx_kind.locks)
+
+    @property
+    def databases(self) -> Mapping[str, Any]:
+        """Each `DatabaseService`, by name."""
+        return {
+            service.name: service
+            for service in self.services
+            if service.raytx_kind is ServiceKind.DATABASE
+        }
+
+    @property
+    def web_services(self) -> Mapping[str, Any]:
+        """Each `WebService`, by name."""
+        return {name: one for name, one in self.databases.items() if one.raytx_prepares_early}
+
+    @property
+    def saga_names(self) -> set[str]:
+        """The names of the sagas and flows."""
+        return {saga.name for saga in self.sagas}
+
+    def saga(self, name: str, version: int | None = None) -> Saga:
+        """Return the named saga in the given version, or in its newest version by default.
+
+        Raises:
+            DefiniteError: E_UNKNOWN_SAGA.
+        """
+        found = [s for s in self.sagas if s.name == name and version in (None, s.version)]
+        if not found:
+            known = ", ".join(sorted({s.name for s in self.sagas}))
+            which = name if version is None else f"{name} version {version}"
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_SAGA, f"saga: this app has no saga {which!r}; it has {known}"
+            )
+        return max(found, key=lambda s: s.version)
+
+    def opening_inputs(self) -> list[tuple[Saga, BaseModel]]:
+        """Return the checked inputs of the seed data, each with its saga.
+
+        Raises:
+            DefiniteError: E_SAGA_DEFINITION, saying which entry of `opening` is wrong and why.
+        """
+        found = []
+        for number, entry in enumerate(self.opening):
+            try:
+                name, data = entry
+                saga = self.saga(name)
+                found.append((saga, saga.validate_input(data)))
+            except (DefiniteError, TypeError, ValueError) as error:
+                text = (
+                    error.message
+                    if isinstance(error, DefiniteError)
+                    else "write (saga name, input)"
+                )
+                raise DefiniteError(
+                    ErrorCode.SAGA_DEFINITION, f"the app's opening transaction {number}: {text}"
+                ) from None
+        return found
+
+    def _check_schedules(self) -> None:
+        _check_members("schedules", "cron", self.schedules, ErrorCode.SAGA_DEFINITION)
+        names = [schedule.name for schedule in self.schedules]
+        for schedule in self.schedules:
+            if names.count(schedule.name) > 1:
+                problem = "two schedules have this name: rename one"
+            elif schedule.saga_name not in self.by_saga:
+                problem = f"saga {schedule.saga_name!r} is not in the app: add it to App(sagas=...)"
+            else:
+                continue
+            raise DefiniteError(ErrorCode.SAGA_DEFINITION, f"schedule {schedule.name!r}: {problem}")
+
+    def _check_step(self, saga: Saga, step: Step) -> None:
+        where = f"saga {saga.name!r}, step {step.name!r}"
+        service = self.by_service.get(step.service)
+        if service is None:
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION, f"{where}: service {step.service!r} is not in the app"
+            )
+        prepares = service.operations().get(step.operation)
+        if prepares is None:
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION,
+                f"{where}: service {step.service!r} has no operation {step.operation!r}",
+            )
+        if service.raytx_kind.locks and step.is_performed:
+            when = "after_commit" if step.after_commit else "after_abort"
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION,
+                f"{where}: {step.service!r} is serializable, so it cannot run a step after the "
+                f"decision: remove {when}=True, or use a Service with a perform_ method",
+            )
+        if service.raytx_kind is ServiceKind.DATABASE:
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION,
+                f"{where}: {step.service!r} is a DatabaseService, which only flows can use: write "
+                "the saga as a Flow",
+            )
+        if prepares == step.is_performed:
+            needs = "perform" if step.is_performed else "prepare, commit and rollback"
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION,
+                f"{where}: operation {step.operation!r} of {step.service!r} must have {needs}",
+            )
+        if not (step.compensation or step.is_performed or service.raytx_kind.locks):
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION,
+                f"{where} has neither a compensation nor after_commit=True: name what undoes it, "
+                'as in compensation="release"',
+            )
+        if operation := getattr(service, "bound", {}).get(step.operation):
+            step.targets.add(operation.request_codec)
+
+    def _check_locks(self, saga: Saga) -> None:
+        """Refuse a saga in which a restart after a wound would have to undo a compensating step."""
+        plan = lock_plan(saga, self.serializable)
+        for step in saga.prepares:
+            if step.name in plan.locking and (between := plan.gated & saga.ancestors[step.name]):
+                name = min(between)
+                raise DefiniteError(
+                    ErrorCode.SAGA_DEFINITION,
+                    f"saga {saga.name!r}: step {name!r} at {saga.by_name[name].service!r} runs "
+                    f"between the locking steps {min(plan.locking & saga.ancestors[name])!r} and "
+                    f"{step.name!r}. A lock conflict restarts the locking steps, but cannot undo "
+                    f"{name!r}. Change the steps' `after` lists so that {name!r} runs either "
+                    "before or after all steps at serializable services",
+                )
+
+    def _check_flow(self, flow: Flow) -> None:
+        for service in flow.services:
+            deployed = self.by_service.get(service.name)
+            if deployed is None:
+                problem = "is not in the app: add it to App(services=...)"
+            elif deployed.raytx_kind is not service.raytx_kind or any(
+                deployed.operations().get(name) != operation.prepares
+                for name, operation in service.bound.items()
+            ):
+                problem = (
+                    "differs from the app's service of that name: pass the same service object to "
+                    "the Flow and the App"
+                )
+            else:
+                continue
+            raise DefiniteError(
+                ErrorCode.SAGA_DEFINITION, f"flow {flow.name!r}: service {service.name!r} {problem}"
+            )
+
+
+def _reduce_flow(flow: Flow) -> Any:
+    """Let a flow travel with its app's name too, because a flow refers to its services."""
+    # Ray copies a script's classes, and a flow of the script must keep using those copies.
+    is_in_script = getattr(flow.run, "__module__", "") in SCRIPT_NAMES
+    for _, _, app in () if is_in_script else module_variables():
+        if type(app) is App and any(saga is flow for saga in app.sagas) and portable_path(app):
+            return App.saga, (app, flow.name, flow.version)
+    return flow.__reduce_ex__(2)
+
+
+copyreg.pickle(Flow, _reduce_flow)
+
+
+def _check_members(what: str, part: str, members: Any, code: ErrorCode) -> None:
+    """Check that a value is a list of instances with the attribute `part`.
+
+    The error message suggests how to fix the list.
+
+    Raises:
+        DefiniteError: with the code given.
+    """
+    if hasattr(members, part) or not isinstance(members, Collection):
+        raise DefiniteError(
+            code,
+            f"app: `{what}` must be a list: write {what}=[...]; got a {type(members).__name__}",
+            field="app",
+        )
+    for member in members:
+        if isinstance(member, type):
+            name = member.__name__
+            raise DefiniteError(
+                code,
+                f"app: `{what}` contains the class {name}, not an instance: write {name}(...)",
+                field="app",
+            )
+        if not hasattr(member, part):
+            text = (
+                f"function {member.__name__}: call it"
+                if hasattr(member, "__code__")
+                else type(member).__name__
+            )
+            raise DefiniteError(code, f"app: {what} has a {text}", field="app")
+
+
+def load_app(path: str) -> App:
+    """Import an app by `package.module:attribute`.
+
+    From now on, handlers, builders and validators run under the decimal context that the app's
+    module has set.
+
+    Raises:
+        DefiniteError: E_CONFIG, saying what could not be found.
+    """
+    if not path:
+        raise not_importable()
+    import_deployed_first()
+    module_name, _, attribute = path.partition(":")
+    before, _loading.module = app_module_being_loaded(), module_name
+    try:
+        found: object = app_of_script(path)
+        is_first_import = module_name not in sys.modules
+        was_untouched = AppDecimals.is_untouched()
+        found = found or call_with_app_loop(lambda: getattr(_module(module_name), attribute))
+    except DefiniteError:
+        # Errors in saga and service definitions already explain the problem.
+        raise
+    except Exception as error:
+        if failed_in_app(error):
+            text = f"app: {path!r} fails when it is imported: {describe_failure(error)}"
+            raise config_error(text, "app") from error
+        raise config_error(
+            f"app: {import_error_message(path, error, 'package.module:app')}", "app"
+        ) from None
+    finally:
+        _loading.module = before
+    if not isinstance(found, App):
+        raise config_error(f"app: {path!r} is a {type(found).__name__}, not a raytx.App", "app")
+    note_app_module(module_name)
+    decimals = decimals_of(found)
+    if is_first_import:
+        decimals.note_import(began_untouched=was_untouched)
+    use_decimal_context(decimals.known or without_flags(decimals.live))
+    return found
+
+
+def app_of_script(path: str) -> App | None:
+    """Return the app at an import path if the running script is that module, and has defined it.
+
+    The script then also gets the module's name. An import under that name would otherwise run the
+    script again, and define each of its classes a second time.
+    """
+    (module, _, attribute), main = path.partition(":"), sys.modules[MAIN]
+    found = getattr(main, attribute, None)
+    if not isinstance(found, App) or not _is_file_of(module, main):
+        return None
+    sys.modules.setdefault(module, main)
+    return found
+
+
+def _is_file_of(name: str, main: ModuleType) -> bool:
+    if sys.modules.get(name) is main:
+        return True
+    with suppress(ImportError, ValueError, OSError):
+        origin = getattr(importlib.util.find_spec(name), "origin", None)
+        file = getattr(main, "__file__", None)
+        return bool(origin and file and Path(origin).samefile(file))
+    return False
+
+
+def not_importable() -> DefiniteError:
+    return config_error(
+        "app: this deployment's app was defined in a notebook, a function or a script without "
+        '`if __name__ == "__main__":`, so other programs cannot import it: use the program that '
+        "defines the app, or move the app to the top level of a module and write its path as "
+        "package.module:attribute",
+        "app",
+    )
+
+
+def decimals_of(app: App) -> AppDecimals:
+    return app._decimals  # noqa: SLF001 - a class of this module
+
+
+def app_module_being_loaded() -> str:
+    """Return the module from which this thread is importing an app, or "" if there is none."""
+    return getattr(_loading, "module", "")
+
+
+_loading = threading.local()
+
+
+def same_app(one: str, other: str) -> bool:
+    """Return whether two import paths name the same app.
+
+    `actors.orders:app` is the first release's name of `raytx.actors.shop:app`.
+    """
+    return one == other or _is_old_name(one, other) or _is_old_name(other, one)
+
+
+def _is_old_name(old: str, new: str) -> bool:
+    module, _, attribute = old.partition(":")
+    if (
+        module.partition(".")[0] not in {*OLD_NAMES, "raytx"}
+        or new != f"{current_name(module)}:{attribute}"
+    ):
+        return False
+    return _module(old.partition(":")[0]).__name__.startswith("raytx.")
+
+
+def _module(name: str) -> ModuleType:
+    """Import a module by its name.
+
+    If a user's own `actors.py` shadows the old name `actors.orders`, raytx's module is returned.
+    """
+    try:
+        return importlib.import_module(name)
+    except ModuleNotFoundError:
+        if name.partition(".")[0] not in OLD_NAMES:
+            raise
+        return importlib.import_module(current_name(name))

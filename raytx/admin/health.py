@@ -1,0 +1,669 @@
+"""Detects problems in a deployment and recommends what to do about them.
+
+`observe` reads the deployment's state, and `advise` applies one pure rule per problem.
+"""
+
+import os
+import shutil
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from functools import partial
+from typing import Any, NamedTuple
+
+from raytx.admin.deployed import open_log
+from raytx.admin.failing_sagas import FailingSaga, failing_sagas
+from raytx.admin.failing_steps import Failing, failing_in
+from raytx.admin.number_text import format_duration, plural
+from raytx.admin.refused_sagas import refused_without
+from raytx.admin.schedules import schedule_reports
+from raytx.admin.undone_work import undone_work
+from raytx.admin.waits import awaited, lock_waiters
+from raytx.deploy.code_copy import fetch_code
+from raytx.deploy.loopback import is_loopback
+from raytx.deploy.open_votes import database_reports, votes_in
+from raytx.deploy.reload_requests import reload_in_progress
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.shard.scheduler import LATE_MS
+from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
+from raytx.orchestrator.storage.processes import is_alive, is_local
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
+from raytx.orchestrator.telemetry.metrics import total
+from raytx.orchestrator.transaction_log.queries import NO_BACKLOG, OVERDUE_MS, Backlog
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.erasure import COMPACTION
+from raytx.orchestrator.wire.log_messages import Pause, Pin
+from raytx.orchestrator.wire.records import StoredTransaction
+from raytx.orchestrator.wire.sends import OWN_SERVICE
+
+FREE_BYTES_MIN = 1 << 30
+RESTARTS_MAX = 5
+REFUSAL_SHOWN_MS = 60_000
+CRASH_SHOWN_MS = 24 * 3_600_000
+LOCK_WAIT_MS_MAX = 10_000
+# A shorter wait for a rate limit is the ordinary smoothing of a burst.
+TURN_WAIT_MS_MAX = 5_000
+MESSAGE_CHARS_SHOWN = 500
+SERVICE_ACTOR_PREFIX = "service-"
+
+
+class Severity(StrEnum):
+    # Requests are being refused, or something is making no progress.
+    BAD = "bad"
+    # The problem needs attention, but transactions still run.
+    WARN = "warn"
+
+
+class Advice(NamedTuple):
+    severity: Severity
+    what: str
+    do: str
+    # When the problem began in Unix ms, or 0 if that is not known.
+    since_ms: int = 0
+
+
+problem, warning = partial(Advice, Severity.BAD), partial(Advice, Severity.WARN)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Observed:
+    """The observed state of a deployment.
+
+    If `unreadable` is set, it says why the data could not be read, and only `actors` is known.
+
+    `without_reserve` lists the databases that have used up their reserved space on a full disk.
+    `unauthenticated` is the address of the Ray cluster, if other machines can reach the cluster
+    without a token. `is_inspected` is true if the deployment was started with `--paused`.
+    """
+
+    actors: Sequence[Mapping[str, Any]]
+    backlog: Backlog = NO_BACKLOG
+    now_ms: int = 0
+    without_reserve: Sequence[str] = ()
+    free_bytes: int | None = None
+    unauthenticated: str = ""
+    paused: Sequence[str] = ()
+    pins: Sequence[Pin] = ()
+    losses: Sequence[Loss] = ()
+    # The times of the losses that operators have closed.
+    closed_losses: Sequence[int] = ()
+    unreadable: str = ""
+    is_inspected: bool = False
+    # The transactions whose holds have refused steps.
+    holders: Sequence[StoredTransaction] = ()
+    failing_sagas: Sequence[FailingSaga] = ()
+    # The digests of the running code and of the code to which a reload can return, or "".
+    release: str = ""
+    previous_release: str = ""
+    # See `reload_in_progress`.
+    deploying: str | None = None
+    # See `DeploymentRecord`.
+    crash: str = ""
+    restarted_ms: int = 0
+    has_lost_guardian: bool = False
+    # The sagas that are refused while a service is down, by service.
+    refused_without: Mapping[str, Sequence[str]] = field(default_factory=dict)
+
+
+def observe(
+    place: Place, record: DeploymentRecord, actors: Sequence[Mapping[str, Any]]
+) -> Observed:
+    now_ms, guardian = time.time_ns() // 1_000_000, record.guardian
+    try:
+        with open_log(place) as log:
+            backlog, pauses = log.backlog(now_ms), log.pauses()
+            reports = filter(None, (actor.get("held_refusals") for actor in actors))
+            holders = list(filter(None, (log.stored(report["holder"]) for report in reports)))
+            sagas = [
+                saga._replace(message=found.message, began_ms=found.began_ms)
+                if (found := log.lookup(saga.example))
+                else saga
+                for saga in failing_sagas(actors, now_ms)
+            ]
+        losses, deploying = place.losses(), reload_in_progress(place, record)
+        previous = fetch_code(place, record.previous_code) if sagas else None
+    except IndefiniteError as error:
+        return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
+    return Observed(
+        actors=actors,
+        backlog=backlog,
+        now_ms=now_ms,
+        without_reserve=place.without_reserve(record.services),
+        free_bytes=shutil.disk_usage(place.path).free,
+        unauthenticated=unauthenticated_address(record, os.environ),
+        paused=[describe_pause(pause) for pause in pauses.paused],
+        pins=pauses.pins,
+        losses=losses,
+        closed_losses=pauses.closed_losses,
+        holders=holders,
+        failing_sagas=sagas,
+        release=record.code,
+        previous_release=previous.digest
+        if previous and previous.files and not record.in_process
+        else "",
+        deploying=deploying,
+        crash=record.crash,
+        restarted_ms=record.restarted_ms,
+        has_lost_guardian=bool(guardian and is_local(guardian) and not is_alive(guardian)),
+        refused_without=refused_without(record.definitions, pauses.pins),
+        is_inspected=bool(record.all_settings.get("paused")),
+    )
+
+
+def advise(observed: Observed) -> list[Advice]:
+    # Open transactions are expected to stand still during an inspection.
+    expected = (overdue, in_doubt, unfinished) if observed.is_inspected else ()
+    found = [advice for rule in RULES if rule not in expected for advice in rule(observed)]
+    return sorted(found, key=lambda advice: list(Severity).index(advice.severity))
+
+
+def is_healthy(observed: Observed, advice: Sequence[Advice]) -> bool:
+    return all(actor["state"] == "serving" for actor in observed.actors) and not any(
+        item.severity is Severity.BAD for item in advice
+    )
+
+
+def describe_pause(pause: Pause) -> str:
+    what = f"service {pause.service}" if pause.service else f"saga {pause.saga}"
+    reason = f": {redact(pause.reason)}" if pause.reason else ""
+    return f"{what} (by {redact(pause.who)} since {iso(pause.at_ms)}{reason})"
+
+
+def describe_loss(loss: Loss) -> Advice:
+    what = "may have lost commits; no running actor could count them"
+    if loss.is_counted:
+        what = f"lost {loss.decisions:,} decisions in {loss.turns:,} confirmed commits"
+    elif loss.turns:
+        what = f"lost at least {loss.turns:,} confirmed commits, and an unknown number of decisions"
+    return Advice(
+        Severity.BAD if loss.turns else Severity.WARN,
+        f"a failover or restore of the database at {iso(loss.at_ms)} {what}",
+        f"outcomes reported to callers between {iso(loss.kept_ms)} and the failover or restore "
+        "may no longer be valid: look up their keys and compare with external systems first, "
+        "because a lost key runs again if it is submitted; `raytx reconcile` lists what to compare",
+    )
+
+
+def database_away(observed: Observed) -> Iterator[Advice]:
+    waiting = [actor for actor in observed.actors if actor.get("waiting_for")]
+    if waiting and waiting[0]["waiting_for"] == COMPACTION:
+        yield problem(
+            f"{_log_role(waiting[0])} is waiting for {COMPACTION}",
+            "wait: transactions continue when `raytx forget` has rebuilt that database",
+        )
+    elif waiting:
+        yield problem(
+            f"the database is unavailable or full: {', '.join(map(_log_role, waiting))} "
+            f"waiting for {waiting[0]['waiting_for']}",
+            "start the server, promote its standby or free disk space (`raytx doctor`). "
+            "Leave the deployment running: transactions continue automatically",
+        )
+    elif observed.unreadable:
+        yield problem(
+            f"the database is unavailable: {observed.unreadable}",
+            "run `raytx doctor` to check the connection",
+        )
+
+
+def lost_commits(observed: Observed) -> Iterator[Advice]:
+    for loss in reversed(observed.losses):
+        if loss.at_ms not in observed.closed_losses:
+            severity, what, do, _ = describe_loss(loss)
+            yield Advice(
+                severity if loss.is_recent(observed.now_ms) else Severity.WARN,
+                what,
+                f"{do}. Work stays in doubt until you run `raytx reconcile --close`",
+            )
+
+
+def unreachable(observed: Observed) -> Iterator[Advice]:
+    silent = _in_state(observed, "unreachable")
+    if len(silent) == len(observed.actors) > 1:
+        yield problem(
+            "no actor answers",
+            "the supervisor or Ray is down, or cannot be reached from here: check the network and "
+            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited",
+        )
+        return
+    for actor in silent:
+        yield problem(
+            f"{actor['name']} does not answer",
+            "a killed process is restarted within seconds; if this persists, read "
+            f"logs/{_log_role(actor)}-*.jsonl, then `raytx down` and `raytx up`",
+        )
+
+
+def refused(observed: Observed) -> Iterator[Advice]:
+    for actor in _in_state(observed, "refused"):
+        is_code = (actor.get("refusal") or {}).get("code") == ErrorCode.CONFIG
+        yield problem(
+            f"{actor['name']} is not serving: {actor.get('detail') or 'it refused its database'}",
+            "its data is intact: remove the cause, and run `raytx reload`"
+            if is_code
+            else "restore the newest backup of the whole data directory, never a part of it, "
+            "then `raytx up`",
+        )
+
+
+def full_disk(observed: Observed) -> Iterator[Advice]:
+    for name in observed.without_reserve:
+        yield problem(
+            f"the disk of {name} is full: new transactions are refused ({ErrorCode.DISK_FULL})",
+            "free disk space; open transactions finish using reserved space, and new ones are then "
+            "accepted automatically",
+        )
+    free_bytes = None if observed.without_reserve else observed.free_bytes
+    if free_bytes is not None and free_bytes < FREE_BYTES_MIN:
+        yield warning(
+            f"the disk of the data directory has only {free_bytes >> 20} MiB left",
+            "free disk space, or lower retention_ms",
+        )
+
+
+def breakers(observed: Observed) -> Iterator[Advice]:
+    reports_of: defaultdict[str, list[Mapping[str, Any]]] = defaultdict(list)
+    for actor in observed.actors:
+        for service, report in (actor.get("breakers") or {}).items():
+            # A silent shard is reported as such, and not as the service of starts and signals.
+            if report["state"] != "closed" and service != OWN_SERVICE:
+                reports_of[service].append(report)
+    for service, reports in sorted(reports_of.items()):
+        since_ms = min(report["since_ms"] for report in reports)
+        since_s = max((observed.now_ms - since_ms) // 1_000, 0)
+        effect = "steps that need it wait, including after-commit steps"
+        if sagas := ", ".join(observed.refused_without.get(service, ())):
+            effect = f"new transactions of {sagas} are refused ({ErrorCode.UNAVAILABLE})"
+        yield problem(
+            f"{service} has been down for {since_s} s ({reports[0]['last_error']}): {effect}",
+            f"read logs/{service}-*.jsonl and fix the service; its circuit breaker then closes "
+            "automatically, and open transactions continue",
+            since_ms,
+        )
+
+
+def rate_limits(observed: Observed) -> Iterator[Advice]:
+    for actor in observed.actors:
+        report = actor.get("rate_limit")
+        if not report or report["waited_ms"] + report["paused_ms"] < TURN_WAIT_MS_MAX:
+            continue
+        rate, paused_s = report["calls_per_s"], -(-report["paused_ms"] // 1_000)
+        what = f"{actor['role']} has {plural(report['waiting'], 'call')} waiting for a rate limit"
+        what += f" of {rate:g} per second" if rate else ""
+        what += f"; its provider has asked for a pause of another {paused_s} s" if paused_s else ""
+        yield warning(
+            what,
+            "the calls continue automatically; if orders time out, raise their deadline_ms"
+            if rate and not paused_s
+            else "the calls continue automatically; if the limit applies to all of them, set the "
+            "service's `rate_limit = RateLimit(calls_per_s=...)` below it",
+        )
+
+
+def own_databases(observed: Observed) -> Iterator[Advice]:
+    for service, report in database_reports(observed.actors).items():
+        if report["problem"]:
+            yield problem(report["problem"], "see docs/how-to/operate-databases.md")
+        for text in report.get("warnings", ()):
+            yield warning(f"service {service}: {text}", "see docs/how-to/own-databases.md")
+        if old := [vote for vote in votes_in({service: report}) if vote.age_ms >= VOTE_AGE_MS_MAX]:
+            more = f", as do {len(old) - 1} more" if old[1:] else ""
+            yield problem(
+                old[0].describe() + more,
+                "`raytx settle --dry-run` says why, and `raytx settle` frees the rows",
+                observed.now_ms - old[0].age_ms,
+            )
+
+
+def overdue(observed: Observed) -> Iterator[Advice]:
+    if not (count := observed.backlog.overdue):
+        return
+    late = f"more than {OVERDUE_MS // 1_000} s after the deadline"
+    what = f"{plural(count, 'transaction')} still undecided {late}"
+    ages_ms = (
+        actor.get("serving_ms") for actor in observed.actors if actor["name"].startswith("shard-")
+    )
+    # Deadlines also pass while a shard is down, so a new shard gets the same time to react.
+    if any(age_ms is not None and age_ms < OVERDUE_MS for age_ms in ages_ms):
+        yield warning(what, "wait: a shard has just started, and aborts expired transactions")
+    else:
+        yield problem(
+            what, "a shard or the log is stalled: read logs/shard-*.jsonl and logs/log-*.jsonl"
+        )
+
+
+def deploying(observed: Observed) -> Iterator[Advice]:
+    if observed.deploying is None:
+        return
+    stage = f"release {observed.deploying} is starting beside release {observed.release}"
+    if not observed.deploying:
+        stage = "`raytx reload` is checking the new code"
+    elif observed.deploying == observed.release:
+        stage = f"release {observed.release} is taking over"
+    yield warning(f"a deploy is in progress: {stage}", "wait; any other reload waits for this one")
+
+
+def aborting(observed: Observed) -> Iterator[Advice]:
+    release = f" under release {observed.release}" if observed.release else ""
+    back = "put the previous code back and deploy it"
+    if observed.previous_release:
+        back = f"`raytx reload --previous` returns to release {observed.previous_release}"
+    ages_ms = (actor.get("serving_ms") for actor in observed.actors)
+    restarted_ms = max((observed.now_ms - age for age in ages_ms if age is not None), default=0)
+    for saga in observed.failing_sagas:
+        cause = f"If this began with a deploy, {back}"
+        if saga.is_explained_by_restart(restarted_ms):
+            cause = "It ran out of time during a crash or restart; such orders need a new key"
+        example = f" ({clipped(redact(saga.message), MESSAGE_CHARS_SHOWN)})" if saga.message else ""
+        yield warning(
+            f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
+            f"aborted for technical reasons{release}: {saga.codes[0]}{example}"
+            + "".join(f", {code}" for code in saga.codes[1:]),
+            f"`raytx show {saga.example}` has the details. {cause}",
+        )
+
+
+def refusals(observed: Observed) -> Iterator[Advice]:
+    overloaded: dict[str, str] = {}
+    latest: dict[str, tuple[int, str]] = {}
+    counts = Counter[str]()
+    for actor in observed.actors:
+        overloaded |= actor.get("overloaded") or {}
+        for code, (count, at_ms, message) in (actor.get("refusals") or {}).items():
+            counts[code] += count
+            latest[code] = max(latest.get(code, (0, "")), (at_ms, message))
+    for saga, why in sorted(overloaded.items()):
+        yield warning(
+            f"new transactions of {saga} are refused ({ErrorCode.OVERLOADED}): {why}",
+            _REFUSAL_REMEDIES[ErrorCode.OVERLOADED],
+        )
+    for code, (at_ms, message) in sorted(latest.items()):
+        is_reported = code == ErrorCode.OVERLOADED and overloaded
+        age_ms = max(observed.now_ms - at_ms, 0)
+        if code in _REFUSAL_REMEDIES and age_ms < REFUSAL_SHOWN_MS and not is_reported:
+            yield warning(
+                f"{plural(counts[code], 'submit')} refused with {code} since the shards started, "
+                f"the last one {age_ms // 1_000} s ago"
+                + (f": {redact(message)}" if message else ""),
+                _REFUSAL_REMEDIES[code],
+            )
+
+
+def recovering(observed: Observed) -> Iterator[Advice]:
+    for actor in _in_state(observed, "recovering"):
+        detail = actor.get("detail")
+        yield warning(
+            f"{actor['name']} is recovering"
+            f"{f': {detail}' if isinstance(detail, str) and detail else ''}",
+            f"wait; if this persists, read logs/{_log_role(actor)}-*.jsonl",
+        )
+
+
+def parked(observed: Observed) -> Iterator[Advice]:
+    at_least = "at least " if observed.backlog.parked_more else ""
+    for (service, code), count in sorted(observed.backlog.parked.items()):
+        where = f" at {service}" if service else ""
+        message = observed.backlog.parked_messages.get((service, code), "")
+        example = f" ({clipped(message, MESSAGE_CHARS_SHOWN)})" if message else ""
+        yield (problem if code == ErrorCode.FAILOVER else warning)(
+            f"{at_least}{count} parked{where}: {code or 'no code'}{example}",
+            f"`raytx list --parked` lists them; {parked_remedy_of(code)}",
+        )
+
+
+def failing(observed: Observed) -> Iterator[Advice]:
+    steps_of: defaultdict[tuple[str, str], list[Failing]] = defaultdict(list)
+    for failure in failing_in(observed.actors):
+        steps_of[failure.service, failure.code].append(failure)
+    for (service, code), steps in sorted(steps_of.items()):
+        worst = max(steps, key=lambda step: step.attempts)
+        yield warning(
+            f"{plural(len(steps), 'step')} of decided transactions failing at {service}: {code} "
+            f"({clipped(worst.message, MESSAGE_CHARS_SHOWN)})",
+            f"`raytx show {worst.transaction}` has the details; the steps are retried "
+            "automatically, and parked if they keep failing",
+        )
+
+
+def deferred(observed: Observed) -> Iterator[Advice]:
+    for lane, count in observed.backlog.deferred.items():
+        yield warning(
+            f"{plural(count, 'committed transaction')} waiting on disk for the after-commit step "
+            f"{lane}",
+            "the service is failing or too slow; `raytx list --state committing` lists them. They "
+            "continue automatically, and new transactions are not affected",
+        )
+
+
+def crowded(observed: Observed) -> Iterator[Advice]:
+    for saga in sorted({saga for actor in observed.actors for saga in actor.get("crowded") or ()}):
+        yield warning(
+            f"no more sleeping flows of {saga} can wake, because too many are awake and unfinished",
+            f"`raytx list --saga {saga} --state open --no-sleeping` lists them; fix their "
+            "cause, or raise open_transactions_max. Other sagas are unaffected",
+        )
+
+
+def schedules(observed: Observed) -> Iterator[Advice]:
+    for report in schedule_reports(observed.actors):
+        if report.code:
+            is_stuck = report.code in _SCHEDULE_REMEDIES
+            remedy = _SCHEDULE_REMEDIES.get(report.code, "the tick is retried automatically")
+            yield (problem if is_stuck else warning)(
+                f"schedule {report.name} cannot start its tick of {iso(report.next_ms)} "
+                f"({report.code}): {clipped(report.message, MESSAGE_CHARS_SHOWN)}",
+                remedy.format(name=report.name, tick=report.next_tick),
+            )
+        elif report.behind and observed.now_ms - report.next_ms > LATE_MS:
+            yield warning(
+                f"the ticks of schedule {report.name} since {iso(report.next_ms)} are queued "
+                f"behind the previous tick, {report.behind}, which is still open",
+                f"`raytx show {report.behind}` says what it is waiting for. The schedule's "
+                f"`overlap` "
+                "policy starts the next tick when that transaction has ended",
+                report.next_ms,
+            )
+
+
+def undone(observed: Observed) -> Iterator[Advice]:
+    for what, do in undone_work(observed.actors):
+        yield warning(what, do)
+
+
+def in_doubt(observed: Observed) -> Iterator[Advice]:
+    for actor in observed.actors:
+        count = int(total(actor.get("figures"), "in_doubt"))
+        if count:
+            yield warning(
+                f"{count} prepared but undecided at {_log_role(actor)} for longer than "
+                "in_doubt_after_ms",
+                "the service asks for the decision automatically; if this persists, another step "
+                "is failing or paused, or a shard is stalled: `raytx list --state preparing` lists "
+                "the transactions, and `raytx show ID` says what each is waiting for",
+            )
+
+
+def lock_waits(observed: Observed) -> Iterator[Advice]:
+    longest = {blocked.service: blocked for blocked in reversed(lock_waiters(observed.actors))}
+    for _, waiter in sorted(longest.items()):
+        if observed.now_ms - waiter.since_ms >= LOCK_WAIT_MS_MAX:
+            yield warning(
+                f"long lock wait: {waiter.describe(observed.now_ms)}",
+                f"`raytx show {waiter.holder}` says what the holder is waiting for; if it is "
+                "undecided, cancelling it releases its locks"
+                if waiter.is_held_by_transaction
+                else "find the holder in that database's pg_stat_activity or pg_prepared_xacts",
+                waiter.since_ms,
+            )
+
+
+def held_keys(observed: Observed) -> Iterator[Advice]:
+    holders = {stored.begun.transaction: stored for stored in observed.holders}
+    for actor in observed.actors:
+        if not (found := actor.get("held_refusals")):
+            continue
+        holder, about = found["holder"], ""
+        if (stored := holders.get(holder)) is not None:
+            about = f" ({stored.begun.saga})"
+            if wait := stored.flow and stored.flow.wait:
+                waited = format_duration(max(observed.now_ms - wait.since_ms, 0))
+                about = f" ({stored.begun.saga}, waiting for {awaited(wait)} for {waited})"
+        yield warning(
+            f"{_log_role(actor)} refused {plural(found['steps'], 'step')} in "
+            f"{found['within_ms'] // 60_000} min: {holder}{about} holds key {found['key']}",
+            f"if this is a count, use state.take and state.add; `raytx cancel {holder}` frees it",
+        )
+
+
+def unfinished(observed: Observed) -> Iterator[Advice]:
+    count = observed.backlog.unfinished
+    awake = " --no-sleeping" if observed.backlog.sleepers else ""
+    if count:
+        yield warning(
+            f"{count} decided but not finished, the oldest for "
+            f"{observed.backlog.oldest_unfinished_ms // 1_000} s: their prepared steps are "
+            "still held",
+            f"`raytx list --state open{awake}` lists them; `raytx show ID` says which service has "
+            "not acknowledged",
+            observed.now_ms - observed.backlog.oldest_unfinished_ms,
+        )
+
+
+def restarting(observed: Observed) -> Iterator[Advice]:
+    if observed.crash and observed.now_ms - observed.restarted_ms < CRASH_SHOWN_MS:
+        yield warning(
+            f"the deployment crashed ({observed.crash}), and restarted by itself at "
+            f"{iso(observed.restarted_ms)}",
+            "find the cause in logs/keeper.log, logs/ray and the system's log",
+        )
+    for actor in observed.actors:
+        if (actor.get("restarts") or 0) >= RESTARTS_MAX:
+            yield warning(
+                f"{actor['name']} was restarted {actor['restarts']} times",
+                f"find the cause in logs/{_log_role(actor)}-*.jsonl (events stuck, crashed, fatal) "
+                "and in Ray's logs",
+            )
+
+
+def unguarded(observed: Observed) -> Iterator[Advice]:
+    if observed.has_lost_guardian:
+        yield warning(
+            "the guardian process has died, so nothing would restart the supervisor after a crash",
+            "at a quiet time, run `raytx down` and then `raytx up`",
+        )
+
+
+def paused(observed: Observed) -> Iterator[Advice]:
+    if observed.is_inspected:
+        yield problem(
+            "the deployment was started with --paused: no transaction begins or continues",
+            "when the inspection is over, run `raytx down` and then `raytx up`",
+        )
+    for what in observed.paused:
+        yield warning(f"paused: {what}", "run `raytx resume` to lift the pause")
+
+
+def pinned(observed: Observed) -> Iterator[Advice]:
+    for pin in observed.pins:
+        yield warning(
+            f"pinned: new transactions of {pin.saga} run version {pin.version} (by "
+            f"{redact(pin.who)} since {iso(pin.at_ms)}: {redact(pin.reason)})",
+            f"run `raytx unpin {pin.saga}` to return to the highest version",
+        )
+
+
+def unauthenticated(observed: Observed) -> Iterator[Advice]:
+    if observed.unauthenticated:
+        yield warning(
+            f"Ray at {observed.unauthenticated} needs no token, and other machines can reach it",
+            "start the cluster with RAY_AUTH_MODE=token, or block its ports: "
+            "anyone who can reach them can run any code",
+        )
+
+
+RULES = (
+    database_away,
+    lost_commits,
+    unreachable,
+    refused,
+    full_disk,
+    breakers,
+    rate_limits,
+    own_databases,
+    overdue,
+    deploying,
+    aborting,
+    refusals,
+    recovering,
+    parked,
+    failing,
+    deferred,
+    crowded,
+    schedules,
+    undone,
+    in_doubt,
+    lock_waits,
+    held_keys,
+    unfinished,
+    restarting,
+    unguarded,
+    paused,
+    pinned,
+    unauthenticated,
+)
+# Remedies for refusals that are not the caller's fault. The refusals may already have stopped when
+# an operator reads this advice.
+_REFUSAL_REMEDIES: dict[str, str] = {
+    ErrorCode.OVERLOADED: "callers can retry with the same key; find the slow service with `raytx "
+    "top`, or raise open_transactions_max",
+    ErrorCode.UNAVAILABLE: "callers can retry with the same key once the service is back",
+    ErrorCode.DISK_FULL: "callers can retry with the same key once the disk has space",
+}
+# What to do about a schedule that will not continue by itself.
+_SCHEDULE_REMEDIES: dict[str, str] = {
+    ErrorCode.SCHEDULE_HELD: "if the clock is right, run `raytx catch-up {name}`, with --skip to "
+    "drop all missed ticks",
+    ErrorCode.INVALID_INPUT: "fix its `input` function and run `raytx reload`, or drop the tick "
+    "with `raytx catch-up {name} --skip-tick {tick}`",
+    ErrorCode.KEY_CONFLICT: "another transaction has the tick's key: drop the tick with "
+    "`raytx catch-up {name} --skip-tick {tick}`",
+}
+
+
+def unauthenticated_address(record: DeploymentRecord, environment: Mapping[str, str]) -> str:
+    """Return the address of a joined Ray cluster if it is open to others without a token.
+
+    Returns "" otherwise.
+    """
+    secured = (
+        record.own_head or record.token_path or environment.get("RAY_AUTH_MODE", "") == "token"
+    )
+    host = record.address.rpartition(":")[0]
+    return "" if secured or not host or is_loopback(host) else record.address
+
+
+def _in_state(observed: Observed, state: str) -> list[Mapping[str, Any]]:
+    return [actor for actor in observed.actors if actor["state"] == state]
+
+
+def _log_role(actor: Mapping[str, Any]) -> str:
+    return str(actor["name"]).removeprefix(SERVICE_ACTOR_PREFIX)
+
+
+def breakers_of(statuses: Sequence[Mapping[str, Any]]) -> dict[str, Mapping[str, Any]]:
+    """Return, for each service, the worst circuit breaker state that any shard reports.
+
+    If several shards report the same state, the oldest report is used.
+    """
+    worst: dict[str, Mapping[str, Any]] = {}
+    for status in statuses:
+        for service, report in (status.get("breakers") or {}).items():
+            worst[service] = max(worst.get(service, report), report, key=_badness)
+    return worst
+
+
+def _badness(report: Mapping[str, Any]) -> tuple[int, int]:
+    return ("closed", "half_open", "open").index(report["state"]), -report["since_ms"]

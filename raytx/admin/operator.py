@@ -1,0 +1,687 @@
+"""Operator actions on transactions, sagas and services. Each action is logged before it runs."""
+
+import logging
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from enum import StrEnum
+from functools import partial
+
+import msgspec
+
+from raytx.admin.deployed import deployed_versions, open_log
+from raytx.admin.forget import REFUSALS, Erasure, all_matches, checked_selection, notes_on_links
+from raytx.admin.label_names import unknown_label
+from raytx.admin.reconcile import unfinished_work
+from raytx.admin.schedules import stuck_tick
+from raytx.client.arguments import plain_query
+from raytx.client.array_values import plain
+from raytx.client.client import Client
+from raytx.client.handle import Handle, OutcomeKind
+from raytx.client.series import POLL_S, successors
+from raytx.orchestrator.core.operator_actions import check_act, check_served
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    invalid_input,
+    unreachable_error,
+    wrong_type,
+)
+from raytx.orchestrator.limits import is_encodable
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, shard_actor
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import StoredAct
+from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, refuse_empty_filters
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.erasure import ForgetRequest, ForgetStatus
+from raytx.orchestrator.wire.log_messages import Pauses, ScheduleMove
+from raytx.orchestrator.wire.messages import ActKind
+from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, Act, StoredTransaction
+
+TIMEOUT_S = 30.0
+IDS_MAX = 10_000
+# A longer wait, such as an infinite one, would overflow the system's timers.
+_TIMEOUT_S_MAX = 365 * 86_400.0
+# The delay between attempts to reach a shard that is restarting, in seconds.
+_RETRY_S = 0.1
+# The state reported for a transaction that is not in the log.
+_UNKNOWN_STATE = "unknown"
+_RESOLVED_AS_COMMITTED = "it counts as committed, because a service's own database has committed it"
+# A query, or a list of ids, id prefixes and keys.
+Selection = TransactionQuery | list[str]
+
+
+class ActionStatus(StrEnum):
+    """The outcome of an operator action on one transaction."""
+
+    DONE = "done"
+    # The action was refused, and definitely changed nothing.
+    REFUSED = "refused"
+    # No answer arrived in time. It is safe to repeat the action.
+    UNKNOWN = "unknown"
+    # A dry run selected the transaction.
+    DRY_RUN = "dry_run"
+
+
+class ActionResult(msgspec.Struct, frozen=True):
+    """The result of an operator action on one transaction.
+
+    `state` is the state that the transaction had before the action.
+    """
+
+    transaction: str
+    saga: str
+    state: str
+    done: ActionStatus
+    code: str = ""
+    message: str = ""
+
+
+class Selected(msgspec.Struct, frozen=True):
+    transaction: str
+    saga: str
+    state: str
+    # Whether the transaction is a flow that waits for an event or a timer.
+    sleeping: bool = False
+
+    def result(self, done: ActionStatus, code: str = "", message: str = "") -> ActionResult:
+        return ActionResult(self.transaction, self.saga, self.state, done, str(code), message)
+
+
+class Operator:
+    """Carries out operator actions on a deployment; thread-safe. Calls block until answered.
+
+    Args:
+        client: a client of the deployment, which the caller must close.
+        timeout_s: how long to wait for all answers to one action.
+    """
+
+    def __init__(self, client: Client, timeout_s: float = TIMEOUT_S) -> None:
+        if not hasattr(client, "deployment"):
+            raise invalid_input(
+                f"client: must be the Client that connect() returns; got {type(client).__name__}",
+                "client",
+            )
+        if not isinstance(timeout_s, int | float):
+            raise wrong_type("timeout_s", "a number of seconds", timeout_s)
+        self._client, self._timeout_s = client, min(timeout_s, _TIMEOUT_S_MAX)
+        self._place = place_at(client.deployment.data_dir)
+
+    def select(self, selection: Selection) -> list[Selected]:
+        """Return the selected transactions. For a query, the newest comes first.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field.
+        """
+        with open_log(self._place) as log:
+            if isinstance(selection, TransactionQuery):
+                selection = self._with_known_names(selection, log)
+            return select(log, selection)
+
+    def retry(
+        self,
+        selection: Selection,
+        *,
+        who: str,
+        reason: str = "",
+        dry_run: bool = False,
+        served: Sequence[str] | None = None,
+    ) -> list[ActionResult]:
+        """Retry the waiting and parked steps of the selected transactions now.
+
+        A query without a `state` selects open transactions. An empty filter, such as `key=""`, is
+        an error. After a restore or failover, retrying a sleeping flow tells raytx that no provider
+        charged or delivered anything for that flow in the period that was lost.
+
+        Args:
+            selection: a list of ids, or a query. No more transactions are selected than the query's
+                limit allows, and the `raytx` logger warns if more match.
+            who: the operator's name, stored with the action.
+            reason: stored with the action.
+            dry_run: return the selected transactions without changing them.
+            served: after a restore or failover, the names of all steps for which a provider has
+                captured or delivered something. The transaction then commits with these steps, or
+                is parked again. An empty list means none, so the transaction may also abort.
+
+        Returns:
+            One result per transaction, with `transaction`, `saga`, `state` (before the action),
+            `done` ("done", "refused", "unknown" or "dry_run"), `code` and `message`.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+        """
+        if (problem := check_served(served)) is not None:
+            raise invalid_input(problem, "served")
+        steps = None if served is None else tuple(sorted(set(served)))
+        return self._act(
+            ActKind.RETRY,
+            with_defaults(selection, "open"),
+            who,
+            reason,
+            dry_run=dry_run,
+            served=steps,
+        )
+
+    def cancel(
+        self,
+        selection: Selection,
+        *,
+        who: str,
+        reason: str = "",
+        dry_run: bool = False,
+        series: bool = False,
+    ) -> list[ActionResult]:
+        """Abort transactions that are not decided yet.
+
+        A query without a `state` selects undecided transactions, but spares sleeping flows unless
+        it has `sleeping=True` or a key. See `retry` for the arguments, results and errors.
+
+        With `series`, cancel a committed transaction's successor instead; see `Client.cancel`.
+        """
+        cancel = partial(self._act, ActKind.CANCEL, who=who, reason=reason, dry_run=dry_run)
+        results = cancel(with_defaults(selection, "preparing"))
+        return list(self._to_series_ends(results, cancel)) if series else results
+
+    def resolve(
+        self, transaction: str, step: str | None = None, *, who: str, reason: str
+    ) -> ActionResult:
+        """Mark a parked step as done, after it was committed or rolled back by hand.
+
+        Omit `step` to abort a whole transaction that is parked with E_FAILOVER. Providers then get
+        no rollback, so a payment stands. If the transaction has already committed in the database
+        of a `DatabaseService`, it ends as committed instead, without results.
+
+        A resolved step counts as committed if its transaction committed, and otherwise as rolled
+        back. See `retry` for the result.
+
+        Args:
+            transaction: an id, an id prefix or a key.
+            step: name of the step.
+            who: the operator's name, stored with the action.
+            reason: a description of the manual fix.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+        """
+        _check_author(who, reason)
+        _check_text("transaction", transaction)
+        if not reason.strip():
+            raise invalid_input("reason: describe how the step was finished by hand", "reason")
+        if step == "":
+            raise invalid_input("step: is empty; name the parked step", "step")
+        name = WHOLE_TRANSACTION if step is None else step
+        return self._act(ActKind.RESOLVE, [transaction], who, reason, step=name)[0]
+
+    def close_loss(self, *, who: str, reason: str = "", force: bool = False) -> bool:
+        """Declare that you have dealt with all the work that a restore or failover has lost.
+
+        raytx then stops parking transactions that might repeat the lost work. Each
+        `DatabaseService` also lets its records of that work (its receipts) expire as usual.
+
+        Args:
+            who: the operator's name, stored with the action.
+            reason: stored with the action.
+            force: proceed although `raytx reconcile` still lists work. Parked work stays parked,
+                but unchecked sleeping flows and newly started transactions run as usual.
+
+        Returns:
+            False if no restore or failover was waiting for this confirmation.
+
+        Raises:
+            DefiniteError: E_STILL_OPEN if work is still in doubt, or E_INVALID_INPUT.
+            IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call it again.
+        """
+        _check_author(who, reason)
+        now_ms = time.time_ns() // 1_000_000
+        loss_ms = max((loss.at_ms for loss in self._place.losses()), default=0)
+        is_checked = not force and self._place.open_losses()
+        if is_checked and (left := unfinished_work(self._place, now_ms)):
+            raise DefiniteError(
+                ErrorCode.STILL_OPEN,
+                f"the loss stays open because of {left}: follow the advice of `raytx reconcile` "
+                "first, or add --force if no provider or database has served any of the rest",
+            )
+        return self._apply(Act("", ActKind.CLOSE_LOSS, who, reason, now_ms, loss_ms=loss_ms))
+
+    def forget(
+        self,
+        selection: Selection,
+        *,
+        who: str,
+        reason: str = "",
+        dry_run: bool = False,
+        compact: bool = True,
+        progress: Callable[[str, int, int], None] = lambda *_: None,
+    ) -> list[ActionResult]:
+        """Erase the personal content of ended transactions, in the log and in every ledger.
+
+        The input, requests, results, events, return value, messages, business key and labels are
+        erased. The id, key, times, outcome and code stay, so a resubmitted key never runs again.
+        An open transaction is refused with E_STILL_OPEN. See `retry` for the results.
+
+        Args:
+            selection: a list of ids, or a query. All matches are erased, whatever the query's
+                limit.
+            who: the operator's name, stored with the action.
+            reason: stored with the action, so it must not contain personal data.
+            dry_run: return the selected transactions without changing them.
+            compact: whether to rebuild every SQLite database afterwards, even if nothing matches,
+                so that no file keeps deleted content. Writes to a database wait while it is
+                rebuilt. On PostgreSQL, the planner's statistics are renewed instead.
+            progress: called with a description of the stage, the work done and the total.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+            IndefiniteError: E_UNREACHABLE, or E_PENDING if the erasure is stored but has been
+                blocked for `timeout_s`. Call `forget` again.
+        """
+        _check_author(who, reason)
+        with open_log(self._place) as log:
+            selected = self._select_all(log, selection, reason)
+            notes = notes_on_links(log, ids := [match.transaction for match in selected])
+        done, statuses = ActionStatus.DRY_RUN, list(map(_expected_status, selected))
+        if not dry_run:
+            erasure = Erasure(partial(self._call, LOG_ACTOR), self._timeout_s, progress)
+            request = ForgetRequest(
+                ids, plain(who), plain(reason), time.time_ns() // 1_000_000, compact
+            )
+            done, statuses = ActionStatus.DONE, erasure.store(request)
+            erasure.wait()
+        return [
+            match.result(ActionStatus.REFUSED, *REFUSALS[status])
+            if status in REFUSALS
+            else match.result(done, "", notes.get(match.transaction, ""))
+            for match, status in zip(selected, statuses, strict=True)
+        ]
+
+    def pause(
+        self, *, saga: str | None = None, service: str | None = None, who: str, reason: str
+    ) -> bool:
+        """Reject new transactions until `resume`, either for one saga or for one service.
+
+        Pausing a service rejects the new transactions that need it. Open transactions can still
+        commit or roll back their steps at that service, but their new steps there wait.
+
+        Args:
+            saga: the saga to pause; give either this or `service`.
+            service: the service to pause.
+            who: the operator's name, stored with the action.
+            reason: shown to rejected callers.
+
+        Returns:
+            False if the saga or service was already paused. On return, the pause is durable, and
+            every shard has applied it.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+            IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call `pause` again.
+        """
+        return self._change_pause(ActKind.PAUSE, saga, service, who, reason)
+
+    def resume(
+        self, *, saga: str | None = None, service: str | None = None, who: str, reason: str = ""
+    ) -> bool:
+        """End a pause, and return whether the saga or service was paused.
+
+        The arguments and errors are the same as for `pause`.
+        """
+        return self._change_pause(ActKind.RESUME, saga, service, who, reason)
+
+    def pin(self, saga: str, version: int, *, who: str, reason: str) -> bool:
+        """Send a saga's new transactions to one of its deployed versions, until `unpin`.
+
+        Open transactions keep their version. The pin outlasts restarts and reloads.
+
+        Args:
+            saga: the saga's name.
+            version: the version that new transactions run, instead of the highest.
+            who: the operator's name, stored with the action.
+            reason: stored with the action, and shown by `raytx status`.
+
+        Returns:
+            False if the saga was already pinned to this version. On return, the pin is durable, and
+            every shard has applied it.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+            IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call `pin` again.
+        """
+        _check_author(who, reason)
+        if not reason.strip():
+            raise invalid_input("reason: a pin needs a reason", "reason")
+        if type(version := plain(version)) is not int:
+            raise wrong_type("version", "a whole number", version)
+        if version not in (deployed := self._versions_of(saga)):
+            raise invalid_input(
+                f"version: {saga} is deployed in version {', '.join(map(str, deployed))}, not "
+                f"{version}; `raytx reload --previous` deploys the code that ran before",
+                "version",
+            )
+        now_ms = time.time_ns() // 1_000_000
+        return self._apply(Act("", ActKind.PIN, who, reason, now_ms, saga=saga, version=version))
+
+    def unpin(self, saga: str, *, who: str, reason: str = "") -> bool:
+        """Send a saga's new transactions to its highest version again; False if it was not pinned.
+
+        The arguments and errors are the same as for `pin`.
+        """
+        _check_author(who, reason)
+        if not any(pin.saga == saga for pin in self.pauses().pins):
+            self._versions_of(saga)
+        now_ms = time.time_ns() // 1_000_000
+        return self._apply(Act("", ActKind.UNPIN, who, reason, now_ms, saga=saga))
+
+    def catch_up(
+        self,
+        schedule: str,
+        *,
+        skip: bool = False,
+        skip_tick: str | None = None,
+        who: str,
+        reason: str = "",
+    ) -> None:
+        """Resume a schedule that raytx has stopped. Check first that the clock is right.
+
+        Args:
+            schedule: the schedule's name.
+            skip: whether to drop all ticks up to now, instead of applying the `missed` policy.
+            skip_tick: drop only this tick, at which the schedule is stuck; its key or UTC time.
+            who: the operator's name, stored with the action.
+            reason: stored with the action.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+            IndefiniteError: E_UNREACHABLE if the log did not answer. Call `catch_up` again.
+        """
+        _check_author(who, reason)
+        _check_text("schedule", schedule)
+        if skip and skip_tick is not None:
+            raise invalid_input(
+                "skip_tick: drop either one tick or all ticks, not both", "skip_tick"
+            )
+        now_ms = time.time_ns() // 1_000_000
+        kind = ActKind.CANCEL if skip or skip_tick else ActKind.RESUME
+        act = Act("", kind, who, reason, now_ms, schedule=schedule)
+        move = ScheduleMove(schedule, now_ms if skip else 0, "", now_ms, act, rewinds=True)
+        if skip_tick is not None:
+            tick_ms = stuck_tick(self._client.deployment.statuses(), schedule, skip_tick)
+            move = ScheduleMove(schedule, tick_ms, act=act)
+        answer = self._call(
+            LOG_ACTOR, "move_schedule", msgspec.msgpack.encode(move, enc_hook=plain)
+        )
+        if msgspec.msgpack.decode(answer) is None:
+            raise invalid_input(
+                f"schedule: there is no {schedule!r}; `raytx status` lists them",
+                "schedule",
+                is_missing=True,
+            )
+
+    def pauses(self) -> Pauses:
+        """Return the paused sagas and services and the pinned sagas, with who did so and why."""
+        with open_log(self._place) as log:
+            return log.pauses()
+
+    def acts(self, transaction: str | None = None, limit: int = 100) -> list[StoredAct]:
+        """Return the stored operator actions, the newest first.
+
+        Args:
+            transaction: restricts the result to one transaction; "" selects pauses and resumes.
+            limit: the maximum number of actions.
+        """
+        if transaction is not None:
+            _check_text("transaction", transaction)
+        if not hasattr(limit, "__index__"):
+            raise wrong_type("limit", "a whole number", limit)
+        with open_log(self._place) as log:
+            return log.acts(transaction, limit)
+
+    def _select_all(self, log: LogReader, selection: Selection, reason: str) -> list[Selected]:
+        if not isinstance(selection, TransactionQuery):
+            return select(log, selection)
+        query = self._with_known_names(checked_selection(selection, reason), log)
+        return [
+            Selected(summary.transaction, summary.saga, summary.state, summary.sleeping)
+            for summary in all_matches(log, query)
+        ]
+
+    def _with_known_names(self, query: TransactionQuery, log: LogReader) -> TransactionQuery:
+        deployment = self._client.deployment
+        query = correct_names(plain_query(query), log, lambda: names_of(deployment.app))
+        if problem := unknown_label(query, log, lambda: deployment.app):
+            raise invalid_input(f"labels: {problem}", "labels")
+        return query
+
+    def _act(
+        self,
+        kind: ActKind,
+        selection: Selection,
+        who: str,
+        reason: str,
+        *,
+        step: str = "",
+        served: tuple[str, ...] | None = None,
+        dry_run: bool = False,
+    ) -> list[ActionResult]:
+        _check_author(who, reason)
+        if (problem := check_act(who, reason, step)) is not None:
+            raise invalid_input(problem, "step")
+        selected = self.select(selection)
+        self._warn_if_cut_off(kind, selection, selected)
+        # After a loss of commits, the retry of a sleeper records that an operator has checked it.
+        is_check = kind is ActKind.RETRY and bool(self._place.losses())
+        refusal = partial(_refusal, kind, step, is_check=is_check)
+        if dry_run:
+            return [refusal(match) or match.result(ActionStatus.DRY_RUN) for match in selected]
+        send = partial(self._client.act, kind, who=who, reason=reason, step=step, served=served)
+        handles = [refusal(match) or send(match.transaction) for match in selected]
+        until_s = time.monotonic() + self._timeout_s
+        return [
+            self._result(kind, step, match, handle, max(until_s - time.monotonic(), 0.001))
+            for match, handle in zip(selected, handles, strict=True)
+        ]
+
+    def _warn_if_cut_off(self, kind: ActKind, query: Selection, selected: list[Selected]) -> None:
+        if not isinstance(query, TransactionQuery) or len(selected) < query.limit:
+            return
+        if self.select(msgspec.structs.replace(query, after=selected[-1].transaction, limit=1)):
+            tell_program(
+                logging.WARNING,
+                "%s: more transactions match than the limit of %d, and the older ones are left "
+                "out: raise the limit, or narrow the filters",
+                kind.name.lower(),
+                query.limit,
+            )
+
+    def _to_series_ends(
+        self, results: list[ActionResult], cancel: Callable[[Selection], list[ActionResult]]
+    ) -> Iterator[ActionResult]:
+        """Replace the result of each committed transaction by those of its successors."""
+        waiting, seen = deque(results), {result.transaction for result in results}
+        until_s = time.monotonic() + self._timeout_s
+        while waiting:
+            result = waiting.popleft()
+            has_committed = result.code == ErrorCode.TOO_LATE or result.state.startswith("commit")
+            found = successors(self._place, result.transaction) if has_committed else []
+            if found:
+                waiting += cancel([successor for successor in found if successor not in seen])
+                seen.update(found)
+            elif found is not None:
+                yield result
+            elif time.monotonic() < until_s:
+                waiting.append(result)
+                time.sleep(POLL_S)
+            else:
+                message = "it has committed, and has not started its successor yet: cancel it again"
+                yield msgspec.structs.replace(
+                    result, done=ActionStatus.UNKNOWN, code=ErrorCode.PENDING, message=message
+                )
+
+    def _result(
+        self,
+        kind: ActKind,
+        step: str,
+        selected: Selected,
+        handle: Handle | ActionResult,
+        timeout_s: float,
+    ) -> ActionResult:
+        if isinstance(handle, ActionResult):
+            return handle
+        try:
+            outcome = handle.outcome(timeout_s)
+        except DefiniteError as error:
+            return selected.result(ActionStatus.REFUSED, error.code, error.message)
+        except IndefiniteError as error:
+            # Stop the client from resending the action later, when the operator may no longer want
+            # the action.
+            self._client.abandon(handle)
+            return selected.result(ActionStatus.UNKNOWN, error.code, error.message)
+        if outcome.status is OutcomeKind.OPEN:
+            return selected.result(ActionStatus.DONE, "", outcome.message)
+        is_resolved = kind is ActKind.RESOLVE and not step and selected.state == "preparing"
+        may_abort = kind is ActKind.CANCEL or is_resolved
+        if (may_abort and not outcome.committed) or (is_resolved and outcome.results_missing):
+            message = _RESOLVED_AS_COMMITTED if outcome.committed else outcome.message
+            return selected.result(ActionStatus.DONE, outcome.code, message)
+        return selected.result(
+            ActionStatus.REFUSED, ErrorCode.TOO_LATE, f"already decided: {outcome.status}"
+        )
+
+    def _change_pause(
+        self, kind: ActKind, saga: str | None, service: str | None, who: str, reason: str
+    ) -> bool:
+        self._check_pause(kind, saga, service, who, reason)
+        act = Act("", kind, who, reason, time.time_ns() // 1_000_000, "", saga or "", service or "")
+        return self._apply(act)
+
+    def _versions_of(self, saga: str) -> list[int]:
+        """Return the versions that are deployed, which this process's app may not have."""
+        _check_text("saga", saga)
+        versions = deployed_versions(self._place)
+        if saga not in versions:
+            raise unknown_name("saga", saga, versions)
+        return versions[saga]
+
+    def _apply(self, act: Act) -> bool:
+        """Store a change of the pauses or pins, and have every shard read it."""
+        answer = self._call(LOG_ACTOR, "pause", msgspec.msgpack.encode(act, enc_hook=plain))
+        for index in range(self._client.deployment.settings.shards):
+            self._reload_pauses(shard_actor(index))
+        return bool(msgspec.msgpack.decode(answer))
+
+    def _reload_pauses(self, shard: str) -> None:
+        until_s = time.monotonic() + self._timeout_s
+        while True:
+            try:
+                self._call(shard, "learn", b"")
+            except IndefiniteError:
+                if time.monotonic() > until_s:
+                    raise
+                # Poll, because nothing signals when an actor becomes reachable again.
+                time.sleep(_RETRY_S)
+            else:
+                return
+
+    def _check_pause(
+        self, kind: ActKind, saga: str | None, service: str | None, who: str, reason: str
+    ) -> None:
+        if (saga is None) == (service is None):
+            raise invalid_input("specify either a saga or a service")
+        if kind is ActKind.PAUSE and isinstance(reason, str) and not reason.strip():
+            raise invalid_input("reason: a pause needs a reason", "reason")
+        _check_author(who, reason)
+        what, name = ("service", service) if saga is None else ("saga", saga)
+        _check_text(what, name)
+        known = set(getattr(names_of(self._client.deployment.app), what))
+        # A reload may have added sagas or services since this process imported the app.
+        record = self._client.deployment.record
+        known |= set(record.services if saga is None else record.input_shapes)
+        if kind is ActKind.RESUME:
+            # A paused saga or service can be resumed even if it has been removed from the app.
+            known |= {getattr(pause, what) for pause in self.pauses().paused} - {""}
+        if name not in known:
+            raise unknown_name(what, name or "", known)
+
+    def _call(self, actor: str, method: str, payload: bytes) -> bytes:
+        (answer,) = self._client.deployment.ask([(actor, method, payload)], self._timeout_s)
+        if answer is None:
+            raise unreachable_error(f"{actor} did not answer: run the command again")
+        return answer
+
+
+def select(log: LogReader, selection: Selection) -> list[Selected]:
+    if isinstance(selection, TransactionQuery):
+        return [
+            Selected(summary.transaction, summary.saga, summary.state, summary.sleeping)
+            for summary in log.find(selection)
+        ]
+    if isinstance(selection, str) or not isinstance(selection, Iterable):
+        raise wrong_type("selection", "a list of ids or keys, or a TransactionQuery", selection)
+    given = list(selection)
+    for argument in given:
+        if not isinstance(argument, str):
+            raise wrong_type("selection", "a list in which each id or key is text", argument)
+    texts = dict.fromkeys(map(plain, given))
+    if len(texts) > IDS_MAX:
+        raise invalid_input(
+            f"at most {IDS_MAX} ids can be given at once; got {len(texts)}", "selection"
+        )
+    ids = list(dict.fromkeys(map(log.identify, texts)))
+    stored = {txn.begun.transaction: txn for txn in log.load([], ids)}
+    return [
+        _selected(stored[txn]) if txn in stored else Selected(txn, "", _UNKNOWN_STATE)
+        for txn in ids
+    ]
+
+
+def _check_author(who: str, reason: str) -> None:
+    for field, problem in (("who", check_act(who, "")), ("reason", check_act(who, reason))):
+        if problem is not None:
+            raise invalid_input(problem, field)
+
+
+def _check_text(field: str, value: object) -> None:
+    if not isinstance(value, str):
+        raise wrong_type(field, "text", value)
+    if not is_encodable(value):
+        raise invalid_input(f"{field}: must be valid UTF-8", field)
+
+
+def _selected(stored: StoredTransaction) -> Selected:
+    begun, sleeping = stored.begun, stored.flow is not None and stored.flow.wait is not None
+    return Selected(begun.transaction, begun.saga, stored.state.name.lower(), sleeping)
+
+
+def with_defaults(selection: Selection, state: str) -> Selection:
+    """Apply a default state to a query, and exclude sleeping flows unless they are requested."""
+    if not isinstance(selection, TransactionQuery):
+        return selection
+    refuse_empty_filters(selection)
+    is_open_to_sleepers = selection.sleeping is not None or selection.key or selection.business_key
+    sleeping = selection.sleeping if is_open_to_sleepers else False
+    return msgspec.structs.replace(selection, state=selection.state or state, sleeping=sleeping)
+
+
+def _expected_status(selected: Selected) -> ForgetStatus:
+    if selected.state == _UNKNOWN_STATE:
+        return ForgetStatus.UNKNOWN
+    return ForgetStatus.STORED if selected.state in ("committed", "aborted") else ForgetStatus.OPEN
+
+
+def _refusal(
+    kind: ActKind, step: str, selected: Selected, *, is_check: bool
+) -> ActionResult | None:
+    """Refuse to retry or resolve a sleeping flow, because it has no step in progress."""
+    if not selected.sleeping or kind is ActKind.CANCEL or is_check:
+        return None
+    if kind is ActKind.RESOLVE and step == WHOLE_TRANSACTION:
+        why = "the flow is sleeping: resolve it once it has woken and is parked with E_FAILOVER"
+        return selected.result(ActionStatus.REFUSED, ErrorCode.NOT_RESOLVABLE, why)
+    code = ErrorCode.NOT_RESOLVABLE if kind is ActKind.RESOLVE else ErrorCode.INVALID_INPUT
+    message = (
+        f"the flow is sleeping, so it has no step to {kind.name.lower()}: send its event with "
+        "`raytx signal`, or cancel it"
+    )
+    return selected.result(ActionStatus.REFUSED, code, message)

@@ -1,0 +1,58 @@
+"""Describes the recent work that was left undone without a caller hearing of it."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from raytx.admin.number_text import plural
+from raytx.orchestrator.telemetry.event_log import iso
+from raytx.orchestrator.transaction_log.undone_work import COUNTED_MAX, KEPT_DAYS, Undone
+from raytx.orchestrator.wire.log_messages import SkipCause
+
+_RESUBMIT = "submit the work that is still wanted"
+_INSPECT = "`raytx show {previous}` says why it took so long"
+_CAUSES = {
+    SkipCause.UNKNOWN: f"an earlier version of raytx did not record why: {_RESUBMIT}",
+    SkipCause.OPERATOR: f"an operator dropped them (`raytx acts`): {_RESUBMIT}",
+    SkipCause.NEW_RULE: f"they were overdue when a deploy changed the schedule: {_RESUBMIT}",
+    SkipCause.MISSED: f"they were late, so its `missed` policy dropped them: {_RESUBMIT}",
+    SkipCause.PAUSED: f"its saga was paused, so its `missed` policy dropped them: {_RESUBMIT}",
+    SkipCause.OVERLAP: "the previous tick was still open, so its `overlap` policy dropped them: "
+    f"{_INSPECT}",
+    SkipCause.QUEUED: "they were queued behind the previous tick, which was still open, until its "
+    f"`missed` policy dropped them: {_INSPECT}",
+}
+
+
+def undone_work(statuses: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
+    """Yield what happened and what to do, for each saga and code, and each schedule and cause."""
+    groups: defaultdict[tuple[str, str, int], list[Undone]] = defaultdict(list)
+    for status in statuses:
+        for fields in status.get("undone") or ():
+            one = Undone(**fields)
+            groups[one.name, one.code, one.cause].append(one)
+    for _, entries in sorted(groups.items()):
+        yield _aborted(entries) if entries[0].code else _skipped(entries)
+
+
+def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
+    last, count = entries[-1], sum(undone.count for undone in entries)
+    what = (
+        f"{plural(count, 'started or scheduled transaction')} of {last.name} aborted with "
+        f"{last.code} in the last {KEPT_DAYS} days, the latest at {iso(last.at_ms)}"
+    )
+    return what, (
+        f"nothing retries these: `raytx list --saga {last.name} --code {last.code}` lists them, "
+        f"and `raytx show {last.example}` has the latest one's input and cause. Their keys have "
+        "aborted for good, so submit the work that is still wanted under new keys"
+    )
+
+
+def _skipped(entries: Sequence[Undone]) -> tuple[str, str]:
+    last, count = entries[-1], sum(undone.count for undone in entries)
+    at_least = "at least " if count >= COUNTED_MAX else ""
+    what = (
+        f"schedule {last.name} skipped {at_least}{plural(count, 'tick')} in the last {KEPT_DAYS} "
+        f"days, including that of {last.example}"
+    )
+    return what, _CAUSES[last.cause].format(previous=last.previous)

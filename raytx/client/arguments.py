@@ -1,0 +1,136 @@
+"""Checks and encodes the arguments of a client's requests."""
+
+import time
+from datetime import datetime, timedelta
+from typing import Any
+
+import msgspec
+
+from raytx.client.array_values import as_python, plain
+from raytx.orchestrator.app_code.user_code import fresh_context
+from raytx.orchestrator.core.admission import check_deadline
+from raytx.orchestrator.definitions.asked import EPOCH, MS
+from raytx.orchestrator.definitions.event import Event, check_item
+from raytx.orchestrator.definitions.saga import NAME, check_key, in_ms
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input, wrong_type
+from raytx.orchestrator.limits import (
+    ECHO_CHARS_MAX,
+    EVENT_BYTES_MAX,
+    FLOW_WAIT_DAYS_MAX,
+    FLOW_WAIT_MS_MAX,
+    clipped,
+    is_encodable,
+)
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, check_query
+from raytx.orchestrator.values.codec import encode_data
+from raytx.orchestrator.wire.ids import is_id
+
+WAIT_MS_MAX = 24 * 60 * 60 * 1000
+QUERY_S_MAX = 24 * 60 * 60
+
+
+def checked_deadline(deadline: int | timedelta) -> int:
+    deadline_ms = in_ms(plain(deadline))
+    # On the wire, 0 means the saga's own deadline.
+    check_deadline(deadline_ms or -1)
+    return deadline_ms
+
+
+def checked_start(at: datetime) -> int:
+    if not isinstance(at, datetime) or at.utcoffset() is None:
+        raise invalid_input(
+            "at: must be a datetime with a time zone, such as datetime.now(UTC) + "
+            f"timedelta(days=1); got {clipped(repr(at), ECHO_CHARS_MAX)}",
+            "at",
+        )
+    start_ms = int(-((EPOCH - at) // MS))
+    if start_ms - time.time_ns() // 1_000_000 > FLOW_WAIT_MS_MAX:
+        raise invalid_input(f"at: {at} is more than {FLOW_WAIT_DAYS_MAX} days away", "at")
+    # On the wire, 0 means no delay.
+    return max(start_ms, 1)
+
+
+def checked_wait(wait: int | timedelta) -> int:
+    wait_ms = in_ms(plain(wait))
+    if type(wait_ms) is not int or not 0 <= wait_ms <= WAIT_MS_MAX:
+        raise invalid_input(
+            f"wait_ms: must be a whole number from 0 to {WAIT_MS_MAX}, got {wait_ms!r}", "wait_ms"
+        )
+    return wait_ms
+
+
+def checked_timeout(timeout_s: float) -> float:
+    timeout_s = plain(timeout_s)
+    if type(timeout_s) not in (int, float) or not 0 < timeout_s <= QUERY_S_MAX:
+        raise invalid_input(
+            f"timeout_s: must be a number of seconds up to {QUERY_S_MAX}, got {timeout_s!r}",
+            "timeout_s",
+        )
+    return timeout_s
+
+
+def checked_item_and_sender(item: str, sender: str) -> tuple[str, str]:
+    item, sender = plain(item), plain(sender)
+    if problem := check_item(item):
+        raise invalid_input(problem, "item")
+    if not isinstance(sender, str) or not is_encodable(sender):
+        raise invalid_input("sender: must be text", "sender")
+    return item, sender
+
+
+def plain_query(query: TransactionQuery) -> TransactionQuery:
+    """Check a query, whose filters may have come from an array."""
+    if isinstance(query, TransactionQuery):
+        query = TransactionQuery(*map(plain, msgspec.structs.astuple(query)))
+    return check_query(query)
+
+
+def encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
+    if isinstance(event, Event):
+        is_empty = body is None and event.body_model is event.model
+        return plain(event.name), event.encode({} if is_empty else as_python(body))
+    if not isinstance(event, str) or not NAME.fullmatch(event):
+        raise DefiniteError(
+            ErrorCode.UNKNOWN_EVENT,
+            f"event: {clipped(repr(event), ECHO_CHARS_MAX)} is not an Event or the name of an "
+            "event",
+        )
+    return plain(event), encoded_data(f"event {event}", body, EVENT_BYTES_MAX)
+
+
+def encoded_data(what: str, data: Any, bytes_max: int) -> bytes:
+    """Encode data without validating it, because the receiver validates it."""
+    try:
+        payload = fresh_context().run(encode_data, {} if data is None else as_python(data))
+    except ValueError as error:
+        raise invalid_input(f"{what}: {error}") from None
+    check_size(what, len(payload), bytes_max)
+    return payload
+
+
+def check_size(what: str, size: int, bytes_max: int) -> None:
+    if size > bytes_max:
+        raise DefiniteError(
+            ErrorCode.TOO_LARGE, f"{what}: the request has {size} bytes; the limit is {bytes_max}"
+        )
+
+
+def checked_key(key: str) -> str:
+    if problem := check_key(key):
+        raise DefiniteError(ErrorCode.INVALID_KEY, problem)
+    return key if type(key) is str else plain(key)
+
+
+def checked_identity(key: str | None, transaction: str | None) -> tuple[str, str]:
+    if (key is None) == (transaction is None):
+        raise invalid_input("give either key or transaction")
+    if transaction is None:
+        assert key is not None
+        return checked_key(key), ""
+    if not isinstance(transaction, str):
+        raise wrong_type("transaction", "text", transaction)
+    if not is_id(transaction):
+        raise invalid_input(
+            "transaction: an id must be 32 lower-case hexadecimal digits", "transaction"
+        )
+    return "", plain(transaction)

@@ -1,0 +1,849 @@
+"""The client for driver programs: submits transactions to a deployment and waits for outcomes."""
+
+import asyncio
+import atexit
+import decimal
+import logging
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from typing import Any, Literal, NamedTuple, Protocol, Self, TypeVar, cast, overload
+
+from pydantic import BaseModel
+
+from raytx.actors.runtime.handlers.operation import Refused
+from raytx.actors.runtime.queries.query import query_named_by
+from raytx.client.arguments import (
+    WAIT_MS_MAX,
+    check_size,
+    checked_deadline,
+    checked_identity,
+    checked_item_and_sender,
+    checked_key,
+    checked_start,
+    checked_timeout,
+    checked_wait,
+    encoded_data,
+    encoded_event,
+    plain_query,
+)
+from raytx.client.array_values import as_python, plain
+from raytx.client.changes import Changes
+from raytx.client.connection import Connection, InheritedConnection, open_connection
+from raytx.client.green_threads import refuse_green_threads
+from raytx.client.handle import AnswerHandle, Handle, QueryHandle, Snapshot
+from raytx.client.open_clients import CLIENTS
+from raytx.client.outbox import Outbox
+from raytx.client.query_sender import QUERY_S_DEFAULT, SnapshotQuery
+from raytx.client.series import cancel_series
+from raytx.client.standby import Standby
+from raytx.client.starts import Start, blaming_the_code, is_only_deployed
+from raytx.deploy.app_outline import AppOutline
+from raytx.deploy.attachment import Deployment
+from raytx.orchestrator.app_code.user_code import with_decimal_context
+from raytx.orchestrator.application.app import decimals_of
+from raytx.orchestrator.application.input_shape import FieldCheck, Shape
+from raytx.orchestrator.core.operator_actions import check_act, check_served
+from raytx.orchestrator.definitions.event import Event
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    OverloadedError,
+    invalid_input,
+    unreachable_error,
+)
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped, is_encodable
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
+from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.orchestrator.transaction_log.names import correct_names, names_of, unknown_name
+from raytx.orchestrator.transaction_log.queries import TransactionQuery, TransactionSummary
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.values.boxes import Box, boxed
+from raytx.orchestrator.values.class_names import with_classes_of
+from raytx.orchestrator.wire.messages import (
+    ActKind,
+    ActRequest,
+    CancelRequest,
+    LookupRequest,
+    SignalRequest,
+    SubmitRequest,
+)
+from raytx.orchestrator.wire.trace_context import parse, problem_of
+
+SNAPSHOT_QUERIES_MAX = 10_000
+# The number of random bytes in a generated idempotency key.
+_KEY_BYTES = 16
+
+InputT = TypeVar("InputT", bound=BaseModel)
+BodyT = TypeVar("BodyT")
+ValueT = TypeVar("ValueT")
+AnswerT = TypeVar("AnswerT")
+RequestT = TypeVar("RequestT")
+QueryData = object
+QuerySpec = (
+    tuple[str, str]
+    | tuple[str, str, QueryData]
+    | tuple[Callable[..., Any], QueryData]
+    | Callable[..., Any]
+)
+
+
+class _PlainSaga(Protocol):
+    """A `Saga` that is not a `Flow`.
+
+    This distinction lets type checkers report an input of the wrong type for a flow.
+    """
+
+    @property
+    def is_flow(self) -> Literal[False]: ...
+
+
+class _Used(NamedTuple):
+    saga: Saga
+    shapes: dict[str, Shape]
+    check: FieldCheck | None
+
+    def encode(self, data: Any) -> bytes:
+        if self.check is not None:
+            self.check.check(data)
+        try:
+            return self.saga.encode_input(data)
+        except DefiniteError:
+            # Models reject numpy values, and copies of a script's classes.
+            converted = with_classes_of(self.saga.input.__module__, as_python(data))
+            if converted is data:
+                raise
+        return self.saga.encode_input(converted)
+
+
+class Client:
+    """A connection to one deployment.
+
+    A client is thread-safe, and can be passed to Ray tasks and actors. Leaving its `with` block
+    calls `close`. If the block ends normally but a request has failed that could succeed if sent
+    again, it raises E_UNREACHABLE. Permanent refusals are only logged.
+    """
+
+    # False for raytx's own commands, which have their own time limits and reports.
+    _hands_over = False
+
+    def __init__(
+        self,
+        deployment: Deployment,
+        *,
+        standby: Standby | None = None,
+        only_joins: bool = False,
+        hands_over: bool = False,
+    ) -> None:
+        self.deployment = deployment
+        self._standby, self._only_joins = standby, only_joins
+        self._current_traceparent: Callable[[], str] | None = None
+        if deployment.settings.tracing:
+            from raytx.orchestrator.telemetry.tracer import current_traceparent  # noqa: PLC0415 - an extra
+
+            self._current_traceparent = current_traceparent
+        self._used: dict[str, _Used] = {}
+        self._closed = threading.Event()
+        self._connection: Connection | InheritedConnection = self._open()
+        self._outbox, self._hands_over = Outbox(), hands_over
+        CLIENTS.add(self)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, _kind: object = None, error: object = None, *_: object) -> None:
+        if error is not None and not (isinstance(error, SystemExit) and not error.code):
+            self.close()
+            return
+        self._close(None)
+        if self._hands_over and (failure := self._outbox.take_error()):
+            raise failure
+
+    def __del__(self) -> None:
+        if self._hands_over and not self._closed.is_set() and (connection := self._opened()):
+            CLIENTS.drop(self, connection)
+
+    def __repr__(self) -> str:
+        return f"Client(data={str(self.deployment.data_dir)!r}, waiting={self._connection.waiting})"
+
+    @overload
+    def submit(
+        self,
+        saga: Flow[InputT, ValueT],
+        data: InputT | dict[str, Any],
+        *,
+        key: str | None = None,
+        deadline_ms: int | timedelta | None = None,
+        traceparent: str | None = None,
+        wait_ms: int | timedelta = 0,
+        at: datetime | None = None,
+    ) -> Handle[ValueT]: ...
+
+    @overload
+    def submit(
+        self,
+        saga: str | _PlainSaga,
+        data: BaseModel | dict[str, Any],
+        *,
+        key: str | None = None,
+        deadline_ms: int | timedelta | None = None,
+        traceparent: str | None = None,
+        wait_ms: int | timedelta = 0,
+        at: datetime | None = None,
+    ) -> Handle: ...
+
+    def submit(
+        self,
+        saga: str | Saga | _PlainSaga,
+        data: BaseModel | dict[str, Any],
+        *,
+        key: str | None = None,
+        deadline_ms: int | timedelta | None = None,
+        traceparent: str | None = None,
+        wait_ms: int | timedelta = 0,
+        at: datetime | None = None,
+    ) -> Handle:
+        """Start a transaction. The call returns at once; concurrent submits are sent in batches.
+
+        Args:
+            saga: the `Saga` or `Flow`, or its name. With a `Flow`, `Outcome.value` is typed.
+            data: the saga's input, as a model or as plain data that fits the input model.
+            key: the idempotency key, 1 to 256 bytes. During the retention period, the same key and
+                input identify the same transaction. By default a new key is generated. To retry the
+                submit, read that key from `handle.key`.
+            deadline_ms: the time allowed to reach an outcome, 1 ms to 24 h, as milliseconds or a
+                `timedelta`. The default is the saga's deadline. For a flow, the deadline applies
+                only until the first wait.
+            traceparent: the W3C Trace Context of the transaction's parent span. If tracing is on,
+                the default is OpenTelemetry's current span.
+            wait_ms: how long the request may wait in this process while the deployment is
+                overloaded, up to 24 h. After that, the handle fails with E_OVERLOADED. Even with 0,
+                a request can queue behind a burst of other submits. Waiting requests stay in
+                memory, and their number is not limited.
+            at: when to run the first step, with a time zone and at most 400 days from now. The
+                transaction is stored at once, and sleeps until that time unless you cancel it.
+                Submitting the key again does not change the time.
+
+        Returns:
+            A handle. Call `handle.outcome()`, or `await handle`. The handle fails at once with
+            E_OVERLOADED or E_UNAVAILABLE if the shard has just reported that it is full or that a
+            service is down, or if this client has too many unanswered requests. In these cases
+            nothing was sent. An earlier submit of the same key may still have started a
+            transaction, so use `lookup` to check.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE; nothing was
+                sent.
+            IndefiniteError: E_UNREACHABLE: the client is closed.
+        """
+        used = self._deployed(saga)
+        key = os.urandom(_KEY_BYTES).hex() if key is None else checked_key(key)
+        deadline = 0 if deadline_ms is None else checked_deadline(deadline_ms)
+        wait = 0 if type(wait_ms) is int and not wait_ms else checked_wait(wait_ms)
+        untraced = traceparent is None and self._current_traceparent is None
+        trace = "" if untraced else self._place_in_trace(traceparent)
+        value_type = saga.value_type if isinstance(saga, Flow) else Any
+        start_ms = 0 if at is None else checked_start(at)
+        handle = self._begin(used, data, key, deadline, trace, wait, value_type, start_ms)
+        return self._outbox.add(handle, key)
+
+    @overload
+    def start(
+        self,
+        saga: Flow[InputT, Any],
+        data: InputT | dict[str, Any],
+        *,
+        key: str,
+        at: datetime | None = None,
+        traceparent: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AnswerHandle[str]: ...
+
+    @overload
+    def start(
+        self,
+        saga: str | _PlainSaga,
+        data: BaseModel | dict[str, Any],
+        *,
+        key: str,
+        at: datetime | None = None,
+        traceparent: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AnswerHandle[str]: ...
+
+    def start(
+        self,
+        saga: str | Saga | _PlainSaga,
+        data: BaseModel | dict[str, Any],
+        *,
+        key: str,
+        at: datetime | None = None,
+        traceparent: str | None = None,
+        timeout_s: float | None = None,
+    ) -> AnswerHandle[str]:
+        """Start a transaction without a caller, as `Tx.start` does, which no outage can abort.
+
+        The client keeps trying while the deployment is overloaded, paused or down.
+
+        Args:
+            saga: the `Saga` or `Flow`, or its name.
+            data: the saga's input, as a model or as plain data that fits the input model.
+            key: the idempotency key. During the retention period, repeating it starts nothing.
+            at: when to run the first step, as in `submit`; by default, at once.
+            traceparent: as in `submit`.
+            timeout_s: how long to keep trying, up to 24 h. By default, there is no limit.
+
+        Returns:
+            A handle that returns the transaction's id once the transaction is durable. Await the
+            handle, or call its `answer()`. For the outcome, call `lookup`. The errors below come
+            from either this call or the handle.
+
+        Raises:
+            DefiniteError: the request is wrong, and repeating it cannot help: E_INVALID_INPUT,
+                E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE, E_KEY_CONFLICT, or E_KEY_ABORTED if a
+                submit or a cancel has left the key aborted. It is never a `RefusedForNowError`.
+            IndefiniteError: E_UNREACHABLE: try again with the same key. The time is up, the client
+                is closed, or this program's code differs from the deployed code.
+        """
+        key, trace = checked_key(key), self._place_in_trace(traceparent)
+        start_ms = checked_start(datetime.now(UTC) if at is None else at)
+        timeout_s = None if timeout_s is None else checked_timeout(timeout_s)
+        name, payload = self._encoded_start(saga, data)
+        refuse_green_threads(needs_workers=True)
+        submit = partial(
+            self._connection.request,
+            key,
+            lambda number: SubmitRequest(number, key, name, payload, 0, trace, None, start_ms),
+            self.cancel_handle,
+            wait_ms=WAIT_MS_MAX,
+        )
+        start = Start(cast("Connection", self._connection), self.deployment.place, name, submit)
+        return self._follow(self._connection.follower.start(partial(start.stored, timeout_s)), key)
+
+    def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
+        """Ask for the outcome of an earlier transaction, by key or by id.
+
+        Raises:
+            DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle may raise E_UNKNOWN.
+        """
+        return self._request(LookupRequest, key, transaction)
+
+    def cancel(
+        self, *, key: str | None = None, transaction: str | None = None, series: bool = False
+    ) -> Handle:
+        """Ask to abort a transaction. If it is already durably decided, that decision stands.
+
+        If the key is unknown, an aborted transaction is created for the key, so that a later submit
+        with this key cannot commit.
+
+        Args:
+            key: the transaction's idempotency key.
+            transaction: the transaction's id, as an alternative to `key`.
+            series: if the transaction has committed and started another of the same flow, such as
+                the next renewal, cancel that one instead, and so on. The key must then be known.
+
+        Returns:
+            A handle for the transaction's outcome, or with `series`, for the last transaction's.
+
+        Raises:
+            DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle raises E_UNKNOWN for an
+                unknown id.
+        """
+        if not series:
+            return self._request(CancelRequest, key, transaction)
+        refuse_green_threads(needs_workers=True)
+        key, transaction = checked_identity(key, transaction)
+        handle: Handle = Handle(key, 0, lambda same: same)
+        cancel = partial(self._request, CancelRequest, None)
+        work = partial(cancel_series, self.deployment.place, key, transaction, cancel)
+        self._connection.follower.complete(handle, work)
+        return self._outbox.add(handle, f"cancel of {key or transaction}")
+
+    def signal(
+        self,
+        event: Event[BodyT] | str,
+        body: BodyT | dict[str, Any] | None = None,
+        *,
+        key: str | None = None,
+        transaction: str | None = None,
+        item: str = "",
+        wait_ms: int | timedelta = 0,
+        sender: str = "",
+        timeout_s: float | None = None,
+    ) -> AnswerHandle[str]:
+        """Send an event to a flow, which is identified by key or by id.
+
+        The event may be sent before the flow waits for it.
+
+        A flow accepts one event for each name and item, but resending the same body is safe. The
+        flow may abort or never read the event, so check its outcome to learn what happened.
+
+        Args:
+            event: the `Event`, or its name.
+            body: a model or plain data that fits the event's model.
+            key: the transaction's idempotency key.
+            transaction: the transaction's id, as an alternative to `key`.
+            item: distinguishes several events of one name, as in `Tx.wait`.
+            wait_ms: how long to retry while the transaction is unknown, up to 24 h, as
+                milliseconds or a `timedelta`.
+            sender: the sender's name, which `raytx show` displays.
+            timeout_s: how long to try in addition to `wait_ms`. By default, the client tries until
+                it gets an answer.
+
+        Returns:
+            A handle that returns the transaction's id once the event is stored. Await the handle,
+            or call its `answer()`. The handle may raise DefiniteError with E_UNKNOWN (no such
+            transaction yet), E_UNKNOWN_EVENT, E_INVALID_INPUT (naming the field), E_EVENT_CONFLICT
+            (another body came first), E_TOO_LATE (the wait has timed out, or the transaction is
+            decided), E_TOO_LARGE or E_DISK_FULL. It may also raise IndefiniteError with
+            E_UNREACHABLE.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_EVENT, E_TOO_LARGE; nothing was
+                sent.
+        """
+        key, transaction = checked_identity(key, transaction)
+        item, sender = checked_item_and_sender(item, sender)
+        timeout_s = None if timeout_s is None else checked_timeout(timeout_s)
+        name, payload = with_decimal_context(self._decimals(), partial(encoded_event, event), body)
+        handle = self._connection.follower.signal(
+            lambda number: SignalRequest(number, key, transaction, name, item, payload, sender),
+            checked_wait(wait_ms),
+            timeout_s,
+        )
+        return self._follow(handle, f"event {name}{item and f'/{item}'} for {key or transaction}")
+
+    def transactions(
+        self, query: TransactionQuery | None = None
+    ) -> AnswerHandle[list[TransactionSummary]]:
+        """List the transactions that match a query, newest first, including sleeping flows.
+
+        The list includes every matching transaction that was accepted before this call. To get the
+        next page, repeat the query with `after` set to the id of the page's last transaction.
+
+        Args:
+            query: the filters and the page size. By default, the 50 newest transactions are listed.
+
+        Returns:
+            A handle for the list. Await the handle, or call its `answer()`. The handle may raise
+            DefiniteError with E_INVALID_INPUT for an unknown saga or service, or IndefiniteError
+            with E_UNREACHABLE if the log cannot be read.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, naming the field.
+        """
+        refuse_green_threads(needs_workers=True)
+        checked = plain_query(TransactionQuery() if query is None else query)
+        return self._connection.follower.start(partial(asyncio.to_thread, self._find, checked))
+
+    def changes(self, after: str | int | None = None, *, follow: bool = True) -> Changes:
+        """Iterate over the committed transactions in the log's order, with `for` or `async for`.
+
+        The feed reads the stored data directly, so it delays no transaction.
+
+        Args:
+            after: the `position` of the last change that was handled, the `changes_after` of an
+                export, or "now" for the commits that follow this call. By default, the feed begins
+                with the oldest commit that has not expired.
+            follow: whether to wait for new commits, and for a database that is unavailable.
+                Otherwise the iteration ends at the commit that was newest when it began.
+
+        Returns:
+            An iterator of `Change`. It raises DefiniteError with E_POSITION_EXPIRED or
+            E_POSITION_LOST instead of skipping a commit, and IndefiniteError with E_UNREACHABLE
+            once the client is closed.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT if `after` is not a position.
+            IndefiniteError: E_UNREACHABLE if `after` is "now" and the log cannot be read.
+        """
+        return Changes(self.deployment.place, plain(after), follow=follow, closed=self._closed)
+
+    @overload
+    def query(
+        self,
+        handler: Callable[[Any, RequestT], AnswerT | Refused],
+        request: RequestT | dict[str, Any] | None = None,
+        /,
+        *,
+        timeout_s: float = QUERY_S_DEFAULT,
+    ) -> QueryHandle[AnswerT]: ...
+
+    @overload
+    def query(
+        self,
+        handler: Callable[[Any, RequestT], AnswerT | Refused],
+        /,
+        *,
+        request: RequestT | dict[str, Any],
+        timeout_s: float = QUERY_S_DEFAULT,
+    ) -> QueryHandle[AnswerT]: ...
+
+    @overload
+    def query(
+        self,
+        service: str,
+        name: str,
+        request: QueryData = None,
+        *,
+        timeout_s: float = QUERY_S_DEFAULT,
+    ) -> QueryHandle: ...
+
+    def query(
+        self,
+        service: Any,
+        name: Any = None,
+        request: Any = None,
+        *,
+        timeout_s: float = QUERY_S_DEFAULT,
+    ) -> QueryHandle:
+        """Call a service's `query_` handler to read its state, without a transaction.
+
+        The call returns at once; concurrent queries are sent in batches. While the service
+        restarts, the query is retried.
+
+        If you pass the handler, as in `query(orders.query_mine, request)`, the answer has its
+        return type. With names, as in `query("orders", "mine", request)`, it is plain data.
+
+        Args:
+            service: the handler, or the name of the service.
+            name: the name of the query, without `query_`. Omit it if `service` is a handler.
+            request: a model or plain data that fits the query's request model. By default the
+                request is empty.
+            timeout_s: how long to try, up to 24 h. By default, 30 s plus any state migration.
+
+        Returns:
+            A handle. Call `handle.answer()`, or `await handle`. The handle may raise DefiniteError
+            with E_INVALID_INPUT (naming the invalid field, or listing the existing queries),
+            E_SERVICE_ERROR (naming the line at which the service raised an exception), E_TOO_LARGE,
+            E_OVERLOADED, or the code of the service's refusal. After `timeout_s`, it raises
+            IndefiniteError with E_UNREACHABLE.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
+            IndefiniteError: E_UNREACHABLE: the client is closed.
+        """
+        query = self._checked_query(service, name, request)
+        timeout_s = checked_timeout(timeout_s)
+        return self._connection.queries.ask(query, timeout_s)
+
+    def snapshot(
+        self, queries: Mapping[str, QuerySpec], *, timeout_s: float = QUERY_S_DEFAULT
+    ) -> AnswerHandle[Snapshot]:
+        """Run queries at several services, all at one position of the transaction log.
+
+        The answers show each transaction completely or not at all. They include every transaction
+        whose outcome was reported before this call. The holds of undecided transactions are left
+        out. The effects of after-commit steps may be missing.
+
+        Args:
+            queries: maps labels of your choice to `(handler, request)` or `(service, query,
+                request)`, as in `query`. The request may be left out.
+            timeout_s: how long to try, up to 24 h. By default, 30 s plus any state migration.
+
+        Returns:
+            A handle for the answers by label. Await the handle, or call its `answer()`. If a query
+            refuses, its answer is the `Refused`. The handle raises the same errors as the handle of
+            `query`. It also raises E_INVALID_INPUT for a service that cannot take part (a
+            `DatabaseService`, a `SqlService`, an `HttpService`, or a service whose prepares make
+            external calls), and E_OVERLOADED for a service with too many open holds. It raises
+            E_TOO_LARGE if the services are still answering when the timeout expires.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
+        """
+        if not isinstance(queries, Mapping) or not 1 <= len(queries) <= SNAPSHOT_QUERIES_MAX:
+            raise invalid_input(
+                f"queries: must be a dict of 1 to {SNAPSHOT_QUERIES_MAX} queries, such as "
+                '{"total": ("bank", "total", {})}',
+                "queries",
+            )
+        checked = {label: self._in_snapshot(label, query) for label, query in queries.items()}
+        check_size(
+            "queries", sum(len(query.request) for query in checked.values()), INPUT_BYTES_MAX
+        )
+        timeout_s = checked_timeout(timeout_s)
+        return self._connection.snapshot(checked, timeout_s)
+
+    def act(
+        self,
+        kind: ActKind,
+        transaction: str,
+        *,
+        who: str,
+        reason: str,
+        step: str = "",
+        served: tuple[str, ...] | None = None,
+    ) -> Handle:
+        """Perform an operator action on one transaction; the action is recorded.
+
+        Programs should use `raytx.Operator`, which calls this method.
+
+        Args:
+            kind: RETRY, CANCEL or RESOLVE.
+            transaction: the transaction's id.
+            who: name of the operator, 1 to 256 characters.
+            reason: the reason for the action, at most 1,000 characters.
+            step: the step to resolve.
+            served: see `Operator.retry`.
+
+        Returns:
+            A handle. The outcome OPEN means that the action was carried out. Any other outcome says
+            how the transaction has ended.
+
+        Raises:
+            DefiniteError: E_INVALID_INPUT. The handle may raise E_UNKNOWN or E_NOT_RESOLVABLE. In
+                all these cases nothing was done.
+        """
+        _, transaction = checked_identity(None, transaction)
+        if (problem := check_act(who, reason, step) or check_served(served)) is not None:
+            raise invalid_input(problem)
+        who, reason, step = plain(who), plain(reason), plain(step)
+        served = None if served is None else tuple(map(plain, served))
+        at_ms = time.time_ns() // 1_000_000
+        return self._connection.request(
+            "",
+            lambda number: ActRequest(number, kind, transaction, who, reason, at_ms, step, served),
+            self.cancel_handle,
+        )
+
+    def abandon(self, handle: Handle) -> None:
+        """Stop sending a handle's request. The handle then never gets a result.
+
+        The request may already have been executed, but it will not be executed later.
+        """
+        handle._demand = None  # noqa: SLF001 - a sleeper's handle stops polling
+        handle._mark_read()  # noqa: SLF001
+        self._connection.abandon(handle.number)
+
+    def cancel_handle(self, handle: Handle) -> Handle:
+        """Cancel the transaction of a handle."""
+        key, transaction = (handle.key, None) if handle.key else (None, handle.transaction)
+        value_type = handle._value_type  # noqa: SLF001 - the commit may have come first
+        return self._request(CancelRequest, key, transaction, value_type)
+
+    def _request(
+        self,
+        kind: type[LookupRequest | CancelRequest],
+        key: str | None,
+        transaction: str | None,
+        value_type: Any = Any,
+    ) -> Handle:
+        key, transaction = checked_identity(key, transaction)
+        make = partial(kind, key=key, transaction=transaction)
+        handle = self._connection.request(key, make, self.cancel_handle, value_type=value_type)
+        if kind is CancelRequest:
+            self._outbox.add(handle, f"cancel of {key or transaction}")
+        return handle
+
+    def _follow(self, handle: AnswerHandle[str], name: str) -> AnswerHandle[str]:
+        # A pending request keeps its client alive, so that the client can hand it over.
+        handle._source = self  # noqa: SLF001
+        return self._outbox.add(handle, name)
+
+    def _encoded_start(self, saga: Any, data: Any) -> tuple[str, bytes]:
+        name = saga.name if isinstance(saga, Saga) else saga
+        with blaming_the_code(applies=is_only_deployed(self.deployment, name)):
+            used = self._deployed(saga)
+        if used.check is not None:
+            with blaming_the_code():
+                used.check.check(data)
+        return str.__str__(used.saga.name), with_decimal_context(
+            self._decimals(), used.encode, data
+        )
+
+    def _find(self, query: TransactionQuery) -> list[TransactionSummary]:
+        try:
+            with FORK_GATE, closing(LogReader(self.deployment.place.read_log())) as log:
+                return log.find(correct_names(query, log, lambda: names_of(self.deployment.app)))
+        except StoreError as error:
+            raise unreachable_error(f"the transaction log cannot be read: {error}") from error
+
+    def _checked_query(self, service: Any, name: Any = None, request: Any = None) -> SnapshotQuery:
+        services, model = self.deployment.record.services, None
+        if callable(service):
+            first = name
+            service, name, expected, model = query_named_by(service)
+            is_name = isinstance(first, str) and not issubclass(expected, Box)
+            if is_name or (first is not None and request is not None):
+                raise invalid_input("name: a handler is followed only by its request", "name")
+            request = request if first is None else first
+            request = boxed(expected, None) if request is None else request
+        if service not in services:
+            raise unknown_name("service", str(service), services)
+        if not isinstance(name, str) or not is_encodable(name):
+            raise invalid_input(f"name: {name!r} is not the name of a query", "name")
+        payload = encoded_data(f"{service}.{name}", request, INPUT_BYTES_MAX)
+        return SnapshotQuery(plain(service), plain(name), payload, model)
+
+    def _in_snapshot(self, label: str, query: QuerySpec) -> SnapshotQuery:
+        parts: Any = (query,) if callable(query) else query
+        is_query = isinstance(parts, tuple | list) and len(parts) in (
+            (1, 2) if parts and callable(parts[0]) else (2, 3)
+        )
+        if not isinstance(label, str) or not is_query:
+            raise invalid_input(
+                f"queries: {clipped(repr(label), ECHO_CHARS_MAX)} must be a label that maps to "
+                "(service, query) or (service, query, request), or to (handler, request)",
+                "queries",
+            )
+        return self._checked_query(*parts)
+
+    def _deployed(self, saga: Any) -> _Used:
+        """Find a saga in the app. The result is cached until different code is deployed."""
+        name = saga.name if isinstance(saga, Saga) else saga
+        before = self._used.get(name) if isinstance(name, str) else None
+        if before is not None and before.shapes is self.deployment.input_shapes:
+            return before
+        app, shapes = self.deployment.app, self.deployment.current_input_shapes()
+        if isinstance(name, str) and name in shapes and name not in app.saga_names:
+            raise DefiniteError(
+                ErrorCode.UNKNOWN_SAGA,
+                f"saga: the deployment has {name!r}, but this process does not. This process is "
+                "stale: restart it with the deployed code",
+            )
+        # A task cannot import a notebook's app, but Ray may have given it a copy of the saga.
+        is_copy = isinstance(app, AppOutline) and isinstance(saga, Saga)
+        found = saga if is_copy else app.saga(name)
+        if before is not None and before.shapes == shapes:
+            check = before.check
+        else:
+            check = FieldCheck(found, shapes.get(name, {})) or None
+        used = self._used[name] = _Used(found, shapes, check)
+        return used
+
+    def _decimals(self) -> decimal.Context:
+        decimals = decimals_of(self.deployment.app)
+        return decimals.known or decimals.at_definition
+
+    def _begin(  # noqa: PLR0917 - called for every order, and keywords are slower
+        self,
+        used: _Used,
+        data: Any,
+        key: str,
+        deadline: int,
+        trace: str,
+        wait: int,
+        value_type: Any,
+        start_ms: int,
+    ) -> Handle:
+        name = str.__str__(used.saga.name)
+        # Check for a refusal before encoding the input, so that refusals stay cheap.
+        refusal = self._connection.refusal(key, name)
+        if refusal is not None and not (wait and isinstance(refusal, OverloadedError)):
+            handle: Handle = Handle(key, 0, self.cancel_handle)
+            handle.settle(None, refusal)
+            return handle
+        payload = with_decimal_context(self._decimals(), used.encode, data)
+        return self._connection.request(
+            key,
+            lambda number: SubmitRequest(
+                number, key, name, payload, deadline, trace, None, start_ms
+            ),
+            self.cancel_handle,
+            wait_ms=wait,
+            value_type=value_type,
+        )
+
+    def _place_in_trace(self, traceparent: str | None) -> str:
+        if traceparent is None:
+            return self._current_traceparent() if self._current_traceparent is not None else ""
+        if problem := problem_of(traceparent):
+            raise invalid_input(problem, "traceparent")
+        return str(parse(traceparent))
+
+    def close(self, timeout_s: float | None = None) -> None:
+        """Wait until all submits, cancels and events are stored, and close the connection.
+
+        If a request was refused or is still unconfirmed, `close` logs that, so that the request is
+        not lost unnoticed. It skips requests whose result you have already asked for, as with
+        `handle.outcome()`. After the close, pending handles raise E_UNREACHABLE.
+
+        Closing the last client of an embedded deployment also waits until the services have applied
+        all commits and rollbacks, and the deployment has stopped. After a restart, the deployment
+        counts its earlier clients for up to 30 s, to let them reconnect.
+
+        Args:
+            timeout_s: how long to wait for the requests to be stored. By default, the client gives
+                up after 10 s without progress, or at once during a Ctrl-C.
+        """
+        if timeout_s:
+            timeout_s = checked_timeout(timeout_s)
+        elif isinstance(sys.exception(), KeyboardInterrupt | asyncio.CancelledError):
+            timeout_s = 0
+        self._close(timeout_s)
+        self._report()
+
+    def _close(self, timeout_s: float | None) -> None:
+        try:
+            self._hand_over(timeout_s)
+        except KeyboardInterrupt:
+            self._report()
+            raise
+        finally:
+            self._end()
+
+    def _opened(self) -> Connection | None:
+        """Return the connection, unless this process has yet to open one."""
+        return self._connection if isinstance(self._connection, Connection) else None
+
+    def _hand_over(self, timeout_s: float | None) -> None:
+        if self._hands_over and (connection := self._opened()):
+            self._outbox.hand_over(connection, timeout_s)
+
+    def _report(self) -> None:
+        if self._hands_over and (failure := self._outbox.take_error()):
+            tell_program(logging.ERROR, "%s", failure.message)
+
+    def _end(self) -> None:
+        CLIENTS.discard(self)
+        self._closed.set()
+        self._disconnect()
+
+    def _disconnect(self) -> None:
+        if self._connection.close():
+            self.deployment.wait_for_end()
+        self.deployment.detach()
+        if self._standby is not None:
+            self._standby.close()
+
+    def leave_to_parent(self) -> None:
+        """After a fork, make the child process open its own connection when it uses this client."""
+        before = self._connection
+        if isinstance(before, Connection):
+            before.leave_to_parent()
+        self.deployment = self.deployment.for_child_process()
+        # Another thread of the parent may have held the event's lock at the fork.
+        self._closed, self._outbox = threading.Event(), Outbox()
+        self._standby = self._standby and self._standby.for_child_process()
+        self._connection = InheritedConnection(before, self._reopen)
+
+    def _open(self) -> Connection:
+        if self._standby is not None:
+            return open_connection(self.deployment, self._standby.take_over)
+        if self._only_joins:
+            # Wait for whichever program starts the deployment again.
+            return open_connection(self.deployment, lambda _: None)
+        return open_connection(self.deployment)
+
+    def _reopen(self) -> Connection:
+        connection = self._connection = self._open()
+        return connection
+
+
+def __getattr__(name: str) -> Any:
+    """Earlier releases defined `connect` in this module."""
+    if name not in ("connect", "connect_in_process"):
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(sys.modules[f"{__package__}.connecting"], name)
+
+
+atexit.register(CLIENTS.close_all)

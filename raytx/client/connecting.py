@@ -1,0 +1,253 @@
+"""`connect`: finds the deployment on a data location, or starts one."""
+
+import decimal
+import logging
+import os
+import time
+from pathlib import Path
+
+from raytx.client.client import Client
+from raytx.client.edited_code import follow_edits
+from raytx.client.green_threads import refuse_green_threads
+from raytx.client.locate import (
+    app_in_process,
+    in_process_by_default,
+    is_ray_worker,
+    named_app,
+    named_directory,
+)
+from raytx.client.standby import Standby
+from raytx.deploy.attachment import END_S_MAX, Deployment, attach_or_start, join_running
+from raytx.deploy.decimal_context import decimal_context_of
+from raytx.deploy.gateway_client import REJOIN_S
+from raytx.deploy.in_process.hosts import is_hosted, share_or_start
+from raytx.deploy.own_databases import UPGRADED
+from raytx.deploy.record import poll
+from raytx.deploy.successor import COPIED
+from raytx.orchestrator.app_code.user_code import use_decimal_context
+from raytx.orchestrator.application.app import App, app_module_being_loaded
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, IndefiniteError, config_error
+from raytx.orchestrator.patience import stretched
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.telemetry.event_log import tell_program
+
+
+def connect(
+    data: str | Path = "raytx-data",
+    *,
+    app: str | App | None = None,
+    settings: Settings | None = None,
+    address: str | None = None,
+    in_process: bool | None = None,
+    start: bool = True,
+) -> Client:
+    """Connect to the deployment on a data directory, or start an embedded one there.
+
+    By default, an embedded deployment runs on Ray, in separate processes. All programs that connect
+    share the deployment, which stops when the last program closes its client. The caller does not
+    need a Ray connection, but may have one of its own.
+
+    To deploy an edit, reload the app's module with `importlib.reload`, and connect again from the
+    program that started the deployment. In other cases, `connect` only warns about outdated code.
+
+    Args:
+        data: the data directory, or a PostgreSQL URL.
+        app: the app, or its import path (`package.module:attribute`); required on the first start.
+        settings: used only if this call starts the deployment. The default is the settings of the
+            last start, without simulated failures.
+        address: the Ray cluster on which to start the deployment; by default, a private local
+            cluster.
+        in_process: run the deployment in this process, without Ray, until this process closes its
+            last client. `RAYTX_IN_PROCESS=1` makes this the default, provided that no `address` is
+            given and no deployment is running.
+        start: whether to start the deployment if none is running. With False, the call only joins
+            a deployment, and `settings`, `address` and `in_process` must be omitted.
+
+    Raises:
+        DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
+        IndefiniteError: E_UNREACHABLE, also if `start` is False and no deployment is running.
+    """
+    if module := app_module_being_loaded():
+        raise config_error(
+            f"{module} calls connect() when it is imported, but every process of the deployment "
+            "imports that module to load the app: move the connect() call under "
+            '`if __name__ == "__main__":`'
+        )
+    _check_data(data)
+    _check_settings(settings)
+    _check_start(start, settings=settings, address=address, in_process=in_process)
+    refuse_green_threads()
+    # Connecting may import the app's module, whose decimal settings are not the program's.
+    with decimal.localcontext():
+        directory = named_directory(data)
+        if start and not _is_drivers_app(directory, app):
+            client = _connect(directory, app, settings, address, in_process=in_process)
+        else:
+            client = _join(directory, app)
+    try:
+        _check_deployment(client.deployment, may_deploy=start and app is not None)
+    except BaseException:
+        client.close()
+        raise
+    return client
+
+
+def _is_drivers_app(directory: Path, app: str | App | None) -> bool:
+    """Whether a task has a copy of an app that runs inside a program, and has no import path."""
+    if not isinstance(app, App) or not is_ray_worker() or is_hosted(place := place_at(directory)):
+        return False
+    record = place.running()
+    return record is not None and not record.app and app.saga_names == set(record.input_shapes)
+
+
+def _check_deployment(deployment: Deployment, *, may_deploy: bool) -> None:
+    # An in-process deployment logs its warnings in this program anyway.
+    is_unheard = deployment.owned and not deployment.record.in_process
+    for warning in deployment.warnings if is_unheard else ():
+        if warning.startswith((COPIED, UPGRADED)):
+            tell_program(logging.WARNING, "%s: %s", deployment.place.data, warning)
+    # Every task would repeat its driver's warning.
+    if not is_ray_worker():
+        follow_edits(deployment, may_deploy=may_deploy)
+
+
+def _join(directory: Path, app: str | App | None) -> Client:
+    if is_hosted(place := place_at(directory)):
+        return connect_in_process(directory, None, None)
+    deployment = join_running(place, app_in_process(app)[0] or None)
+    if isinstance(app, App) and not deployment.app_path:
+        deployment.app = app
+    use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+    return Client(deployment, only_joins=True, hands_over=True)
+
+
+def _connect(
+    directory: Path,
+    app: str | App | None,
+    settings: Settings | None,
+    address: str | None,
+    *,
+    in_process: bool | None,
+) -> Client:
+    if not _runs_here(directory, address, in_process=in_process):
+        return _connect_to_other_process(directory, app, settings, address)
+    until_s = time.monotonic() + stretched(END_S_MAX)
+    while True:
+        try:
+            return connect_in_process(directory, app, settings)
+        except DefiniteError as error:
+            if error.code != ErrorCode.DATA_DIR_IN_USE or time.monotonic() > until_s:
+                raise
+            if in_process and place_at(directory).running():
+                advice = "To use that deployment, connect without in_process=True"
+                raise DefiniteError(error.code, f"{error.message}. {advice}") from None
+            if in_process:
+                raise
+            # Without an explicit choice, share the deployment that another program has started.
+            # Try again if that program is just leaving.
+            was_taken = place_at(directory).is_taken()
+            if _is_running(directory):
+                if (client := _join_as_standby(directory, app, settings)) is not None:
+                    return client
+            elif not was_taken:
+                return connect_in_process(directory, app, settings)
+
+
+def _join_as_standby(
+    directory: Path, app: str | App | None, settings: Settings | None
+) -> Client | None:
+    """Join another program's deployment; return None if it is an in-process one that has gone."""
+    record = place_at(directory).running()
+    if record is not None and not record.in_process:
+        return _connect_to_other_process(directory, app, settings, None)
+    try:
+        deployment = join_running(place_at(directory), named_app(app)[0])
+        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+        # An app without an import path exists only in the program that runs it.
+        standby = Standby(deployment, settings) if deployment.app_path else None
+        return Client(deployment, standby=standby, hands_over=True)
+    except IndefiniteError:
+        time.sleep(REJOIN_S)
+        return None
+
+
+def connect_in_process(
+    directory: Path, app: str | App | None, settings: Settings | None, *, copies_code: bool = True
+) -> Client:
+    _check_settings(settings)
+    refuse_green_threads(needs_workers=True)
+    place = place_at(directory)
+    deployment = share_or_start(place, *app_in_process(app), settings, copies_code=copies_code)
+    try:
+        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+        return Client(deployment, hands_over=True)
+    except BaseException:
+        deployment.detach()
+        raise
+
+
+def _check_data(data: object) -> None:
+    if not isinstance(data, str | os.PathLike):
+        advice = ". Pass the app as app=..." if isinstance(data, App) else ""
+        raise config_error(
+            f"data: must be a directory or a PostgreSQL URL; got {type(data).__name__}{advice}",
+            "data",
+        )
+
+
+def _check_start(start: object, **arguments_of_start: object) -> None:
+    if not isinstance(start, bool):
+        raise config_error(f"start: must be True or False, got {start!r}", "start")
+    for name, value in arguments_of_start.items():
+        if value and not start:
+            raise config_error(f"{name}: applies only to a start, so omit it or start=False", name)
+
+
+def _check_settings(settings: object) -> None:
+    if not isinstance(settings, Settings | None):
+        got = "the class" if settings is Settings else type(settings).__name__
+        raise config_error(
+            f"settings: must be a Settings object, such as Settings(shards=2); got {got}",
+            "settings",
+        )
+
+
+def _runs_here(directory: Path, address: str | None, *, in_process: bool | None) -> bool:
+    if in_process not in (None, True, False):
+        raise config_error(f"in_process: must be True or False, got {in_process!r}", "in_process")
+    if in_process and address:
+        raise config_error(
+            "address: an in-process deployment uses no Ray cluster: omit one of them", "address"
+        )
+    if in_process or is_hosted(place_at(directory)):
+        return True
+    return in_process is None and not address and in_process_by_default()
+
+
+def _is_running(directory: Path) -> bool:
+    """Wait until a lock's holder has published its deployment; return False if it never does."""
+    place = place_at(directory)
+    found = poll(place.running, lambda now: bool(now) or not place.is_taken(), END_S_MAX)
+    return found is not None
+
+
+def _connect_to_other_process(
+    directory: Path, app: str | App | None, settings: Settings | None, address: str | None
+) -> Client:
+    app_path, found = named_app(app)
+    until_s = time.monotonic() + stretched(END_S_MAX)
+    while True:
+        deployment = attach_or_start(directory, app_path, found, settings, address=address)
+        use_decimal_context(decimal_context_of(deployment.app, deployment.app_path))
+        try:
+            return Client(deployment, hands_over=True)
+        except IndefiniteError:
+            # An embedded deployment stops when its last user leaves, but a standalone deployment
+            # may restart.
+            is_standalone = deployment.record.keeper
+            # On a cluster another supervisor may be about to take over.
+            is_final = is_standalone and not deployment.record.on_cluster and deployment.serves()
+            if is_final or time.monotonic() > until_s:
+                raise
+        time.sleep(REJOIN_S)

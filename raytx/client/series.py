@@ -1,0 +1,73 @@
+"""Follows a series of transactions, each of which starts the next one of the same flow."""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from typing import Final
+
+from raytx.client.handle import Handle, Outcome
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, unreachable_error
+from raytx.orchestrator.storage.place import Place
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
+from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.wire.records import StoredTransaction, TransactionState
+from raytx.orchestrator.wire.sends import OWN_SERVICE, StartStep, decode_send
+
+POLL_S: Final = 0.05
+
+
+async def cancel_series(
+    place: Place, key: str, transaction: str, cancel: Callable[[str], Handle]
+) -> Outcome:
+    """Cancel a transaction or, if it has committed, its successors; return the last outcome."""
+    first = await asyncio.to_thread(_stored, place, key, transaction)
+    series, outcomes = [first.begun.transaction], []
+    # The list grows during the loop.
+    for member in series:
+        outcomes.append(outcome := await cancel(member))
+        if outcome.committed:
+            while (found := await asyncio.to_thread(successors, place, member)) is None:  # noqa: ASYNC110 - another process writes the log
+                await asyncio.sleep(POLL_S)
+            series += [successor for successor in found if successor not in series]
+    return outcomes[-1]
+
+
+def successors(place: Place, transaction: str) -> list[str] | None:
+    """Return the ids of a committed transaction's successors, or None until all are stored.
+
+    Cancelling a successor's key in advance would park the step that starts it.
+    """
+    stored = _stored(place, "", transaction)
+    if stored.decided is None:
+        return None
+    targets = {sent.step: sent.target for sent in stored.flow.sent} if stored.flow else {}
+    # These starts have not taken effect, and never will by themselves.
+    given_up = {step.step for step in stored.parked if step.code == ErrorCode.KEY_ABORTED}
+    given_up |= {step.step for step in stored.resolved}
+    found = []
+    for step in stored.decided.flow.performs if stored.decided.flow else ():
+        send = decode_send(step.request) if step.service == OWN_SERVICE else None
+        if not isinstance(send, StartStep) or send.saga != stored.begun.saga:
+            continue
+        if step.name in targets:
+            found.append(targets[step.name])
+        elif stored.state is TransactionState.COMMITTING and step.name not in given_up:
+            return None
+    return found
+
+
+def _stored(place: Place, key: str, transaction: str) -> StoredTransaction:
+    try:
+        with FORK_GATE, closing(LogReader(place.read_log())) as log:
+            stored = log.by_key(key) if key else log.stored(transaction)
+    except StoreError as error:
+        raise unreachable_error(f"the transaction log cannot be read: {error}") from error
+    # A key that was cancelled in advance has no saga.
+    if stored is None or not stored.begun.saga:
+        raise DefiniteError(
+            ErrorCode.UNKNOWN,
+            f"{key or transaction} is unknown or has expired, so its series may continue: name a "
+            "more recent transaction of the series",
+        )
+    return stored

@@ -1,0 +1,116 @@
+"""Hands a transaction without a caller to the deployment, however long that takes.
+
+A start fails in only two ways, so that a queue's consumer knows what to do with its message. After
+a `DefiniteError` the same request would fail again. After an `IndefiniteError` it may succeed.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from raytx.client.connection import Connection
+from raytx.client.follow import RETRY_S_MAX
+from raytx.client.handle import Handle
+from raytx.deploy.attachment import Deployment
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    RefusedForNowError,
+    unreachable_error,
+)
+from raytx.orchestrator.storage.place import Place
+
+
+class Start:
+    """One call of `Client.start`. `submit` sends a delayed submit, which has no caller."""
+
+    def __init__(
+        self, connection: Connection, place: Place, saga: str, submit: Callable[[], Handle[Any]]
+    ) -> None:
+        self._connection, self._place, self._saga, self._submit = connection, place, saga, submit
+        self._obstacle = "the deployment is overloaded or does not answer"
+        # If there is room, submit at once, so that a later request for the key cannot overtake it.
+        self._handle = submit() if connection.waiting < connection.starts.in_flight_max else None
+
+    async def stored(self, timeout_s: float | None) -> str:
+        """Return the transaction's id once it is durable."""
+        try:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s), self._connection.starts.turns[self._saga]:
+                    return await self._retry()
+        finally:
+            self._withdraw()
+        raise unreachable_error(
+            f"the start was not confirmed within {timeout_s:g} s ({self._obstacle}): try again "
+            "with the same key"
+        )
+
+    async def _retry(self) -> str:
+        while True:
+            handle = self._handle = self._handle or self._submit()
+            try:
+                transaction = await handle.accepted()
+                await self._check_earlier_use(handle, transaction)
+            except RaytxError as error:
+                if error.code == ErrorCode.UNKNOWN_SAGA:
+                    raise _code_differs(error) from None
+                if not _may_pass(error):
+                    raise
+                self._obstacle = str(error)
+                self._withdraw()
+                retry_ms = error.retry_after_ms if isinstance(error, RefusedForNowError) else 0
+                await asyncio.sleep(retry_ms / 1000 or RETRY_S_MAX)
+            else:
+                return transaction
+
+    def _withdraw(self) -> None:
+        """Stop sending the submit, which would otherwise stay open until its transaction ends."""
+        handle, self._handle = self._handle, None
+        if handle is not None and self._connection.unanswered(handle.number) is not None:
+            self._connection.abandon(handle.number)
+
+    async def _check_earlier_use(self, handle: Handle[Any], transaction: str) -> None:
+        """Refuse a key that a submit or a cancel has spent, since the work would never be done."""
+        is_asleep = handle.last_wait is not None
+        if is_asleep or await self._connection.starts.has_no_caller(self._place, transaction):
+            return
+        self._obstacle = f"transaction {transaction}, which a submit began, is still undecided"
+        if await handle.waiting() is None and not (outcome := await handle).committed:
+            raise DefiniteError(
+                ErrorCode.KEY_ABORTED,
+                f"key: nothing was started, because a submit or a cancel has used this key, and "
+                f"its transaction {transaction} has aborted with {outcome.code}: if the work "
+                "should still be done, start it with a new key",
+                field="key",
+            )
+
+
+def is_only_deployed(deployment: Deployment, saga: object) -> bool:
+    """Whether the deployment has a saga that this process's older code lacks."""
+    is_unknown = isinstance(saga, str) and saga not in deployment.app.saga_names
+    return is_unknown and saga in deployment.current_input_shapes()
+
+
+@contextmanager
+def blaming_the_code(*, applies: bool = True) -> Iterator[None]:
+    """Make the errors of a comparison with the deployed code indefinite: the request is fine."""
+    try:
+        yield
+    except DefiniteError as error:
+        if applies:
+            raise _code_differs(error) from None
+        raise
+
+
+def _code_differs(error: RaytxError) -> IndefiniteError:
+    return unreachable_error(
+        f"try again when this program and the deployment run the same code ({error.message})"
+    )
+
+
+def _may_pass(error: RaytxError) -> bool:
+    is_passing = error.code in (ErrorCode.DISK_FULL, ErrorCode.UNAVAILABLE)
+    return is_passing or isinstance(error, RefusedForNowError | IndefiniteError)

@@ -1,0 +1,176 @@
+"""The description of an app that a deployment stores, so that the next one can be checked."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from types import ModuleType
+from typing import cast
+
+from msgspec.structs import replace
+
+from raytx.actors.runtime.handlers.operation import BoundService, Operation
+from raytx.actors.runtime.migrations.migration_identity import identities_of
+from raytx.deploy.code_copy import fetch_code
+from raytx.deploy.own_databases import address_of
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.app_styles import styles_of
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.service_kind import ServiceKind
+from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition, StepDefinition
+from raytx.orchestrator.values.named_tuples import Layouts, layouts_of
+
+
+def definitions_of(app: App, app_path: str, code: str) -> Definitions:
+    """Describe an imported app's sagas; `code` is the digest of its copy, or "".
+
+    Definitions are part of the deployment's record, so backups and copies include them. The write
+    that publishes the gateway's address also replaces the definitions. As a result, no transaction
+    begins before its definition is stored, and a failed start leaves the previous definitions in
+    place.
+    """
+    sagas = {version_key(saga.name, saga.version): definition_of(app, saga) for saga in app.sagas}
+    migrations = {
+        service.name: [
+            each.label for each in identities_of(getattr(service, "state_migrations", ()))
+        ]
+        for service in app.services
+    }
+    with_any = {service: names for service, names in migrations.items() if names}
+    return Definitions(
+        app_path,
+        code,
+        _source_digest(app, app_path),
+        sagas,
+        with_any,
+        json_styles=styles_of(app),
+        databases={name: address_of(service) for name, service in app.databases.items()},
+    )
+
+
+def stored_definitions(place: Place) -> Definitions | None:
+    """Return the saga definitions of the last deployment that ran, or None if they are unknown."""
+    record = place.record()
+    if record is None:
+        return None
+    if record.definitions is not None:
+        return record.definitions
+    # Earlier releases stored the list of steps with the copy of the code. All installed apps share
+    # the same empty copy, so the list in an empty copy may describe a different app.
+    code = fetch_code(place, record.code)
+    if code is None or not code.files:
+        return None
+    sagas = {
+        key: SagaDefinition(
+            {shape.step: StepDefinition(shape.service, shape.operation) for shape in steps}
+        )
+        for key, steps in code.sagas.items()
+    }
+    return Definitions(record.app, record.code, None, sagas)
+
+
+def is_unchanged(before: Definitions | None, new: Definitions | None) -> bool:
+    if before is None or new is None:
+        return False
+    if before.source is None:
+        return (before.app, before.code) == (new.app, new.code)
+    # The stored styles include their history, and earlier releases stored none.
+    return replace(before, json_styles=new.json_styles) == new
+
+
+def version_key(saga: str, version: int) -> str:
+    return f"{saga} {version}"
+
+
+def operation_of(app: App, service: str, operation: str) -> Operation:
+    return cast("BoundService", app.by_service[service]).bound[operation]
+
+
+def definition_of(app: App, saga: Saga) -> SagaDefinition:
+    steps = {
+        step.name: StepDefinition(
+            step.service, step.operation, sorted(set(step.after)), _kind(app, step)
+        )
+        for step in saga.steps
+    }
+    operations = {
+        f"{service.name}.{name}": handler_kind(app, service.name, name)
+        for service in (saga.services if isinstance(saga, Flow) else ())
+        for name in service.bound
+    }
+    return SagaDefinition(steps, saga.rollback_order.value, operations)
+
+
+def named_tuples_of(app: App, saga: Saga) -> Layouts:
+    """Return the named tuples in a saga's input, events, requests and results."""
+    models, steps = [saga.input], [step for step in saga.steps if step.service in app.by_service]
+    operations = [operation_of(app, step.service, step.operation) for step in steps]
+    if isinstance(saga, Flow):
+        models += [event.body_model for event in saga.events]
+        operations += [bound for service in saga.services for bound in service.bound.values()]
+    models += [model for bound in operations for model in (bound.request, bound.result)]
+    return {name: fields for model in models for name, fields in layouts_of(model).items()}
+
+
+def _kind(app: App, step: Step) -> str:
+    if step.is_performed:
+        return "after_commit" if step.after_commit else "after_abort"
+    return handler_kind(app, step.service, step.operation)
+
+
+def handler_kind(app: App, service: str, name: str) -> str:
+    """Name an operation's kind of handler, which determines where its holds are kept.
+
+    These names are stored, so they must not change.
+    """
+    operation = operation_of(app, service, name)
+    if operation.locks:
+        return "transact"
+    if operation.is_async:
+        return "async def"
+    kind = "def on SQL tables" if app.by_service[service].raytx_kind is ServiceKind.SQL else "def"
+    return kind if operation.ask is None else f"{kind} with ask"
+
+
+def _source_digest(app: App, app_path: str) -> str:
+    """Hash the packages that define an app, because the copy of the code omits installed ones."""
+    flows = [saga for saga in app.sagas if isinstance(saga, Flow)]
+    parts = [
+        sys.modules.get(app_path.partition(":")[0]),
+        *map(type, app.services),
+        *(saga.input for saga in app.sagas),
+        *(step.request for saga in app.sagas for step in saga.steps),
+        *(flow.run for flow in flows),
+        *(event.model for flow in flows for event in flow.events),
+    ]
+    modules = {
+        inspect.getmodule(form.func if isinstance(form, partial) else form) for form in parts
+    }
+    packages = {
+        _package_of(module) for module in modules if module and getattr(module, "__file__", None)
+    }
+    digests = sorted(digest for package in packages for digest in _file_digests(package))
+    return hashlib.sha256(b"".join(digests)).hexdigest()[:16]
+
+
+def _package_of(module: ModuleType) -> Path:
+    path = Path(str(module.__file__))
+    for _ in range(module.__name__.count(".") + hasattr(module, "__path__")):
+        if (path.parent / "__init__.py").is_file():
+            path = path.parent
+    return path
+
+
+def _file_digests(path: Path) -> Iterator[bytes]:
+    with suppress(OSError):
+        if path.suffix == ".py":
+            yield hashlib.sha256(path.read_bytes()).digest()
+        elif (path / "__init__.py").is_file():
+            for inner in path.iterdir():
+                yield from _file_digests(inner)

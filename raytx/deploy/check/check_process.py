@@ -1,0 +1,468 @@
+"""Runs `deploy_check` in child processes, unless the deployment itself runs in this process.
+
+One child imports the previous code and another the new code. They stay alive between checks, so
+that a reload can check the latest transactions within milliseconds.
+
+A request builder or a validator may hang or crash. The transaction that was being checked then
+prevents a reload, unless the previous code fails on it too. A start skips it, so that the
+deployment can run and quarantine the transaction.
+"""
+
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from enum import IntEnum
+from functools import partial
+from pathlib import Path
+from typing import IO, BinaryIO, Final, NamedTuple
+
+import msgspec
+
+from raytx.deploy.check.app_definitions import definitions_of, is_unchanged, stored_definitions
+from raytx.deploy.check.deploy_check import next_requests, obstacles_of, open_steps, unfinished_in
+from raytx.deploy.check.migration_check import (
+    MigrationTrials,
+    applied_migrations,
+    migration_obstacles,
+    one_way_warnings,
+)
+from raytx.deploy.check.obstacles import Obstacle, refuse
+from raytx.deploy.check.release_check import DeployClock, ReleaseCheck
+from raytx.deploy.check.replay_check import NextRequests
+from raytx.deploy.check.required_fields import (
+    CallerSchemas,
+    caller_schemas,
+    recorded_schemas,
+    required_field_warnings,
+)
+from raytx.deploy.child_process import Child, Reporter, read_result, start_importer
+from raytx.deploy.code_copy import DeployedCode, entries_of, fetch_code
+from raytx.deploy.launch import worker_counts
+from raytx.deploy.open_votes import noted_votes
+from raytx.deploy.record import START_S_MAX
+from raytx.orchestrator.app_code.import_path import code_path, import_path
+from raytx.orchestrator.application.app import App, load_app
+from raytx.orchestrator.application.input_shape import Shape, shape_of
+from raytx.orchestrator.application.participant import NOT_ON_A_DIRECTORY, refuse_own_tables
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
+from raytx.orchestrator.patience import stretched
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.log_rows import PINS, decode_pins
+from raytx.orchestrator.storage.place import Definitions, Place, directory_errors
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.transaction_log.names import check_faults
+from raytx.orchestrator.version import VERSION
+
+# How long the app's code may run while one transaction is checked.
+TRANSACTION_S_MAX: Final = 5.0
+# After this many transactions have hung or crashed, all remaining transactions are skipped too.
+SKIPPED_MAX: Final = 3
+
+
+class Release(NamedTuple):
+    """The code to check: an app, and the digest and import path entries of its copy."""
+
+    app: str
+    digest: str
+    entries: Sequence[str]
+
+
+class Outline(msgspec.Struct, frozen=True):
+    """What a supervisor must know of an app that it cannot import, having imported an older one.
+
+    `raytx` is the version of raytx that the app runs with.
+    """
+
+    raytx: str
+    services: list[str]
+    input_shapes: dict[str, Shape]
+    definitions: Definitions
+    workers: dict[str, int] = {}
+
+
+def release_of(data_dir: Path, app_path: str, code: DeployedCode | None) -> Release:
+    """Describe a copy of the code, or without one, the files that this process would import."""
+    if code is None:
+        return Release(app_path, "", code_path())
+    return Release(app_path, code.digest, entries_of(data_dir, code))
+
+
+def check_deploy(
+    place: Place,
+    app_path: str,
+    code: DeployedCode | None,
+    entries: Sequence[str],
+    progress: Callable[[str], None] = lambda _: None,
+    *,
+    definitions: Definitions | None = None,
+) -> None:
+    """Refuse code that would change an open transaction, or whose state migrations fail.
+
+    The result is final only if no transaction can begin during or after the check. The app is
+    imported from `code`, or from the original files if `code` is None, and then from `entries`. If
+    the caller passes the new `definitions` and the code is unchanged, no child process is started.
+
+    Raises:
+        DefiniteError: E_CONFIG, listing every obstacle with its remedy; E_STORE_REFUSED;
+            E_DATA_DIR.
+        IndefiniteError: E_UNREACHABLE if the database does not answer.
+    """
+    release = release_of(place.path, app_path, code)
+    with closing(Checker(place, release, entries, progress)) as checker:
+        found = checker.obstacles(skips_crashes=True) if _must_check(place, definitions) else []
+        refuse(
+            [*found, *(checker.migration_obstacles() if _may_migrate(place, definitions) else ())]
+        )
+
+
+def check_loaded_app(place: Place, app: App, definitions: Definitions) -> None:
+    """Like `check_deploy`, but run the new code in this process, which has already loaded it."""
+    found: list[Obstacle] = []
+    if _must_check(place, definitions):
+        with (
+            closing(Checker(place, Release("", definitions.code, ()), import_path())) as checker,
+            checker.previous_requests(None) as requests,
+            Path(requests).open("rb") as file,
+        ):
+            found += obstacles_of(place, app, definitions, _read_requests(file))
+    if _may_migrate(place, definitions):
+        found += migration_obstacles(place, app, lambda text: log_event("migrating", message=text))
+    refuse(found)
+
+
+def _must_check(place: Place, definitions: Definitions | None) -> bool:
+    if place.manifest() is None or is_unchanged(stored_definitions(place), definitions):
+        return False
+    with closing(place.read_log_of_any_release()) as log:
+        if unfinished_in(log) or decode_pins(log.meta.get(PINS)):
+            return True
+    return any(open_steps(place)) or any(noted_votes(place).values())
+
+
+def _may_migrate(place: Place, definitions: Definitions | None) -> bool:
+    if place.manifest() is None or is_unchanged(stored_definitions(place), definitions):
+        return False
+    return definitions is None or definitions.state_migrations != applied_migrations(place)
+
+
+class Checker(ReleaseCheck):
+    """Checks a release against a data location, as often as needed, until it is closed.
+
+    The children import from the release's entries first, and then from `entries`. The methods raise
+    the same errors as `check_deploy`, but return the obstacles.
+    """
+
+    def __init__(
+        self,
+        place: Place,
+        release: Release,
+        entries: Sequence[str],
+        progress: Callable[[str], None] = lambda _: None,
+    ) -> None:
+        super().__init__(place, progress, DeployClock())
+        self._new, self._old = _Child(place, release, entries), None
+        # The transactions on which the previous code hangs or crashes, and those on which both do.
+        self._crashes_before, self._unchecked = set[str](), set[str]()
+        before = stored_definitions(place)
+        if before and before.code != release.digest and (code := fetch_code(place, before.code)):
+            self._old = _Child(place, release_of(place.path, before.app, code), entries)
+
+    def start(self) -> None:
+        """Have both children begin their imports, instead of waiting until they are needed."""
+        for child in filter(None, (self._new, self._old)):
+            child.start()
+
+    def outline(self, *, checks_settings: bool) -> Outline:
+        """Describe the new app, or raise E_CONFIG if it does not fit the deployment.
+
+        The services' own settings come from the environment, so only a supervisor checks them.
+        """
+        job = _Job.OUTLINE_AND_SETTINGS if checks_settings else _Job.OUTLINE
+        return msgspec.json.decode(self._ask(job, "imports the app"), type=Outline)
+
+    def obstacles(
+        self, only: Collection[str] | None = None, *, skips_crashes: bool = False
+    ) -> list[Obstacle]:
+        if only is None:
+            with closing(self._place.read_log_of_any_release()) as log:
+                count = len(unfinished_in(log))
+            self._progress(f"checking the code against open transactions ({count:,})")
+        with self.previous_requests(only) as requests:
+            task = _Task(_Job.CHECK, requests, None if only is None else sorted(only))
+            found, crashed = _run(self._new, task, self._progress)
+        return found if skips_crashes else [*found, *self._crash_obstacles(crashed, only)]
+
+    def _crash_obstacles(self, crashed: list[str], only: Collection[str] | None) -> list[Obstacle]:
+        self._unchecked.update(self._crashes_before.intersection(crashed))
+        ids = [txn for txn in crashed if txn not in self._crashes_before]
+        if len(crashed) == SKIPPED_MAX:
+            with closing(self._place.read_log_of_any_release()) as log:
+                rest = [txn.id for txn in unfinished_in(log) if txn.id > crashed[-1]]
+            if rest := sorted(set(rest).intersection(rest if only is None else only)):
+                ids = [*crashed, *rest]
+        if not ids:
+            return []
+        message = (
+            f"transaction {ids[0]} cannot be checked, because the new code hangs or crashes its "
+            "process: fix the code, or cancel the transaction"
+        )
+        return [Obstacle(message, ids)]
+
+    def migration_obstacles(self) -> list[Obstacle]:
+        """Try the new state migrations, and audit the result."""
+        answer = self._ask(_Job.TRY_MIGRATIONS, "tries the state migrations")
+        return msgspec.json.decode(answer, type=list[Obstacle])
+
+    def latest_migration_obstacles(self) -> list[Obstacle]:
+        answer = self._ask(_Job.RETRY_MIGRATIONS, "tries the state migrations")
+        return msgspec.json.decode(answer, type=list[Obstacle])
+
+    def warnings(self) -> list[str]:
+        """Describe the risks of deploying a release that has no obstacles."""
+        decode, old = msgspec.json.Decoder(CallerSchemas).decode, None
+        with suppress(DefiniteError):
+            old = self._old.ask(_Task(_Job.CALLER_SCHEMAS), self._progress) if self._old else None
+        record = self._place.record()
+        before = decode(old) if old else recorded_schemas(record.input_shapes if record else {})
+        after = decode(self._ask(_Job.CALLER_SCHEMAS, "imports the app"))
+        one_way = self._ask(_Job.ONE_WAY_MIGRATIONS, "imports the app")
+        unchecked = [
+            f"transaction {txn} is not checked, because the old and the new code both hang or "
+            "crash on it"
+            for txn in sorted(self._unchecked)
+        ]
+        return [*unchecked, *msgspec.json.decode(one_way), *required_field_warnings(before, after)]
+
+    @contextmanager
+    def previous_requests(self, only: Collection[str] | None) -> Iterator[str]:
+        """Yield the name of a file with the requests that the previous code has yet to send."""
+        with ExitStack() as stack:
+            with directory_errors(self._place.path):
+                file = tempfile.NamedTemporaryFile(prefix=".requests-", dir=self._place.path)  # noqa: SIM115 - entered below
+            stack.enter_context(file)
+            if self._old is not None:
+                task = _Task(_Job.NEXT_REQUESTS, file.name, None if only is None else sorted(only))
+                try:
+                    self._crashes_before.update(_run(self._old, task, lambda _: None)[1])
+                except DefiniteError as error:
+                    self._progress(
+                        f"requests that have not been sent yet cannot be compared: {error.message}"
+                    )
+                    self._old.close()
+                    self._old = None
+            yield file.name
+
+    def close(self) -> None:
+        for child in filter(None, (self._new, self._old)):
+            child.close()
+
+    def _ask(self, job: "_Job", doing: str) -> str:
+        answer = self._new.ask(_Task(job), self._progress)
+        if answer is None:
+            raise self._new.has_exited(doing)
+        return answer
+
+
+class _Job(IntEnum):
+    OUTLINE = 0
+    OUTLINE_AND_SETTINGS = 1
+    NEXT_REQUESTS = 2
+    CHECK = 3
+    TRY_MIGRATIONS = 4
+    RETRY_MIGRATIONS = 5
+    ONE_WAY_MIGRATIONS = 6
+    CALLER_SCHEMAS = 7
+
+
+class _Task(msgspec.Struct):
+    """A job for a child process.
+
+    NEXT_REQUESTS writes one `NextRequests` per line to the file `requests`, and CHECK compares the
+    new code with that file. `after` is the id of the last transaction that was skipped, and the
+    child resumes after that transaction.
+    """
+
+    job: _Job
+    requests: str = ""
+    only: list[str] | None = None
+    after: str = ""
+
+
+class _Child:
+    """A process that has imported a release. It is started on demand, and again after a crash."""
+
+    def __init__(self, place: Place, release: Release, entries: Sequence[str]) -> None:
+        arguments = [str(place.path), release.app, release.digest]
+        self._start = partial(
+            start_importer,
+            __spec__.name,
+            arguments,
+            entries,
+            release.entries,
+            stdin=subprocess.PIPE,
+        )
+        self._running: tuple[Child, BinaryIO] | None = None
+        self._status = 0
+
+    def start(self) -> tuple[Child, BinaryIO]:
+        self._running = self._running or self._start()
+        return self._running
+
+    def ask(self, task: _Task, progress: Callable[[str], None]) -> str | None:
+        """Return the child's answer, or None if the child has exited without one."""
+        process, pipe = self.start()
+        assert process.stdin is not None
+        with ExitStack() as on_failure:
+            on_failure.callback(self.close)
+            with suppress(BrokenPipeError):
+                process.stdin.write(msgspec.json.encode(task) + b"\n")
+                process.stdin.flush()
+            if (answer := read_result(pipe, progress)) is None:
+                self._status = process.wait()
+            else:
+                on_failure.pop_all()
+            return answer
+
+    def has_exited(self, doing: str) -> DefiniteError:
+        return config_error(
+            f"app: the process that {doing} exited with code {self._status}: see above"
+        )
+
+    def close(self) -> None:
+        if self._running is not None:
+            (process, pipe), self._running = self._running, None
+            with suppress(BrokenPipeError), process, pipe:
+                process.kill()
+
+
+def _run(
+    child: _Child, task: _Task, progress: Callable[[str], None]
+) -> tuple[list[Obstacle], list[str]]:
+    """Run a task; return its obstacles, and the transactions on which the child hung or crashed."""
+    found, crashed = list[Obstacle](), list[str]()
+    for _ in range(SKIPPED_MAX):
+        # The child reports each transaction that it starts on, and each obstacle.
+        lines: list[str] = []
+        answer = child.ask(task, lines.append)
+        notes = [msgspec.json.decode(line, type=str | Obstacle) for line in lines]
+        found += [note for note in notes if isinstance(note, Obstacle)]
+        if answer is not None:
+            return found, crashed
+        task.after = next((note for note in reversed(notes) if isinstance(note, str)), "")
+        if not task.after:
+            raise child.has_exited("checks the app against open transactions")
+        crashed.append(task.after)
+        progress(f"transaction {task.after} is not checked: the app's code hangs or crashes on it")
+    progress(f"transactions after {task.after} are not checked either, apart from their steps")
+    return found, crashed
+
+
+def _read_requests(file: IO[bytes]) -> Iterator[NextRequests]:
+    decode = msgspec.json.Decoder(NextRequests).decode
+    return (decode(line) for line in file if line.endswith(b"\n"))
+
+
+class _Worker:
+    """The child's side."""
+
+    def __init__(self, reporter: Reporter, data: str, app_path: str, digest: str) -> None:
+        self._reporter, self._place = reporter, place_at(data)
+        _limit_time(START_S_MAX)
+        self._app = load_app(app_path)
+        _limit_time(0)
+        self._definitions = definitions_of(self._app, app_path, digest)
+        self._trials = MigrationTrials(self._place, self._app, reporter.progress)
+
+    def answer(self, task: _Task) -> object:
+        place, app = self._place, self._app
+        match task.job:
+            case _Job.NEXT_REQUESTS:
+                self._write_requests(task)
+            case _Job.CHECK:
+                self._check(task)
+            case _Job.TRY_MIGRATIONS:
+                return list(migration_obstacles(place, app, self._reporter.progress))
+            case _Job.RETRY_MIGRATIONS:
+                return self._trials.obstacles()
+            case _Job.ONE_WAY_MIGRATIONS:
+                return list(one_way_warnings(place, app))
+            case _Job.CALLER_SCHEMAS:
+                return caller_schemas(app)
+            case _Job.OUTLINE | _Job.OUTLINE_AND_SETTINGS:
+                return self._outline(checks_settings=task.job is _Job.OUTLINE_AND_SETTINGS)
+        return None
+
+    def _outline(self, *, checks_settings: bool) -> Outline:
+        app, running = self._app, self._place.running()
+        if not self._place.is_shared:
+            refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
+        if running is not None:
+            check_faults(Settings.model_validate(running.all_settings).faults, app)
+        for service in app.services if checks_settings else ():
+            service.check_settings()
+        for database in app.databases.values() if checks_settings else ():
+            database.check_database()
+        shapes = {name: shape_of(saga) for name, saga in newest(app.sagas).items()}
+        return Outline(VERSION, list(app.by_service), shapes, self._definitions, worker_counts(app))
+
+    def _write_requests(self, task: _Task) -> None:
+        built = next_requests(self._place, self._app, task.after, self._starting, only=task.only)
+        with Path(task.requests).open("ab") as file:
+            for requests in built:
+                file.write(msgspec.json.encode(requests) + b"\n")
+                # Flush now, because the next transaction may crash this process.
+                file.flush()
+
+    def _check(self, task: _Task) -> None:
+        with Path(task.requests).open("rb") as file:
+            for obstacle in obstacles_of(
+                self._place,
+                self._app,
+                self._definitions,
+                _read_requests(file),
+                only=task.only,
+                after=task.after,
+                starting=self._starting,
+            ):
+                self._note(obstacle)
+
+    def _starting(self, transaction: str) -> None:
+        self._note(transaction)
+        _limit_time(TRANSACTION_S_MAX if transaction else 0)
+
+    def _note(self, note: str | Obstacle) -> None:
+        self._reporter.progress(msgspec.json.encode(note).decode())
+
+
+def _limit_time(seconds: float) -> None:
+    # Rely on the default action of SIGALRM, which kills the process even while the app's code holds
+    # the GIL in a loop.
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    signal.setitimer(signal.ITIMER_REAL, seconds and stretched(seconds))
+
+
+def _main(data: str, app_path: str, digest: str, pipe: str) -> None:
+    os.set_inheritable(int(pipe), False)
+    reporter = Reporter(int(pipe))
+    # Keep the tasks away from an app that reads its standard input.
+    with os.fdopen(os.dup(0), "rb") as tasks:
+        os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
+        try:
+            worker = _Worker(reporter, data, app_path, digest)
+            for line in tasks:
+                answer = worker.answer(msgspec.json.decode(line, type=_Task))
+                reporter.answer(msgspec.json.encode(answer).decode())
+        except RaytxError as error:
+            reporter.error(error)
+    # Threads that the app has started must not keep the process alive.
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

@@ -1,0 +1,341 @@
+"""Checks at every start and reload that new code does not change a transaction that has begun.
+
+For each open transaction, and for the oldest sleepers of each version, the new code must
+
+1. have the transaction's saga version, with the steps that the last deployment stored for that
+   version;
+2. read the transaction's input, and the requests and results of the steps that still hold
+   something;
+3. build the same requests that are stored in the ledgers;
+4. build the remaining requests as the previous code does (a parked step is exempt, because the new
+   code may be the fix for that step);
+5. replay a flow up to the point that the flow has reached, and read the flow's stored events. The
+   code beyond that point is not run, and may change freely.
+
+A service may become serializable, or cease to be, only while it has no open step.
+
+The code that ran last is never checked, so that code can always be started again. The check is
+read-only. The `check_process` module runs it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing
+from typing import Final, NamedTuple
+
+import msgspec
+
+from raytx.actors.runtime.stored_state.store import decode_lock, intact_locks, row_of
+from raytx.deploy.check.app_definitions import is_unchanged, stored_definitions, version_key
+from raytx.deploy.check.obstacles import CHUNK_SIZE, Obstacle, refuse
+from raytx.deploy.check.replay_check import (
+    FlowReplay,
+    NextRequests,
+    Replay,
+    StoredRows,
+    saga_or_flow,
+    version_refusal,
+)
+from raytx.deploy.check.stranded_votes import stranded_votes
+from raytx.deploy.check.unapplied import logged_votes, stranded_commits
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.replaced_steps import as_replaced
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.storage.log_rows import (
+    PINS,
+    count_sleepers,
+    decode_pins,
+    load_stored,
+    sleepers_of,
+)
+from raytx.orchestrator.storage.place import Definitions, Place, SagaDefinition
+from raytx.orchestrator.storage.sql_tables import UNSETTLED, load_lock_rows
+from raytx.orchestrator.storage.tables import (
+    LEDGER_COLUMNS,
+    OPEN_STATES,
+    Columns,
+    StoreError,
+    StoreSnapshot,
+)
+from raytx.orchestrator.storage.vote_rows import StoredVotes
+from raytx.orchestrator.wire.records import StoredTransaction
+
+# How many sleeping flows are replayed for each version. If a flow that was not checked fails later,
+# it is parked rather than aborted.
+SLEEPERS_MAX: Final = 1_000
+
+
+class Unfinished(NamedTuple):
+    """A transaction that is open, or that has ended but has a resolved step still being retried."""
+
+    id: str
+    saga: str
+    version: int
+
+
+def check_app(
+    place: Place,
+    app: App,
+    definitions: Definitions,
+    previous: Iterable[NextRequests] = (),
+    *,
+    starting: Callable[[str], None] = lambda _: None,
+) -> None:
+    """Raise E_CONFIG if `obstacles_of` finds any obstacle."""
+    refuse(obstacles_of(place, app, definitions, previous, starting=starting))
+
+
+def obstacles_of(
+    place: Place,
+    app: App,
+    definitions: Definitions,
+    previous: Iterable[NextRequests] = (),
+    *,
+    only: Collection[str] | None = None,
+    after: str = "",
+    starting: Callable[[str], None] = lambda _: None,
+) -> Iterator[Obstacle]:
+    """Yield the ways in which an app would change unfinished transactions, or break a pin.
+
+    Args:
+        place: the data location.
+        app: the new app.
+        definitions: the saga definitions of the new app.
+        previous: the result of `next_requests` for the code that ran last, if that code can still
+            be imported.
+        only: the ids of the transactions to check; by default, all are checked.
+        after: the app's code runs only for transactions with a higher id than this.
+        starting: called with a transaction's id before the app's code runs for that transaction,
+            and with "" before more transactions are read.
+    """
+    before = stored_definitions(place)
+    if is_unchanged(before, definitions):
+        return
+    yield from _changed_service_kinds(place, app)
+    yield from stranded_commits(place, app)
+    yield from stranded_votes(place, app, before) if before else ()
+    with closing(place.read_log_of_any_release()) as log:
+        yield from _broken_pins(log, before, definitions)
+        of_versions = list(_changed_versions(log, only, app, before, definitions))
+    yield from of_versions
+    # Replaying the transactions of a changed version would only repeat its obstacle.
+    refused = {txn for obstacle in of_versions for txn in obstacle.transactions}
+    remaining, last = iter(previous), NextRequests("", {})
+    for replay in _replays(place, app, only, after, starting):
+        # Both sequences are sorted by id.
+        while last.transaction < replay.id:
+            last = next(remaining, NextRequests(replay.id, {}))
+        try:
+            if replay.id not in refused:
+                replay.check(last if last.transaction == replay.id else NextRequests(replay.id, {}))
+        except DefiniteError as error:
+            yield Obstacle(error.message, [replay.id], replay.saga)
+
+
+def next_requests(
+    place: Place,
+    app: App,
+    after: str = "",
+    starting: Callable[[str], None] = lambda _: None,
+    *,
+    only: Collection[str] | None = None,
+) -> Iterator[NextRequests]:
+    """Build the requests that an app has yet to send, in order of transaction id.
+
+    See `obstacles_of` for the arguments.
+    """
+    for replay in _replays(place, app, only, after, starting):
+        requests = NextRequests(replay.id, replay.next_requests())
+        yield requests._replace(has_drifted=replay.has_drifted(requests), layouts=replay.layouts())
+
+
+def progress_of(log: StoreSnapshot, ids: Sequence[str]) -> dict[str, tuple[int, int]]:
+    """Return the numbers of each transaction's decision and of its last flow record, or 0."""
+    records = log.rows_in("SELECT txn, sequence FROM flow_records WHERE txn IN", ids)
+    flows: dict[str, int] = dict(sorted(records))
+    decided = log.rows_in("SELECT txn, decided_sequence FROM transactions WHERE txn IN", ids)
+    return {txn: (sequence, flows.get(txn, 0)) for txn, sequence in decided}
+
+
+def unfinished_in(log: StoreSnapshot) -> list[Unfinished]:
+    """Return the transactions to check, in id order.
+
+    These are the transactions that shards are working on, and the oldest sleeping flows of each
+    version.
+    """
+    select = "SELECT txn, saga, version FROM transactions WHERE"
+    try:
+        rows = log.rows(f"{select} ended_sequence = 0")
+        rows += log.rows(f"{select} txn IN ({UNSETTLED}) AND ended_sequence > 0")
+        for version in count_sleepers(log):
+            rows += [(txn, *version) for txn in sleepers_of(log, *version, SLEEPERS_MAX)]
+    except StoreError as error:
+        raise log.damaged(f"its open transactions cannot be read: {error}") from error
+    return sorted(Unfinished(*row) for row in rows)
+
+
+def open_steps(place: Place) -> Iterator[tuple[str, bool, list[Columns]]]:
+    """Yield the oldest open steps of each kind (locking, PREPARED or ASKED) for every service.
+
+    Each item is (service, whether the steps are locking steps, [(transaction, step)]).
+
+    The row of such a step may outlive its transaction, until an inquiry removes the row.
+    """
+    manifest = place.manifest()
+    sources = {"locks": True} | {f"ledger WHERE state = {state}": False for state in OPEN_STATES}
+    for service in manifest.services if manifest else ():
+        with closing(place.read_service(service)) as store:
+            for source, is_locking in sources.items():
+                query = f"SELECT txn, step FROM {store.prefix}{source} ORDER BY txn LIMIT ?"  # noqa: S608 - constants
+                if steps := store.rows(query, [CHUNK_SIZE]):
+                    yield service, is_locking, steps
+
+
+def _changed_service_kinds(place: Place, app: App) -> Iterator[Obstacle]:
+    reported = set[str]()
+    for name, is_locking, steps in list(open_steps(place)):
+        has_changed = name in app.databases or is_locking != (name in app.serializable)
+        if name in app.by_service.keys() - reported and has_changed:
+            kind = f"{'no longer' if is_locking else 'now'} a SerializableService"
+            reported.add(name)
+            transaction, step = steps[0]
+            yield Obstacle(
+                f"service {name!r} is {'now a DatabaseService' if name in app.databases else kind}"
+                f", but step {step!r} of transaction {transaction} is still "
+                "open there. To change the service's kind, run the previous code, pause the "
+                f"service (`raytx pause --service {name} --reason upgrade`), and wait until its "
+                "open steps have ended, including those of sleeping flows (`raytx list --state "
+                f"open`). Then deploy again, and resume it (`raytx resume --service {name}`)",
+                [txn for txn, _ in steps],
+            )
+
+
+def _broken_pins(
+    log: StoreSnapshot, before: Definitions | None, new: Definitions
+) -> Iterator[Obstacle]:
+    for pin in decode_pins(log.meta.get(PINS)):
+        key = version_key(pin.saga, pin.version)
+        if before is not None and key in before.sagas and key not in new.sagas:
+            yield Obstacle(
+                f"{pin.saga} is pinned to version {pin.version}, which the new code lacks: keep "
+                f"that version in the app's `sagas`, or run `raytx unpin {pin.saga}` while the "
+                "previous code is running"
+            )
+
+
+def _selected(log: StoreSnapshot, only: Collection[str] | None) -> list[Unfinished]:
+    wanted = None if only is None else set(only)
+    return [
+        unfinished for unfinished in unfinished_in(log) if wanted is None or unfinished.id in wanted
+    ]
+
+
+def _changed_versions(
+    log: StoreSnapshot,
+    only: Collection[str] | None,
+    app: App,
+    before: Definitions | None,
+    new: Definitions,
+) -> Iterator[Obstacle]:
+    by_version: dict[tuple[str, int], list[str]] = defaultdict(list)
+    for unfinished in _selected(log, only):
+        by_version[unfinished.saga, unfinished.version].append(unfinished.id)
+    for (saga, _), ids in by_version.items():
+        for error in _version_errors(load_stored(log, ids[:1])[0], app, before, new):
+            yield Obstacle(error.message, ids, saga)
+
+
+def _version_errors(
+    oldest: StoredTransaction, app: App, before: Definitions | None, new: Definitions
+) -> Iterator[DefiniteError]:
+    begun = oldest.begun
+    key = version_key(begun.saga, begun.version)
+    old = before.sagas.get(key) if before else None
+    if key in new.sagas:
+        is_flow = isinstance(app.saga(begun.saga, begun.version), Flow)
+        if is_flow != begun.is_flow:
+            yield version_refusal(begun, f"this version is now a {saga_or_flow(is_flow=is_flow)}")
+        elif old is not None and (problems := list(_changed_steps(old, new.sagas[key]))):
+            yield version_refusal(begun, "; ".join(problems))
+        return
+    is_parked_for_it = any(parked.code == ErrorCode.UNKNOWN_SAGA for parked in oldest.parked)
+    # If the last deployment also lacked this version, the missing version is no reason to refuse
+    # the new deployment.
+    if old is not None or (before is None and not is_parked_for_it):
+        remedy = "keep version {version} in the app's `sagas`"
+        if begun.saga in app.by_saga and (kept := app.by_saga[begun.saga].version) < begun.version:
+            pin = f"raytx pin {begun.saga} --version {kept} --reason rollback"
+            remedy += f" (`{pin}` keeps new transactions off it)"
+        yield version_refusal(begun, "the app no longer has this version", remedy)
+
+
+def _changed_steps(old: SagaDefinition, new: SagaDefinition) -> Iterator[str]:
+    """Describe how the steps differ. Attributes that an earlier release did not store are None."""
+    yield from (f"step {n!r} was removed or renamed" for n in old.steps if n not in new.steps)
+    yield from (f"step {n!r} was added" for n in new.steps if n not in old.steps)
+    for name, step in old.steps.items():
+        for part, was in msgspec.structs.asdict(step).items() if name in new.steps else ():
+            if was is not None and was != (now := getattr(new.steps[name], part)):
+                yield f"`{part}` of step {name!r} was {was!r} and is now {now!r}"
+    if old.rollback_order not in (None, new.rollback_order):
+        yield f"`rollback_order` was {old.rollback_order!r} and is now {new.rollback_order!r}"
+
+
+def _replays(
+    place: Place,
+    app: App,
+    only: Collection[str] | None,
+    after: str,
+    starting: Callable[[str], None],
+) -> Iterator[Replay]:
+    """Yield the unfinished transactions whose version the app has, by id."""
+    if only is not None and not only:
+        return
+    before, manifest = stored_definitions(place), place.manifest()
+    sagas = {(saga.name, saga.version): saga for saga in app.sagas}
+    with ExitStack() as stack:
+        # Open the log before the ledgers, so that the ledgers contain every vote on which the
+        # logged decisions are based.
+        log = stack.enter_context(closing(place.read_log_of_any_release()))
+        ledgers = {
+            name: stack.enter_context(closing(place.read_service(name)))
+            for name in (manifest.services if manifest else ())
+        }
+        ids = [unfinished.id for unfinished in _selected(log, only) if unfinished.id > after]
+        votes = {logged.transaction: logged for logged in logged_votes(log)}
+        for start in range(0, len(ids), CHUNK_SIZE):
+            chunk = ids[start : start + CHUNK_SIZE]
+            rows = _stored_rows(ledgers, votes, chunk)
+            for stored in sorted(load_stored(log, chunk), key=lambda txn: txn.begun.transaction):
+                begun = stored.begun
+                saga = sagas.get((begun.saga, begun.version))
+                if saga is not None and isinstance(saga, Flow) == begun.is_flow:
+                    old = before.sagas.get(version_key(saga.name, saga.version)) if before else None
+                    starting(begun.transaction)
+                    replay = FlowReplay if begun.is_flow else Replay
+                    current = rows[begun.transaction].current(stored)
+                    yield replay(app, as_replaced(saga, stored.replacements), stored, current, old)
+            starting("")
+
+
+def _stored_rows(
+    ledgers: Mapping[str, StoreSnapshot], votes: Mapping[str, StoredVotes], ids: Sequence[str]
+) -> dict[str, StoredRows]:
+    found: dict[str, StoredRows] = defaultdict(lambda: StoredRows([], []))
+    for service, ledger in ledgers.items():
+        query = f"SELECT {LEDGER_COLUMNS} FROM {ledger.prefix}ledger WHERE txn IN"  # noqa: S608 - constants
+        for row in map(row_of, ledger.rows_in(query, ids)):
+            # Skip damaged rows, because their service reports them. Skip tombstones too, because
+            # they have no request.
+            if row is not None and row.fingerprint:
+                found[row.transaction].ledger.append((service, row))
+        for lock in intact_locks(load_lock_rows(ledger, ids)):
+            found[lock.row.transaction].locks.append((service, lock))
+    for carried in filter(None, map(votes.get, ids)):
+        found[carried.transaction].locks.extend(
+            (entry.service, decode_lock(row)) for entry in carried.entries for row in entry.rows
+        )
+    return found

@@ -1,0 +1,300 @@
+"""The client's side of the gateway: reaches a deployment from a program without Ray."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+import msgspec
+
+from raytx.deploy.record import RecordWatch
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
+from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.patience import stretched
+from raytx.orchestrator.rpc.connection import CONNECT_S_MAX, Session, open_session
+from raytx.orchestrator.rpc.framing import (
+    RESPONSES,
+    SCHEMA_VERSION,
+    FrameBuffer,
+    FrameError,
+    Handshake,
+    Payload,
+    Request,
+    decode,
+    encode,
+    frame,
+)
+from raytx.orchestrator.rpc.gateway import FRAME_BYTES_MAX, ForwardedCall
+from raytx.orchestrator.rpc.transport import (
+    CALL_S_MAX,
+    SharedCall,
+    call_until_answered,
+    retrieve_exception,
+)
+from raytx.orchestrator.storage.place import DeploymentRecord, Place
+from raytx.orchestrator.storage.processes import is_alive
+from raytx.orchestrator.storage.system import is_same_user
+from raytx.orchestrator.telemetry.event_log import tell_program
+from raytx.orchestrator.wire.address import ActorAddress
+
+# The delay between attempts to reconnect to an embedded deployment that is restarting.
+REJOIN_S = 0.2
+# When no deployment has been running for this long, the client logs why its requests are waiting.
+ABSENT_S = 5.0
+LEAVE_S_MAX = 2.0
+# How long the event loop may block while the deployment record is read from a database.
+RECORD_S_MAX = 0.02
+
+_READ_BYTES = 1 << 16
+
+
+class GatewayTransport:
+    """One event loop's connection to the gateway, reopened on demand.
+
+    The transport reports changes through four callbacks:
+
+    - `began` receives the new record after the transport has connected to a different run.
+    - `ended` receives the reason when the deployment will not come back by itself.
+    - `connected` receives the record when a connection opens, and None when it breaks.
+    - `host_left` is called while the program that ran an in-process deployment has no successor.
+      Without this callback, the deployment counts as ended.
+
+    If `stays` is true, this client keeps an embedded deployment alive.
+    """
+
+    def __init__(
+        self,
+        place: Place,
+        record: DeploymentRecord,
+        began: Callable[[DeploymentRecord], None],
+        ended: Callable[[str], None],
+        *,
+        stays: bool,
+        connected: Callable[[DeploymentRecord | None], None] = lambda _: None,
+        host_left: Callable[[], None] | None = None,
+    ) -> None:
+        self._place, self._record, self._began, self._ended = place, record, began, ended
+        self._stays, self._watch = stays, RecordWatch(place, record, RECORD_S_MAX)
+        self._tell_connected, self._host_left = connected, host_left
+        self._session: Session | None = None
+        self._connecting = SharedCall(self._connect)
+        self._rejoining: asyncio.Task[None] | None = None
+        self._presence: asyncio.Task[bytes] | None = None
+        self._absent_since_s = 0.0
+        self._closed = False
+
+    def __call__(self, actor: str, method: str) -> GatewayPort:
+        return GatewayPort(self, actor, method)
+
+    def is_absent(self) -> bool:
+        """Whether the last attempt to connect found no deployment, not even a starting one."""
+        return bool(self._absent_since_s)
+
+    async def session(self) -> Session:
+        """Return an open connection. If this method raises E_UNREACHABLE, nothing was sent."""
+        if self._session is not None and self._session.open:
+            return self._session
+        return await self._connecting.result()
+
+    async def enter(self) -> None:
+        """Connect before the first call.
+
+        Raises E_UNREACHABLE if the deployment is stopping or restarting.
+        """
+        await self.session()
+
+    async def leave(self) -> bool:
+        """Disconnect permanently, and return whether the deployment stops as a result."""
+        self._closed = True
+        ends = False
+        if self._session is not None and self._session.open and self._presence is not None:
+            with suppress(IndefiniteError, TimeoutError):
+                async with asyncio.timeout(stretched(LEAVE_S_MAX)):
+                    ends = msgspec.msgpack.decode(await self._session.call("leave", os.getpid()))
+        self.close()
+        return ends
+
+    def close(self) -> None:
+        """Close the connection; the outcome of calls in flight remains unknown."""
+        self._closed = True
+        self._connecting.cancel()
+        for task in (self._rejoining, self._presence):
+            if task is not None:
+                task.cancel()
+        if self._session is not None:
+            self._session.end()
+
+    async def _connect(self) -> Session:
+        record = self._running()
+        assert record.gateway is not None
+        session = Session("gateway", Counter(), FRAME_BYTES_MAX, self._lost)
+        try:
+            async with asyncio.timeout(stretched(CONNECT_S_MAX)):
+                await open_session(record.gateway, session)
+                if self._stays and not record.keeper:
+                    await self._register(session)
+        except (OSError, TimeoutError) as error:
+            what = silence_of(record, f"the deployment on {self._place.data}")
+            raise unreachable_error(f"{what} ({error})") from None
+        restarted = record.run != self._record.run
+        self._record, self._session, self._absent_since_s = record, session, 0.0
+        if restarted:
+            self._began(record)
+        self._tell_connected(record)
+        return session
+
+    async def _register(self, session: Session) -> None:
+        """Keep an embedded deployment alive while this connection is open."""
+        self._presence = asyncio.get_running_loop().create_task(session.call("stay", os.getpid()))
+        self._presence.add_done_callback(retrieve_exception)
+        try:
+            # Yield, so that the task above sends its `stay` request before the next call.
+            await asyncio.sleep(0)
+            # The gateway answers this call only after it has accepted or refused the registration.
+            await session.call("users", 0)
+            await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            session.end()
+            raise
+        if self._presence.done():
+            session.end()
+            raise unreachable_error(f"the deployment on {self._place.data} is about to stop")
+
+    def _running(self) -> DeploymentRecord:
+        """Return the record of the serving deployment, or raise E_UNREACHABLE."""
+        try:
+            record = self._watch.running()
+        except RaytxError as error:
+            raise unreachable_error(error.message) from None
+        if record is None or record.state != "serving":
+            self._note_absence(restarts=record is not None)
+            raise unreachable_error(f"no deployment is serving on {self._place.data}")
+        if record.protocol != PROTOCOL_VERSION or record.gateway is None:
+            text = (
+                f"another version of raytx is now running on {self._place.data}: restart this "
+                "program"
+            )
+            self._ended(text)
+            raise unreachable_error(text)
+        return record
+
+    def _note_absence(self, *, restarts: bool) -> None:
+        path, now_s = self._place.data, time.monotonic()
+        host_left = self._host_left if self._record.in_process else None
+        if host_left is not None and not restarts:
+            host_left()
+        if self._record.in_process and self._stays and not (restarts or host_left):
+            self._ended(
+                f"the deployment on {path} has stopped, together with the client of process "
+                f"{self._record.owner.pid} that ran it: connect again"
+            )
+        elif not (self._record.keeper or host_left or is_alive(self._record.owner)):
+            self._ended(
+                f"the deployment on {path} has stopped (process {self._record.owner.pid}, see "
+                f"{self._place.path}/logs)"
+            )
+        elif restarts:
+            self._absent_since_s = 0.0
+        elif not self._absent_since_s:
+            self._absent_since_s = now_s
+        elif 0 < self._absent_since_s < now_s - ABSENT_S:
+            # Log the warning only once.
+            self._absent_since_s = float("inf")
+            tell_program(
+                logging.WARNING,
+                "no deployment runs on %s: requests wait until it is started again "
+                "(raytx up --data %s)",
+                path,
+                path,
+            )
+
+    def _lost(self) -> None:
+        if not self._closed and (self._session is None or not self._session.open):
+            self._tell_connected(None)
+        # On a cluster, reconnect at once instead of waiting for a call to fail. The actors of an
+        # old run may survive and keep answering, so the client might otherwise never look for the
+        # new run.
+        follows = self._record.on_cluster or (self._stays and not self._record.keeper)
+        if follows and not self._closed and self._rejoining is None:
+            self._rejoining = asyncio.get_running_loop().create_task(self._rejoin())
+
+    async def _rejoin(self) -> None:
+        """Reconnect to a deployment that restarts, or learn that it has ended."""
+        # Poll, because nothing signals when another process has restarted the deployment.
+        await call_until_answered(self.session, REJOIN_S)
+        self._rejoining = None
+
+
+def silence_of(record: DeploymentRecord, name: str) -> str:
+    if not record.on_cluster:
+        return f"{name} does not answer"
+    return (
+        f"the supervisor of {name} does not answer: check the network to {record.host}, or start "
+        "another one with `raytx up --address auto`"
+    )
+
+
+def ask(
+    address: ActorAddress | None, requests: Sequence[tuple[str, Payload]], timeout_s: float
+) -> list[bytes | None]:
+    """Call a gateway's methods concurrently, from a thread without an event loop.
+
+    The result is None for each call that timed out or raised an error.
+    """
+    if address is None:
+        return [None] * len(requests)
+    answers: dict[int, bytes] = {}
+    until_s = time.monotonic() + timeout_s
+    # If an error occurs, return the answers that arrived before it.
+    with suppress(OSError, FrameError):
+        family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
+        with socket.socket(socket.AF_UNIX if address.path else family) as sock:
+            sock.settimeout(timeout_s)
+            sock.connect(address.path or (address.host, address.port))
+            if not is_same_user(sock):
+                raise ConnectionRefusedError("another user's process is listening at that address")
+            sock.sendall(frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token)))
+            for number, (method, payload) in enumerate(requests):
+                sock.sendall(frame(Request(number, method, payload)))
+            _read(sock, len(requests), answers, until_s)
+    return [answers.get(number) for number in range(len(requests))]
+
+
+class GatewayPort:
+    def __init__(self, transport: GatewayTransport, actor: str, method: str) -> None:
+        self._transport, self._actor, self._method = transport, actor, method
+        self.timeout_s: float | None = CALL_S_MAX
+
+    def __repr__(self) -> str:
+        return f"GatewayPort({self._actor}.{self._method})"
+
+    async def call(self, payload: Payload | str) -> bytes:
+        """Make one attempt at a call. After E_UNREACHABLE, the call may still have run."""
+        try:
+            async with asyncio.timeout(self.timeout_s):
+                session = await self._transport.session()
+                return await session.call(
+                    "call", encode(ForwardedCall(self._actor, self._method, payload))
+                )
+        except TimeoutError:
+            raise unreachable_error(f"{self._actor} did not answer in time") from None
+
+
+def _read(sock: socket.socket, count: int, answers: dict[int, bytes], until_s: float) -> None:
+    buffer, left = FrameBuffer(FRAME_BYTES_MAX), count
+    while left and (left_s := until_s - time.monotonic()) > 0:
+        sock.settimeout(left_s)
+        data = sock.recv(_READ_BYTES)
+        if not data:
+            return
+        for body in buffer.feed(data):
+            response = decode(RESPONSES, body)
+            left -= 1
+            if response.done:
+                answers[response.number] = response.answer

@@ -1,0 +1,287 @@
+"""Starts the actors of an in-process deployment, connects them, and replaces those that end."""
+
+from __future__ import annotations
+
+import asyncio
+import decimal
+import threading
+import time
+from collections.abc import Callable, Coroutine, Iterable
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+from raytx.deploy.in_process.clock import DebuggerClock
+from raytx.deploy.in_process.external_calls import calls_of
+from raytx.deploy.in_process.incarnation import Incarnation
+from raytx.deploy.in_process.loop import LIFETIME, ActorEnded, SharedLoop
+from raytx.deploy.launch import Launch, refusal_of
+from raytx.deploy.record import START_S_MAX, unreachable
+from raytx.orchestrator.app_code.threads import interrupt_thread
+from raytx.orchestrator.app_code.user_code import describe_failure
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.patience import stretched
+from raytx.orchestrator.rpc.transport import ActorPort, MakePort
+from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
+
+# How long a running handler or commit may take to return once its actor has been halted.
+RELEASE_S_MAX = 5.0
+# An actor that ends this many times in a row without having served is not reopened again.
+FAILED_STARTS_MAX = 20
+REOPEN_S = 0.02
+_START_POLL_S = 0.002
+
+T = TypeVar("T")
+
+
+class ActorGroup:
+    """The actors of one run, on one event loop.
+
+    `failed` is called, from any thread, with the reason why the deployment cannot continue.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        decimals: decimal.Context,
+        launches: Iterable[Launch],
+        events: EventSink,
+        failed: Callable[[str], None],
+    ) -> None:
+        self.app, self.decimals, self.events, self._failed = app, decimals, events, failed
+        self._launches = {launch.name: launch for launch in launches}
+        self._current: dict[str, Incarnation] = {}
+        self._failed_starts = dict.fromkeys(self._launches, 0)
+        self._chores: set[asyncio.Task[None]] = set()
+        self._is_stopping = False
+        self._halted: Future[None] | None = None
+        self._context = Context()
+        self._context.run(send_events_to, events, "keeper")
+        self.calls = {service.name: calls_of(service) for service in app.services}
+        for thread in self.calls.values():
+            thread.join(self)
+        self.clock = DebuggerClock(self._threads)
+        self.loop = SharedLoop(self.clock, self._context)
+        self._start_until_s = 0.0
+        self.clock.start()
+        self.ports: MakePort = _Ports(self.call)
+
+    def start(self) -> None:
+        """Wait until every actor serves; raises E_CONFIG, E_STORE_REFUSED or E_UNREACHABLE."""
+        try:
+            self._submit(self._start_all()).result()
+        except CancelledError:
+            raise unreachable_error("the deployment has stopped") from None
+
+    def ports_of_other_loop(self) -> MakePort:
+        return _Ports(lambda *call: asyncio.wrap_future(self._submit(self.call(*call))))
+
+    async def call(self, name: str, method: str, *arguments: Any) -> bytes:
+        """Call a method of an actor's current incarnation, as a task of that incarnation."""
+        callee, caller = self._current.get(name), LIFETIME.get()
+        if callee is None or callee.actor is None or callee.is_over or (caller and caller.is_over):
+            raise unreachable_error(f"{name} is not running")
+        work = getattr(callee.actor, method)(*arguments)
+        try:
+            answer: bytes = await self.loop.create_task(work, context=callee.context.copy())
+        except IndefiniteError:
+            raise
+        except (ActorEnded, asyncio.CancelledError):
+            if (task := asyncio.current_task()) is not None and task.cancelling():
+                raise asyncio.CancelledError from None
+            raise unreachable_error(f"{name} ended before it answered") from None
+        except Exception as error:  # noqa: BLE001 - reported to the caller, as a socket would
+            text = f"{type(error).__name__}: {error}"
+            log_event("call_failed", level="ERROR", status=method, message=text)
+            raise unreachable_error(f"{name}: {text}") from None
+        return answer
+
+    def statuses(self, timeout_s: float) -> list[dict[str, Any]]:
+        """Ask every actor for its status, from a thread other than the loop's."""
+        asked = {name: self._submit(self.call(name, "status")) for name in self._launches}
+        until_s, found = time.monotonic() + timeout_s, []
+        for name, answer in asked.items():
+            try:
+                found.append(msgspec.msgpack.decode(answer.result(until_s - time.monotonic())))
+            except (RaytxError, TimeoutError, CancelledError):
+                why = "paused in a debugger" if self.clock.is_stopped else ""
+                found.append(unreachable(name, why))
+        return found
+
+    def crash(self, name: str) -> None:
+        """End an actor as a kill of its process would. The actor is then reopened."""
+
+        def end() -> None:
+            self._current[name].end(RuntimeError("a simulated crash"))
+
+        self.loop.call_soon_threadsafe(end, context=self._context.copy())
+
+    def ended(self, incarnation: Incarnation, error: BaseException) -> None:
+        incarnation.halt()
+        if not self._is_stopping:
+            chore = self.loop.create_task(
+                self._reopen(incarnation, error), context=self._context.copy()
+            )
+            self._chores.add(chore)
+            chore.add_done_callback(self._chores.discard)
+
+    def stuck(self, what: str, stuck_ms: int, stack: str) -> None:
+        text = f"the {what} made no progress for {stuck_ms} ms (`stuck_after_ms`)"
+        if not self._is_stopping:
+            self._context.copy().run(
+                log_event, "stuck", level="CRITICAL", status=what, message=text, traceback=stack
+            )
+            last_frame = " ".join(stack.rpartition('  File "')[2].replace('"', "", 1).split())
+            self._fail(f"{text}, at {last_frame}")
+
+    def stop(self) -> bool:
+        """Halt the actors and close their stores. Return False if code is still running in them.
+
+        After False, this method can be called again.
+        """
+        self._is_stopping = True
+        if self._halted is None:
+            self._halted = self._submit(self._halt_all())
+            self._halted.add_done_callback(lambda _: self.loop.finish())
+            self._halted.add_done_callback(lambda _: self.clock.close())
+        if not self._wait_for_threads(stretched(RELEASE_S_MAX)):
+            # An exception ends a loop in Python code, but not a call that is blocked in C code.
+            for ident in self._threads() - {thread.ident for thread in self.calls.values()}:
+                interrupt_thread(ident, ActorEnded)
+            if not self._wait_for_threads(RELEASE_S_MAX / 5):
+                return False
+        for incarnation in self._current.values():
+            self._context.copy().run(incarnation.release, 0)
+        for thread in self.calls.values():
+            thread.leave(self)
+        return True
+
+    def join(self) -> None:
+        """Wait until the code that kept `stop` from succeeding has returned."""
+        for thread in self._own_threads():
+            thread.join()
+
+    def _wait_for_threads(self, wait_s: float) -> bool:
+        until_s = time.monotonic() + wait_s
+        for thread in self._own_threads():
+            thread.join(max(until_s - time.monotonic(), 0))
+        return not any(thread.is_alive() for thread in self._own_threads())
+
+    def _own_threads(self) -> list[threading.Thread]:
+        writers = [
+            w.own_thread
+            for incarnation in list(self._current.values())
+            for w in incarnation.writers
+        ]
+        return [self.loop.thread, *self.loop.workers, *writers]
+
+    def _threads(self) -> set[int]:
+        """Return the idents of the threads that may run the app's code."""
+        alive = (thread.ident for thread in self._own_threads() if thread.is_alive())
+        calling = (thread.ident for thread in self.calls.values())
+        return {ident for ident in (*alive, *calling) if ident}
+
+    def _submit(self, work: Coroutine[Any, Any, T]) -> Future[T]:
+        try:
+            return self._context.copy().run(asyncio.run_coroutine_threadsafe, work, self.loop)
+        except RuntimeError:
+            work.close()
+            raise unreachable_error("the deployment has stopped") from None
+
+    def _create(self, name: str) -> None:
+        _, actor_class, spec = self._launches[name]
+        incarnation = self._current[name] = Incarnation(name, self)
+        incarnation.actor = incarnation.context.copy().run(actor_class, spec, process=incarnation)
+
+    async def _start_all(self) -> None:
+        for name in self._launches:
+            self._create(name)
+        self._start_until_s = self.loop.time() + stretched(START_S_MAX)
+        for name in self._launches:
+            while not await self._serves(name):
+                if self.loop.time() > self._start_until_s:
+                    raise unreachable_error(f"{name} is not serving after {START_S_MAX:.0f} s")
+                await asyncio.sleep(_START_POLL_S)
+
+    async def _serves(self, name: str) -> bool:
+        """Return whether an actor serves, or raise the reason why it never will."""
+        if self._is_stopping:
+            raise unreachable_error("the deployment has stopped")
+        incarnation = self._current[name]
+        if not incarnation.has_served:
+            with suppress(IndefiniteError):
+                status = msgspec.msgpack.decode(await self.call(name, "status"))
+                if status["state"] == "refused":
+                    raise refusal_of(name, status)
+                if status.get("is_migrating"):
+                    self._start_until_s = self.loop.time() + stretched(START_S_MAX)
+        return incarnation.has_served
+
+    async def _reopen(self, ended: Incarnation, error: BaseException) -> None:
+        name, why = ended.name, describe_failure(error)
+        failures = self._failed_starts[name] = (
+            0 if ended.has_served else self._failed_starts[name] + 1
+        )
+        await _close_endpoint(ended)
+        if not await asyncio.to_thread(ended.release, stretched(RELEASE_S_MAX)):
+            self._fail(f"{name} ended ({why}), and a handler or commit still uses its database")
+        elif failures >= FAILED_STARTS_MAX:
+            self._fail(f"{name} ends whenever it is opened: {why}")
+        else:
+            await asyncio.sleep(REOPEN_S * failures)
+            self._create(name)
+            await self._watch_opening(self._current[name], why)
+
+    async def _watch_opening(self, opening: Incarnation, why: str) -> None:
+        try:
+            while not opening.is_over and not await self._serves(opening.name):  # noqa: ASYNC110 - a refusal is only a status
+                await asyncio.sleep(REOPEN_S)
+        except RaytxError as error:
+            self._fail(f"{opening.name} ended ({why}), and cannot be reopened: {error.message}")
+
+    def _fail(self, reason: str) -> None:
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._failed(reason)
+
+    async def _halt_all(self) -> None:
+        for chore in self._chores:
+            chore.cancel()
+        for incarnation in self._current.values():
+            incarnation.halt()
+        for incarnation in self._current.values():
+            await _close_endpoint(incarnation)
+        while others := asyncio.all_tasks() - {asyncio.current_task()}:
+            for task in others:
+                task.cancel()
+            await asyncio.wait(others)
+
+
+async def _close_endpoint(incarnation: Incarnation) -> None:
+    if incarnation.actor is not None:
+        await incarnation.actor.close_endpoint()
+
+
+class _Ports(NamedTuple):
+    """A `MakePort` whose ports pass the actor, the method and the payload to one function."""
+
+    call: Callable[[str, str, Any], Any]
+
+    def __call__(self, actor: str, method: str) -> ActorPort:
+        return _Port(self.call, actor, method)
+
+    def close(self) -> None:
+        """Do nothing: these ports keep no connection."""
+
+
+class _Port(NamedTuple):
+    through: Callable[[str, str, Any], Any]
+    actor: str
+    method: str
+
+    def call(self, payload: Any) -> Any:
+        return self.through(self.actor, self.method, payload)

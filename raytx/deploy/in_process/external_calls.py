@@ -1,0 +1,85 @@
+"""The threads that run the external calls of all services in this process.
+
+An app's asyncio clients are bound to the app loop, and outlive any actor or deployment. Every
+service of every in-process deployment must therefore make its calls on that same loop. Only a
+service whose clients are bound to another loop gets that loop, with a thread for it.
+"""
+
+import asyncio
+import os
+import threading
+from contextlib import suppress
+
+from raytx.actors.runtime.providers.async_calls import CLOSE_S_MAX, CallThread
+from raytx.orchestrator.app_code.threads import interrupt_thread
+from raytx.orchestrator.application.app_loop import leave_loop, lend_app_loop, return_app_loop
+from raytx.orchestrator.compatibility.client_loops import loop_of_clients
+from raytx.orchestrator.rpc.late_executor import LateExecutor
+from raytx.orchestrator.telemetry.watchdog import LoopProbe
+
+
+class AppLoopThread(CallThread):
+    """Runs the app loop or another from the first call until the last deployment has stopped."""
+
+    def __init__(self, adopted: asyncio.AbstractEventLoop | None = None) -> None:
+        super().__init__("raytx-calls")
+        self._adopted = adopted
+        self._lock = threading.Lock()
+        self._users: set[object] = set()
+
+    def join(self, user: object) -> None:
+        with self._lock:
+            self._users.add(user)
+
+    def leave(self, user: object) -> None:
+        with self._lock:
+            self._users.discard(user)
+            if self._users or self._loop is None or self._thread is None:
+                return
+            # Stop one iteration later, so that cancelled calls can run their `finally` blocks.
+            self._loop.call_soon_threadsafe(self._loop.call_soon, self._loop.stop)
+            # Limit the wait, because a library may block the thread forever.
+            self._thread.join(CLOSE_S_MAX)
+            if self._thread.is_alive():
+                interrupt_thread(self.ident, SystemExit)
+            self._loop = self._thread = self._probe = None
+            if self._adopted is None:
+                return_app_loop()
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        with self._lock:
+            if self._loop is None:
+                loop = self._adopted or lend_app_loop()
+                # Name lookups and `asyncio.to_thread` use this executor.
+                if getattr(loop, "_default_executor", None) is None:
+                    loop.set_default_executor(LateExecutor())
+                self._thread = threading.Thread(
+                    target=_run, args=(loop,), name=self._name, daemon=True
+                )
+                self._thread.start()
+                self._loop, self._probe = loop, LoopProbe(loop)
+            return self._loop
+
+
+def calls_of(service: object) -> AppLoopThread:
+    """Return the thread for a service's calls; call this in the thread that connects."""
+    loop = loop_of_clients(service)
+    if loop is None or (loop.is_running() and loop not in _ADOPTED):
+        return CALLS
+    leave_loop(loop)
+    return _ADOPTED.setdefault(loop, AppLoopThread(loop))
+
+
+def _run(loop: asyncio.AbstractEventLoop) -> None:
+    while True:
+        # These exceptions stop the loop if a task raises them, but the other calls must go on.
+        with suppress(SystemExit, KeyboardInterrupt):
+            loop.run_forever()
+            return
+
+
+CALLS = AppLoopThread()
+_ADOPTED: dict[asyncio.AbstractEventLoop, AppLoopThread] = {}
+# Threads do not survive a fork.
+os.register_at_fork(after_in_child=CALLS.__init__)  # type: ignore[misc]
+os.register_at_fork(after_in_child=_ADOPTED.clear)

@@ -1,0 +1,213 @@
+"""What an actor gets instead of a process of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import decimal
+import threading
+from collections import Counter
+from collections.abc import Callable, Coroutine, Mapping
+from contextlib import suppress
+from contextvars import Context
+from typing import Any, NoReturn, Protocol
+
+from raytx.actors.runtime.handlers.operation import Operation
+from raytx.actors.runtime.handlers.quarantine import CALLING, Lane, Quarantine
+from raytx.actors.runtime.handlers.suspects import mark_of
+from raytx.actors.runtime.process import ServiceProcess
+from raytx.actors.runtime.providers.async_calls import CallThread
+from raytx.actors.runtime.stored_state.store import Store
+from raytx.actors.runtime.under_test.lost_changes import reporting_lost_changes
+from raytx.deploy.in_process.actor_writer import ActorWriter
+from raytx.deploy.in_process.clock import DebuggerClock
+from raytx.deploy.in_process.external_calls import AppLoopThread
+from raytx.deploy.in_process.lock_keeper import LOCK_KEEPER
+from raytx.deploy.in_process.loop import LIFETIME, ActorEnded, Lifetime, SharedLoop
+from raytx.orchestrator.app_code.user_code import is_app_error, use_decimal_context_here
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import Participant, ParticipantSpec
+from raytx.orchestrator.definitions.settings import LogLevel, Transport
+from raytx.orchestrator.rpc.transport import MakePort
+from raytx.orchestrator.runtime.actor import Actor
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.sqlite.tables import SqliteTables
+from raytx.orchestrator.storage.tables import Tables
+from raytx.orchestrator.storage.writer_thread import Writer
+from raytx.orchestrator.telemetry.event_log import EventSink, log_event, send_events_to
+from raytx.orchestrator.telemetry.watchdog import Watchdog
+from raytx.orchestrator.transaction_log.actor import LogProcess, LogSpec
+from raytx.orchestrator.transaction_log.store import LogStore
+
+
+class Surroundings(Protocol):
+    """What the incarnations of one deployment share."""
+
+    app: App
+    decimals: decimal.Context
+    clock: DebuggerClock
+    loop: SharedLoop
+    calls: dict[str, AppLoopThread]
+    events: EventSink
+    ports: MakePort
+
+    def ended(self, incarnation: Incarnation, error: BaseException) -> None:
+        """Replace an incarnation; called on the loop."""
+
+    def stuck(self, what: str, stuck_ms: int, stack: str) -> None:
+        """Handle work that makes no progress; called in a watchdog's thread."""
+
+
+class Incarnation(LogProcess, ServiceProcess, Lifetime):
+    """Runs one actor until `end` or `halt`, and keeps track of what the actor has opened."""
+
+    def __init__(self, name: str, around: Surroundings) -> None:
+        Lifetime.__init__(self)
+        self.name, self._around = name, around
+        self.monotonic_s = around.clock.now_s
+        self.actor: Actor | None = None
+        self.has_served = False
+        self.writers: list[ActorWriter] = []
+        self._watchdogs: list[Watchdog] = []
+        self._tables: list[Tables] = []
+        self._quarantine: Quarantine | None = None
+        # Start from an empty context, so that handlers do not see the caller's context variables.
+        self.context = Context()
+        self.context.run(LIFETIME.set, self)
+        self.context.run(use_decimal_context_here, around.decimals)
+        self.context.run(send_events_to, around.events, name.removeprefix("service-"))
+
+    def load_app(self, _path: str) -> App:
+        return self._around.app
+
+    def load_operations(self, service: Participant) -> Mapping[str, Operation]:
+        def report(text: str) -> None:
+            # A handler's own context does not name the event sink.
+            self.context.copy().run(
+                log_event, "change_lost", level="WARNING", service=service.name, message=text
+            )
+
+        return reporting_lost_changes(service, super().load_operations(service), report)
+
+    def port_maker(self, _deployment: str, _transport: Transport, _: Counter[str]) -> MakePort:
+        return self._around.ports
+
+    def configure_logging(self, role: str, data: str, level: LogLevel) -> None:
+        """Leave the program's logging as it is. The actor's context names the event sink."""
+
+    def make_writer(self, name: str, failed: Callable[[BaseException], None]) -> Writer:
+        self.writers.append(ActorWriter(name, failed, self))
+        return self.writers[-1]
+
+    def make_watchdog(self, stuck_after_ms: int) -> Watchdog:
+        self._watchdogs.append(_PatientWatchdog(stuck_after_ms, self._around))
+        return self._watchdogs[-1]
+
+    def make_call_thread(self, service: str) -> CallThread:
+        return _SharedCalls(self._around.calls[service], self._blame)
+
+    def open_log(self, spec: LogSpec, retention_ms: int) -> LogStore:
+        store = super().open_log(spec, retention_ms)
+        self._opened(store.tables)
+        return store
+
+    def open_store(self, spec: ParticipantSpec, service: Participant) -> Store:
+        store = super().open_store(spec, service)
+        self._opened(store.tables)
+        return store
+
+    def open_quarantine(self, spec: ParticipantSpec, store: Store) -> Quarantine | None:
+        marks = place_at(spec.data_dir).path / "marks" / spec.name
+        self._quarantine = _ExceptionQuarantine.open(spec.name, store, spec.run, marks)
+        return self._quarantine
+
+    def start_serving(self) -> None:
+        """Leave the program's garbage collector as it is."""
+        self.has_served = True
+
+    def end(self, error: BaseException) -> NoReturn:
+        """End the actor from any of its threads, and have it replaced."""
+        if not self.is_over:
+            self.is_over, loop = True, self._around.loop
+            if threading.current_thread() is loop.thread:
+                # Halt at once, so that no waiting call is answered from inconsistent memory.
+                self.halt()
+            loop.call_soon_threadsafe(self._around.ended, self, error, context=Context())
+        raise ActorEnded
+
+    def halt(self) -> None:
+        """Stop everything that the actor would still do; called on the loop."""
+        self.is_over = True
+        for watchdog in self._watchdogs:
+            watchdog.close()
+        for writer in self.writers:
+            writer.stop()
+        self._around.loop.cancel_tasks_of(self)
+
+    def release(self, wait_s: float) -> bool:
+        """Close the store of a halted actor. Return False if a job is still using the store."""
+        for writer in self.writers:
+            writer.own_thread.join(wait_s)
+            if writer.own_thread.is_alive():
+                return False
+        while self._tables:
+            # The next owner recovers the store as it would after a crash.
+            with suppress(OSError):
+                self._tables.pop().close()
+        return True
+
+    def _opened(self, tables: Tables) -> None:
+        self._tables.append(tables)
+        if isinstance(tables, SqliteTables):
+            LOCK_KEEPER.keep(tables.database.path)
+
+    def _blame(self, error: BaseException) -> None:
+        """Leave a crash mark for the external call that has raised an exception."""
+        if self._quarantine is not None and (command := CALLING.get()) is not None:
+            self._quarantine.run(Lane.CALLS, mark_of(command), _raise, error)
+
+
+class _PatientWatchdog(Watchdog):
+    """A watchdog that waits for debuggers, and has no timer that could kill the process."""
+
+    def __init__(self, stuck_after_ms: int, around: Surroundings) -> None:
+        super().__init__(stuck_after_ms, end=around.stuck, guards_gil=False)
+        self._debugger_clock = around.clock
+
+    def check(self) -> None:
+        if not self._debugger_clock.is_stopped:
+            super().check()
+
+
+class _SharedCalls(CallThread):
+    """One service's view of the thread that runs the external calls of all services."""
+
+    def __init__(self, shared: CallThread, blame: Callable[[BaseException], None]) -> None:
+        super().__init__("")
+        self._shared, self._blame = shared, blame
+
+    @property
+    def ident(self) -> int:
+        return self._shared.ident
+
+    def progress(self) -> object:
+        return self._shared.progress()
+
+    async def run(self, call: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+        try:
+            return await self._shared.run(call)
+        except BaseException as error:
+            if not is_app_error(error) and not isinstance(error, asyncio.CancelledError):
+                self._blame(error)
+            raise
+
+    async def blocked_at(self) -> str:
+        return await self._shared.blocked_at()
+
+
+class _ExceptionQuarantine(Quarantine):
+    async def watch_tasks(self) -> None:
+        """Do nothing. Only an exception can end an actor here, and `_SharedCalls` sees those."""
+
+
+def _raise(error: BaseException) -> NoReturn:
+    raise error

@@ -1,0 +1,132 @@
+"""Identifies the code of an app as it is in memory.
+
+Files cannot identify an app that was defined in a notebook, built by a function, or edited after it
+was imported.
+"""
+
+import hashlib
+import sys
+from collections.abc import Iterator
+from decimal import Decimal
+from enum import Enum
+from functools import partial
+from pathlib import Path
+from types import CodeType, FunctionType
+from typing import Any, get_args
+
+from pydantic import BaseModel
+
+from raytx.orchestrator.app_code.import_path import is_installed, names_imported_by
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.definitions.flow import Flow
+
+_CONSTANTS = (str, bytes, int, float, Decimal, Enum, type(None))
+
+
+def digest_of_loaded(app: App) -> str:
+    """Hash the app's functions and classes, and the constants and code that they refer to.
+
+    References are followed only within the modules that define the app's parts.
+    """
+    flows = [saga for saga in app.sagas if isinstance(saga, Flow)]
+    parts = [
+        *map(type, app.services),
+        *(saga.input for saga in app.sagas),
+        *(step.request for saga in app.sagas for step in saga.steps),
+        *(flow.run for flow in flows),
+        *(event.model for flow in flows for event in flow.events),
+    ]
+    modules = {getattr(getattr(part, "func", part), "__module__", "") for part in parts}
+    words = _describe(parts, modules, set())
+    return hashlib.sha256("\n".join(words).encode(errors="replace")).hexdigest()[:16]
+
+
+def imported_files(app_path: str) -> dict[Path, Path]:
+    """Return the files that an app's module has imported, each with its import path entry.
+
+    Installed packages are left out. Reading only these files keeps the start quick in a large
+    project.
+    """
+    first = app_path.partition(":")[0]
+    waiting, seen, files = [first], set[str](), dict[Path, Path]()
+    while waiting:
+        name = waiting.pop()
+        top = name.partition(".")[0]
+        if name in seen or top == "raytx" or top in sys.stdlib_module_names:
+            continue
+        seen.add(name)
+        module = sys.modules.get(name) or (sys.modules["__main__"] if name == first else None)
+        # The first release's import names, such as `actors.orders`, are raytx's own modules.
+        if getattr(module, "__name__", "").startswith("raytx."):
+            continue
+        if "." in name:
+            waiting.append(name.rpartition(".")[0])
+        if (location := _location(name, getattr(module, "__file__", None))) is not None:
+            file, entry = location
+            files[file] = entry
+            waiting += names_imported_by(file, getattr(module, "__package__", None) or "")
+    return dict(sorted(files.items()))
+
+
+def _location(name: str, file: str | None) -> tuple[Path, Path] | None:
+    """Return a module's source file and import path entry, unless the module is installed."""
+    path = Path(file or "").absolute()
+    depth = name.count(".") + (path.name == "__init__.py")
+    if path.suffix != ".py" or depth >= len(path.parents) or not path.is_file():
+        return None
+    return None if is_installed(path.parents[depth]) else (path, path.parents[depth])
+
+
+def _describe(value: Any, modules: set[str], seen: set[int]) -> Iterator[str]:
+    if isinstance(value, _CONSTANTS):
+        yield repr(value)
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _describe(item, modules, seen)
+    elif isinstance(value, partial):
+        yield from _describe([value.func, value.args, *value.keywords.items()], modules, seen)
+    elif isinstance(value, CodeType):
+        yield from _describe([value.co_code, value.co_names, value.co_consts], modules, seen)
+    elif isinstance(value, FunctionType | type) and value.__module__ in modules:
+        if id(value) not in seen:
+            seen.add(id(value))
+            inner = _in_class(value) if isinstance(value, type) else _in_function(value)
+            yield from _describe(inner, modules, seen)
+    else:
+        yield from _describe(get_args(value), modules, seen)
+
+
+def _in_class(kind: type) -> list[Any]:
+    fields = kind.model_fields if issubclass(kind, BaseModel) else {}
+    return [
+        kind.__bases__,
+        *(member for member in vars(kind).values() if isinstance(member, FunctionType)),
+        *(
+            (name, str(field.annotation), field.annotation, field.default, field.alias)
+            for name, field in fields.items()
+        ),
+    ]
+
+
+def _in_function(function: FunctionType) -> list[Any]:
+    found = [function.__code__, function.__defaults__, *function.__annotations__.values()]
+    for cell in function.__closure__ or ():
+        try:
+            found.append(_unless_list(cell.cell_contents))
+        except ValueError:
+            continue
+    return found + [
+        _unless_list(function.__globals__.get(name)) for name in _names(function.__code__)
+    ]
+
+
+def _unless_list(value: Any) -> Any:
+    """Leave out lists, which change at run time and may contain themselves."""
+    return None if isinstance(value, list) else value
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names(constant)

@@ -1,0 +1,161 @@
+"""The event loop that all actors of an in-process deployment share.
+
+When an actor's process exits, the operating system ends the actor's tasks and timers. Here the loop
+does that instead. Each task and timer belongs to the `Lifetime` in whose context it was created.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from queue import SimpleQueue
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import uvloop
+
+from raytx.deploy.in_process.clock import DebuggerClock
+from raytx.orchestrator.rpc.late_executor import settle
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
+
+# The number of threads for blocking work, such as the log's reads.
+WORKERS = 2
+# uvloop rounds delays to milliseconds, so a timer may fire this much too early.
+_EARLY_S_MAX = 0.002
+
+
+class ActorEnded(BaseException):
+    """Unwinds the stack of an actor at the point where its process would have exited."""
+
+
+class Lifetime:
+    """One incarnation of an actor. `on_error` is the exception handler of its callbacks."""
+
+    def __init__(self) -> None:
+        self.is_over = False
+        self.on_error: Callable[[Any, dict[str, Any]], object] | None = None
+
+
+LIFETIME: ContextVar[Lifetime | None] = ContextVar("lifetime", default=None)
+
+
+class SharedLoop(uvloop.Loop):
+    """An event loop in a daemon thread, whose time is that of a `DebuggerClock`."""
+
+    def __init__(self, clock: DebuggerClock, context: Context) -> None:
+        super().__init__()
+        self.now_s = clock.now_s
+        self._owners: WeakKeyDictionary[asyncio.Future[Any], Lifetime] = WeakKeyDictionary()
+        self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        super().set_exception_handler(self._uncaught)
+        self.thread = _start("raytx-actors", context, self._serve)
+        # Python's own executors refuse work once the main thread has returned, although the
+        # program's other threads and its exit handlers may still use the deployment.
+        self.workers = [_start("raytx-worker", context, self._work) for _ in range(WORKERS)]
+
+    def time(self) -> float:
+        return self.now_s()
+
+    def create_task(self, coroutine: Any, **options: Any) -> Any:  # type: ignore[override]
+        context = options.get("context")
+        owner = LIFETIME.get() if context is None else context.get(LIFETIME)
+        if owner is not None and owner.is_over:
+            # Return a future that never completes. A cancelled task's callbacks could start
+            # another task, and so on forever.
+            coroutine.close()
+            return self.create_future()
+        task = super().create_task(coroutine, **options)
+        if owner is not None:
+            self._owners[task] = owner
+        return task
+
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> Any:  # type: ignore[override]
+        timer = _Timer(self, self.now_s() + delay, callback, args)
+        timer.handle = super().call_later(delay, timer.fire, context=context)
+        return timer
+
+    def run_in_executor(self, _executor: Any, function: Any, *args: Any) -> Any:  # type: ignore[override]
+        future: Future[Any] = Future()
+        self._jobs.put(partial(copy_context().run, settle, future, partial(function, *args)))
+        return asyncio.wrap_future(future, loop=self)
+
+    def set_exception_handler(self, handler: Any) -> None:
+        """Set the handler for the current actor only."""
+        if (owner := LIFETIME.get()) is not None:
+            owner.on_error = handler
+
+    def cancel_tasks_of(self, owner: Lifetime) -> None:
+        for task in [task for task, its_owner in self._owners.items() if its_owner is owner]:
+            task.cancel()
+
+    def finish(self) -> None:
+        """Ask the threads to exit. This method may be called from any thread."""
+        for _ in self.workers:
+            self._jobs.put(None)
+        self.call_soon_threadsafe(self.stop)
+
+    def _serve(self) -> None:
+        FORK_GATE.loops[threading.current_thread()] = self.call_soon_threadsafe
+        while True:
+            # These exceptions stop the loop if a task raises them, but the other actors must go on.
+            with suppress(SystemExit, KeyboardInterrupt):
+                self.run_forever()
+                break
+        del FORK_GATE.loops[threading.current_thread()]
+        self.close()
+
+    def _work(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            with FORK_GATE:
+                job()
+
+    def _uncaught(self, loop: Any, context: dict[str, Any]) -> None:
+        task = context.get("future")
+        owner = LIFETIME.get() if task is None else self._owners.get(task, LIFETIME.get())
+        if isinstance(context.get("exception"), ActorEnded) or (owner and owner.is_over):
+            return
+        if owner is None or owner.on_error is None:
+            # The program's logging filters may raise anything.
+            with suppress(Exception):
+                self.default_exception_handler(context)
+        else:
+            with suppress(ActorEnded):
+                owner.on_error(loop, context)
+
+
+class _Timer:
+    """A timer that waits for the loop's clock, and never fires after its actor has ended."""
+
+    __slots__ = ("_arguments", "_callback", "_due_s", "_loop", "handle")
+
+    def __init__(self, loop: SharedLoop, due_s: float, callback: Any, arguments: Any) -> None:
+        self._loop, self._due_s, self._callback, self._arguments = loop, due_s, callback, arguments
+        self.handle: Any = None
+
+    def fire(self) -> None:
+        if (owner := LIFETIME.get()) is not None and owner.is_over:
+            return
+        if (left_s := self._due_s - self._loop.now_s()) > _EARLY_S_MAX:
+            self.handle = uvloop.Loop.call_later(self._loop, left_s, self.fire)
+        else:
+            self._callback(*self._arguments)
+
+    def cancel(self) -> None:
+        self.handle.cancel()
+
+    def cancelled(self) -> bool:
+        return bool(self.handle.cancelled())
+
+    def when(self) -> float:
+        return self._due_s
+
+
+def _start(name: str, context: Context, work: Callable[[], None]) -> threading.Thread:
+    thread = threading.Thread(target=context.copy().run, args=(work,), name=name, daemon=True)
+    thread.start()
+    return thread

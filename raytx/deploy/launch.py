@@ -1,0 +1,174 @@
+"""The steps of starting a deployment that are the same on Ray and in the caller's process."""
+
+import os
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raytx.actors.runtime.databases.attributes import workers_of
+from raytx.actors.runtime.databases.worker_actor import DatabaseWorker, WorkerSpec
+from raytx.deploy.check.app_definitions import stored_definitions
+from raytx.deploy.code_copy import DeployedCode
+from raytx.deploy.own_databases import engine_warnings
+from raytx.deploy.successor import check_successor
+from raytx.orchestrator.app_code.import_path import import_path
+from raytx.orchestrator.application.app import App, load_app
+from raytx.orchestrator.application.input_shape import shape_of
+from raytx.orchestrator.application.participant import (
+    NOT_ON_A_DIRECTORY,
+    ParticipantSpec,
+    refuse_own_tables,
+)
+from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
+from raytx.orchestrator.errors import DefiniteError, ErrorCode
+from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors
+from raytx.orchestrator.shard.actor import Shard, ShardSpec
+from raytx.orchestrator.storage.place import (
+    DIRECTORY_SCHEMA,
+    DeploymentRecord,
+    Place,
+    split_settings,
+)
+from raytx.orchestrator.storage.processes import ProcessId, this_process
+from raytx.orchestrator.telemetry.tracer import check_tracing
+from raytx.orchestrator.transaction_log.actor import LogSpec, TransactionLog
+from raytx.orchestrator.transaction_log.names import check_faults
+
+
+class Supervision(NamedTuple):
+    """How a supervisor runs its deployment.
+
+    Attributes:
+        stays: whether the deployment keeps running without users, as with `raytx up`.
+        unused: see `Gateway`.
+        code: the copy of the code that this process imports from, or None for the original files.
+        reload_error: why the last reload failed.
+        must_stop: see `Place.acquire`.
+        guardian: the process that restarts this supervisor.
+        crash: how the previous run ended, if this one is an automatic restart.
+        users: the pids of the programs that used the previous run of an embedded deployment.
+    """
+
+    stays: bool = False
+    unused: Callable[[], None] | None = None
+    code: DeployedCode | None = None
+    reload_error: str = ""
+    must_stop: Callable[[], None] = lambda: None
+    guardian: ProcessId | None = None
+    crash: str = ""
+    users: tuple[int, ...] = ()
+
+
+class Launch(NamedTuple):
+    """An actor's name, its class, and the argument of its constructor."""
+
+    name: str
+    actor_class: type
+    spec: msgspec.Struct
+
+
+def prepare_place(place: Place, app: App) -> list[str]:
+    """Prepare a data location for the app, and return any warnings.
+
+    A location where the app cannot run is refused.
+    """
+    if not place.is_shared:
+        refuse_own_tables(app.services, NOT_ON_A_DIRECTORY)
+    warnings = [*place.check_location(), *engine_warnings(place, app)]
+    place.prepare()
+    return [*warnings, *check_successor(place)]
+
+
+def checked_app(app_path: str, settings: Settings | None) -> App:
+    """Import an app and validate its settings and the per-service options, or raise E_CONFIG."""
+    app = load_app(app_path)
+    check_settings(app, settings)
+    return app
+
+
+def check_settings(app: App, settings: Settings | None) -> None:
+    for service in app.services:
+        service.check_settings()
+    for database in app.databases.values():
+        database.check_database()
+    check_faults(settings.faults if settings else (), app)
+
+
+def new_record(
+    place: Place,
+    log_uuid: str,
+    app: App,
+    app_path: str,
+    settings: Settings,
+    *,
+    supervision: Supervision,
+) -> DeploymentRecord:
+    """Return the record of a new run. Raises E_CONFIG if the tracing setup cannot be loaded."""
+    check_tracing(settings.tracing)
+    run = uuid.uuid4().hex[:12]
+    return DeploymentRecord(
+        schema=DIRECTORY_SCHEMA,
+        protocol=PROTOCOL_VERSION,
+        state="starting",
+        namespace=f"raytx-{log_uuid[:8]}-{run}",
+        run=run,
+        app=app_path,
+        app_path=app_path_of(supervision.code),
+        **split_settings(settings),
+        owner=this_process(),
+        host=os.uname().nodename,
+        directory=place.identity(),
+        keeper=supervision.stays,
+        guardian=supervision.guardian,
+        crash=supervision.crash,
+        restarted_ms=time.time_ns() // 1_000_000 if supervision.crash else 0,
+        code=supervision.code.digest if supervision.code else "",
+        reload_error=supervision.reload_error,
+        previous_code=last.previous_code if (last := place.record()) else "",
+        services=[service.name for service in app.services],
+        shards=settings.shards,
+        workers=worker_counts(app),
+        input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
+        # Keep the previous definitions until the new run is serving.
+        definitions=stored_definitions(place),
+    )
+
+
+def worker_counts(app: App) -> dict[str, int]:
+    counts = {name: workers_of(service) for name, service in app.databases.items()}
+    return {name: count for name, count in counts.items() if count > 1}
+
+
+def app_path_of(code: DeployedCode | None) -> list[str]:
+    """Return the folders in which other programs find the original files of a copy."""
+    return (
+        [*map(os.path.realpath, code.search_path)] if code and code.search_path else import_path()
+    )
+
+
+def launches_of(place: Place, record: DeploymentRecord, app: App) -> Iterator[Launch]:
+    settings = Settings.model_validate(record.all_settings)
+    common = (place.data, record.namespace, record.run, settings.pack())
+    yield Launch(LOG_ACTOR, TransactionLog, LogSpec(*common))
+    for service in app.services:
+        workers = record.workers.get(service.name, 1)
+        participant = ParticipantSpec(service.name, record.app, *common, workers)
+        yield Launch(service_actor(service.name), service.actor_class(), participant)
+        for name in worker_actors(service.name, workers):
+            yield Launch(name, DatabaseWorker, WorkerSpec(name, participant))
+    for index in range(record.shards):
+        spec = ShardSpec(index, record.shards, record.app, *common)
+        yield Launch(shard_actor(index), Shard, spec)
+
+
+def refusal_of(name: str, status: Mapping[str, Any]) -> DefiniteError:
+    """Rebuild the error of an actor that refuses to serve, using its status."""
+    found = status.get("refusal", {})
+    code = found.get("code")
+    if code in (ErrorCode.CONFIG, ErrorCode.SERVICE_DEFINITION, ErrorCode.SAGA_DEFINITION):
+        return DefiniteError(ErrorCode(code), f"{name}: {found['message']}", field=found["field"])
+    return DefiniteError(ErrorCode.STORE_REFUSED, f"{name}: {status['detail']}")

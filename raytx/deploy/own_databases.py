@@ -1,0 +1,217 @@
+"""Opens the databases of a deployment's `DatabaseService`s, whether or not it is running."""
+
+# ruff: noqa: PLC0415 - psycopg is an extra
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+from urllib.parse import quote
+
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, invalid_input
+from raytx.orchestrator.extras import from_extra
+from raytx.orchestrator.storage.formats import data_version
+from raytx.orchestrator.storage.place import Place, lost_period
+from raytx.orchestrator.storage.restores import DEPLOYMENT_ID, RECEIPT_MARK
+from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
+from raytx.orchestrator.wire.identities import service_identity
+from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
+from raytx.orchestrator.wire.records import Begun
+
+if TYPE_CHECKING:
+    from raytx.actors.runtime.databases.access import DatabaseAccess
+
+T = TypeVar("T")
+
+UPGRADED: Final = "this data was upgraded from raytx 0.3.0 or older"
+# The first data format of 0.4.0, since which a service's `engine` joins its steps.
+_FORMAT_WITH_ENGINES: Final = 18
+
+# A connected service is idle most of the time, so a few looks find it. The sessions of one that has
+# just stopped get a little longer to disappear.
+_LOOK_EVERY_S: Final = 0.05
+_QUIET_LOOKS: Final = 6
+_LOOKS_MAX: Final = 40
+# A running service sends a statement every second, so a session that is silent for this long was
+# left by a dead machine or a pooler. The start after a failover is unattended, and waits that out.
+_BACKUP_SILENCE_S: Final = 60
+_FAILOVER_SILENCE_S: Final = 5
+
+
+class ServiceDatabases(ExitStack):
+    """Connections to all databases of an app, so that one failure does not affect the others.
+
+    Attributes:
+        reached: the databases that have answered every request so far, by service.
+        problems: why each of the others cannot be used.
+    """
+
+    def __init__(self, place: Place, app: App) -> None:
+        super().__init__()
+        self.reached: dict[str, DatabaseAccess] = {}
+        self.problems: dict[str, str] = {}
+        self._place, deployed = place, deployed_databases(place)
+        for name in filter(place.has_service, app.databases):
+            with self.trying(name):
+                database = open_database(place, app.databases[name])
+                self.reached[name] = self.enter_context(closing(database))
+        self._drop_strangers(app, deployed)
+
+    def ask(self, request: Callable[[DatabaseAccess], T]) -> dict[str, T]:
+        """Return the answers of the databases that can be reached, by service."""
+        answers = {}
+        for name, database in list(self.reached.items()):
+            with self.trying(name):
+                answers[name] = request(database)
+        return answers
+
+    def committed_in(self, begun: Begun, watermark_ms: int) -> list[str]:
+        """Name the services that have committed an order, perhaps under an id that was lost."""
+        found = self.ask(lambda database: database.receipt_of(OrderName.of(begun).encode()))
+        return [
+            name
+            for name, receipt in found.items()
+            if receipt and self._lost.proves(receipt.transaction, begun.transaction, watermark_ms)
+        ]
+
+    @cached_property
+    def _lost(self) -> LostPeriod:
+        return lost_period(self._place.open_losses())
+
+    @contextmanager
+    def trying(self, service: str) -> Iterator[None]:
+        """Give up on a database if the block fails."""
+        try:
+            yield
+        except RaytxError as error:
+            self.reached.pop(service, None)
+            self.problems[service] = error.message
+
+    def _drop_strangers(self, app: App, deployed: Mapping[str, str]) -> None:
+        """Do not take a database without votes for the one that the deployment has used."""
+        strangers = self.ask(lambda database: "" if database.is_known() else database.name)
+        for name, address in deployed.items():
+            with self.trying(name):
+                if name not in app.databases:
+                    raise invalid_input(f"the app lacks service {name!r}, which uses {address}")
+                if address and (other := strangers.get(name)) and other != address:
+                    raise invalid_input(
+                        f"service {name!r} has used {address}, but its URL names {other}"
+                    )
+
+
+def refuse_connected_original(place: Place, app: App) -> None:
+    """Keep restored data from finishing the votes of the deployment that it was copied from.
+
+    Raises:
+        DefiniteError: E_DATA_DIR_IN_USE if that deployment is connected to one of the databases.
+    """
+    if not (app.databases and _is_unused_restore(place)):
+        return
+    is_backup = is_unstarted_backup(place)
+    with ServiceDatabases(place, app) as databases:
+        found = databases.ask(
+            lambda database: (database.name, _lasting_sessions(database, is_backup=is_backup))
+        )
+    for service, (address, pids) in found.items():
+        if pids:
+            raise DefiniteError(
+                ErrorCode.DATA_DIR_IN_USE,
+                f"this data was restored from a deployment whose service {service!r} is still "
+                f"connected to {address}: stop that deployment, or give this one a copy of the "
+                "database. If it is gone, end its sessions with pg_terminate_backend (PostgreSQL "
+                f"processes {', '.join(map(str, sorted(pids)))})",
+            )
+
+
+def _is_unused_restore(place: Place) -> bool:
+    with closing(place.read_log_of_any_release()) as log:
+        # A loss takes every partition from its shard.
+        has_run = log.value("SELECT COUNT(*) FROM partitions WHERE shard >= 0") > 0
+    return is_unstarted_backup(place) or (not has_run and bool(place.open_losses()))
+
+
+def _lasting_sessions(database: DatabaseAccess, *, is_backup: bool) -> set[int]:
+    silence_s = _BACKUP_SILENCE_S if is_backup else _FAILOVER_SILENCE_S
+    looks_max = _LOOKS_MAX + (0 if is_backup else silence_s / _LOOK_EVERY_S)
+    looks: list[set[int]] = []
+    while len(looks) < _QUIET_LOOKS or (any(looks[-_QUIET_LOOKS:]) and len(looks) < looks_max):
+        time.sleep(_LOOK_EVERY_S)
+        looks.append(database.other_sessions(silence_s))
+    return set[int]().union(*looks[-_QUIET_LOOKS:])
+
+
+def open_database(place: Place, service: Any) -> DatabaseAccess:
+    with from_extra("postgres", f"service {service.name!r}"):
+        from raytx.actors.runtime.databases.access import DatabaseAccess
+
+    with closing(place.read_log_of_any_release()) as log:
+        deployment = log.meta.get(DEPLOYMENT_ID, log.meta["uuid"])
+    with closing(place.read_service(service.name)) as store:
+        mark = int(store.meta.get(RECEIPT_MARK, 0))
+    return DatabaseAccess(service, service_identity(deployment, service.name), mark)
+
+
+def address_of(service: Any) -> str:
+    """Name a service's database without any secret; "" if this process lacks the URL."""
+    try:
+        options = service.connection_options()
+    except DefiniteError:
+        return ""
+    from raytx.actors.runtime.databases.connection import name_of
+
+    return name_of(options)
+
+
+def deployed_databases(place: Place) -> dict[str, str]:
+    """Return the address of each `DatabaseService` of the last run, without importing the app."""
+    record = place.record()
+    return record.definitions.databases if record and record.definitions else {}
+
+
+def engine_warnings(place: Place, app: App) -> list[str]:
+    """Name the services whose `engine` may begin to join their steps with this start."""
+    if not (app.databases and _predates_engines(place)):
+        return []
+    from raytx.actors.runtime.databases.connector import has_engine, has_url
+
+    return [
+        f"{UPGRADED}, and service {name!r} has both a URL and an `engine`. If `engine` is a class "
+        "attribute with the URL's database and role, the steps now run on it: a refusal or an "
+        "abort undoes its writes, and its settings, such as the search path, also apply to `db`. "
+        "To keep it separate as before, rename the attribute and deploy again"
+        for name, service in app.databases.items()
+        if has_url(service) and has_engine(service)
+    ]
+
+
+def _predates_engines(place: Place) -> bool:
+    # The start itself reports data that cannot be read.
+    with suppress(RaytxError):
+        if place.exists():
+            found = data_version(place)
+            # A copy or a failed start converts the data, but leaves its version.
+            return found.data_format < _FORMAT_WITH_ENGINES or found.raytx in ("0.2.0", "0.3.0")
+    return False
+
+
+def password_warnings(app: App, files: Mapping[str, bytes]) -> list[str]:
+    """Name the app's files that would take a database's password into the copy of the code."""
+    found = []
+    for name, service in app.databases.items():
+        with suppress(DefiniteError):
+            password = str(service.connection_options().get("password") or "")
+            forms = "|".join(map(re.escape, (password, quote(password, safe=""))))
+            pattern = re.compile(rf":({forms})@|(?i:password)\W+({forms})(?!\w)".encode())
+            found += [
+                f"{path} contains the database password of service {name!r}, and the app's files "
+                "are stored with the deployment and its backups: read it from the environment"
+                for path, data in files.items()
+                if password and pattern.search(data)
+            ]
+    return found

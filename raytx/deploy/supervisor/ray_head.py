@@ -1,0 +1,451 @@
+"""This process's connection to Ray: a private head of its own, or an existing cluster.
+
+Deployments and clients in one process share the connection. The last of them to leave closes the
+connection, but only if raytx opened it. A private head listens on loopback and on free ports, and
+keeps its token, sockets and logs readable by this user only. It writes no "current cluster" file,
+because that file would redirect other programs to the private head.
+"""
+
+import fcntl
+import logging
+import os
+import secrets
+import signal
+import tempfile
+import threading
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc
+import ray
+from ray._private import services
+from ray._private.authentication.http_token_authentication import get_auth_headers_if_auth_enabled
+from ray._private.grpc_utils import init_grpc_channel
+from ray._private.runtime_env.working_dir import upload_working_dir_if_needed
+from ray._raylet import (  # type: ignore[attr-defined]
+    AuthenticationMode,
+    AuthenticationTokenLoader,
+    Config,
+    get_authentication_mode,
+)
+from ray.core.generated.gcs_service_pb2 import GetClusterIdRequest
+from ray.core.generated.gcs_service_pb2_grpc import NodeInfoGcsServiceStub
+from ray.exceptions import RayError
+
+from raytx.deploy.child_process import python_path
+from raytx.deploy.leftovers import processes_of_head, remove_head
+from raytx.deploy.loopback import is_loopback
+from raytx.deploy.ray_logs import keep_logs
+from raytx.deploy.record import actor_names
+from raytx.deploy.supervisor import ray_worker
+from raytx.deploy.supervisor.fork_server import ForkServer
+from raytx.deploy.supervisor.ray_environment import PRELOADED_APP, changes_for_head
+from raytx.deploy.supervisor.ray_servers import LOOPBACK, RayServers, ReservedPorts
+from raytx.orchestrator.errors import IndefiniteError, config_error, unreachable_error
+from raytx.orchestrator.patience import stretched
+from raytx.orchestrator.rpc.ray_calls import namespace_of
+from raytx.orchestrator.storage.place import DeploymentRecord
+from raytx.orchestrator.storage.processes import ProcessId
+from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, write_targets
+from raytx.orchestrator.wire.runs import of_start
+
+PROBE_S_MAX = 10.0
+STARTS_MAX = 3
+# Ray's default port. If it is taken, the next free port is used.
+DASHBOARD_PORT = 8265
+
+# The maximum length of a socket path; see unix(7).
+_SOCKET_PATH_MAX = 107
+# The length of /session_<date>_<time>_<microseconds>_<pid>/sockets/plasma_store.
+_SESSION_SOCKET_LENGTH = 62
+_BASE_LENGTH_MAX = (
+    _SOCKET_PATH_MAX - _SESSION_SOCKET_LENGTH - len(f"/{ray_worker.HEAD_PREFIX}12345678")
+)
+_PRELOAD_APP = "raytx.deploy.supervisor.preload_app"
+_AUTH = ("RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH")
+# Clients use this form of the loopback address. `ray.init` and Ray's commands would replace the
+# plain form with the default route's address, on which a private head does not listen.
+_LOOPBACK_MAPPED = f"[::ffff:{LOOPBACK}]"
+# Ignore HTTP_PROXY, as Ray's own processes do.
+_CHANNEL_OPTIONS = (("grpc.enable_http_proxy", 0),)
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """The cluster that this process is connected to, at the `address` of its GCS.
+
+    `own` means that this process started the cluster. Only private heads have `temp_dir` and
+    `token_path`.
+    """
+
+    address: str
+    own: bool
+    temp_dir: Path | None = None
+    token_path: Path | None = None
+    dashboard: str = ""
+
+
+class _Connection:
+    """The process's connection and its number of users.
+
+    `ours` means that raytx called `ray.init` and must call `ray.shutdown`. Closing `undo` stops a
+    private head, removes its files, and restores the environment.
+    """
+
+    lock = threading.RLock()
+    head: Head | None = None
+    servers: RayServers | None = None
+    users = 0
+    ours = False
+    undo = ExitStack()
+
+
+def open_head(
+    token_path: Path,
+    entries: list[str],
+    *,
+    dashboard: bool,
+    preload: Sequence[str] = (),
+    app_path: str = "",
+    progress: Callable[[str], None] = lambda _: None,
+) -> Head:
+    """Use this process's existing connection to Ray, or start a private head.
+
+    Call this function in the main thread, because the kernel kills the head when the thread that
+    started the head exits (PR_SET_PDEATHSIG). Workers import from `entries` first. Before a worker
+    gets an actor, it imports the modules in `preload` and then the app. `dashboard` does not start
+    the dashboard, but only reserves an address. If Ray fails to start several times, this function
+    cleans up and raises E_UNREACHABLE.
+    """
+    with _Connection.lock:
+        failures = 0
+        while not ray.is_initialized():
+            try:
+                _start(token_path, entries, preload, app_path, dashboard=dashboard)
+            except IndefiniteError as error:
+                if (failures := failures + 1) == STARTS_MAX or ray.is_initialized():
+                    raise
+                progress(f"starting Ray again ({error.message})")
+        return _use()
+
+
+def start_dashboard() -> None:
+    """Start the dashboard and wait until it listens (10 s or more), or raise E_UNREACHABLE."""
+    servers = _Connection.servers
+    if servers is not None:
+        try:
+            servers.start_dashboard()
+        except Exception as error:
+            raise unreachable_error(
+                f"Ray's dashboard did not start: {first_line(error)}"
+            ) from error
+
+
+def join(address: str, token_path: Path | None, working_dir: str = "") -> Head:
+    """Connect to a running cluster (host:port or "auto"), or reuse an existing connection.
+
+    `token_path` is needed only for a private head, because other clusters are configured by the
+    environment. Ray ships `working_dir` to this connection's tasks and actors.
+
+    Raises:
+        DefiniteError: E_CONFIG if this process is connected to another cluster.
+        IndefiniteError: E_UNREACHABLE.
+    """
+    with _Connection.lock:
+        if ray.is_initialized():
+            _refuse_other(address)
+        else:
+            _connect(address, token_path, working_dir)
+        return _use()
+
+
+def leave() -> None:
+    """Release this user's share of the connection.
+
+    If raytx opened the connection, the last user closes it and stops any private head.
+    """
+    with _Connection.lock:
+        _Connection.users -= 1
+        if _Connection.users <= 0:
+            if _Connection.ours:
+                ray.shutdown()
+            abandon()
+
+
+def abandon() -> None:
+    """Kill a private head without `ray.shutdown`, which would wait for a lost server."""
+    with _Connection.lock:
+        _Connection.head, _Connection.servers, _Connection.ours = None, None, False
+        _Connection.undo.close()
+
+
+def own_processes() -> list[ProcessId]:
+    head = _Connection.head
+    return processes_of_head(head.temp_dir) if head and head.temp_dir else []
+
+
+def own_address() -> str:
+    own = ray.get_runtime_context().get_node_id()
+    return str(next(node["NodeManagerAddress"] for node in ray.nodes() if node["NodeID"] == own))
+
+
+def is_own_node_alive() -> bool:
+    own = ray.get_runtime_context().get_node_id()
+    return any(node["Alive"] and node["NodeID"] == own for node in ray.nodes())
+
+
+def scrape_nodes(timeout_s: float) -> str:
+    return scrape(agents_of(ray.nodes()), get_auth_headers_if_auth_enabled({}), timeout_s)
+
+
+def server_pids() -> dict[str, int]:
+    """Return the pids of the private head's GCS and raylet. The cluster is lost if either exits."""
+    servers = _Connection.servers
+    return {} if servers is None else servers.pids()
+
+
+def write_private(path: Path, text: str) -> None:
+    path.unlink(missing_ok=True)
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    with os.fdopen(fd, "w", encoding="utf-8") as file:
+        file.write(text)
+
+
+def _use() -> Head:
+    # The user's own code has called `ray.init`.
+    if _Connection.head is None:
+        context = ray.get_runtime_context()
+        _Connection.head = Head(context.gcs_address, own=False)
+    _Connection.users += 1
+    return _Connection.head
+
+
+def _refuse_other(address: str) -> None:
+    here = ray.get_runtime_context().gcs_address
+    if address not in (here, "auto"):
+        raise config_error(
+            f"this process is connected to the Ray cluster {here}, but the deployment runs on "
+            f"{address}: call ray.shutdown() first, or use another process"
+        )
+
+
+def _start(
+    token_path: Path, entries: list[str], preload: Sequence[str], app_path: str, *, dashboard: bool
+) -> None:
+    temp_dir = _private_directory()
+    write_private(token_path, secrets.token_hex(32))
+    modules = [*preload, *([_PRELOAD_APP] if app_path else [])]
+    _change_environment(
+        changes_for_head(os.environ)
+        | {"RAY_preload_python_modules": ",".join(modules), PRELOADED_APP: app_path}
+        | _authentication(token_path)
+    )
+    undo, ports, targets = _Connection.undo, ReservedPorts(), token_path.with_name(TARGETS)
+    undo.callback(token_path.unlink, missing_ok=True)
+    undo.callback(targets.unlink, missing_ok=True)
+    undo.callback(ports.release)
+    undo.callback(remove_head, temp_dir)
+    # systemd-tmpfiles spares a directory that is locked; see tmpfiles.d(5).
+    undo.callback(os.close, descriptor := os.open(temp_dir, os.O_RDONLY))
+    with suppress(OSError):
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    port = ports.reserve_from(DASHBOARD_PORT) if dashboard else 0
+    try:
+        with ExitStack() as stack, warnings.catch_warnings():
+            # The head and its workers must inherit PYTHONPATH. Restore the variable afterwards, so
+            # that other child processes do not inherit the change.
+            stack.callback(_set_variables, {"PYTHONPATH": os.environ.get("PYTHONPATH")})
+            os.environ["PYTHONPATH"] = python_path(entries)
+            # Up to Ray 2.5x the head leaves a file open.
+            warnings.simplefilter("ignore", ResourceWarning)
+            fork_server = undo.enter_context(closing(ForkServer(temp_dir)))
+            _Connection.servers = servers = RayServers(
+                temp_dir, ports, port, partial(fork_server.start, modules=preload)
+            )
+            undo.callback(
+                servers.kill_all_processes, check_alive=False, allow_graceful=False, wait=True
+            )
+        address = servers.gcs_address.replace(LOOPBACK, _LOOPBACK_MAPPED)
+        _init(address)
+        write_targets(targets, agents_of(ray.nodes()))
+    except Exception as error:
+        details = keep_logs(temp_dir, token_path.parent)
+        abandon()
+        raise unreachable_error(f"Ray did not start: {first_line(error)}{details}") from error
+    _Connection.ours = True
+    url = f"http://{LOOPBACK}:{port}" if port else ""
+    _Connection.head = Head(address, True, temp_dir, token_path, url)
+
+
+def _connect(address: str, token_path: Path | None, working_dir: str) -> None:
+    _change_environment(
+        changes_for_head(os.environ) | _authentication(token_path) if token_path else {}
+    )
+    try:
+        # Check the address first, because `ray.init` retries for minutes after any failure.
+        cluster_id(address)
+        context = _init(address, {"working_dir": working_dir} if working_dir else None)
+    except Exception as error:
+        abandon()
+        if isinstance(error, IndefiniteError):
+            raise
+        raise unreachable_error(
+            f"Ray at {address}: {first_line(error)} (this machine must be one of its nodes)"
+        ) from error
+    _Connection.ours = True
+    _Connection.head = Head(context.address_info["gcs_address"], own=False)
+
+
+def cluster_id(address: str) -> bytes:
+    """Return the id of a head's cluster. The id changes when the head loses its state.
+
+    Raises E_UNREACHABLE, or ConnectionError if "auto" finds no cluster.
+    """
+    found = services.canonicalize_bootstrap_address(address)
+    with init_grpc_channel(found, _CHANNEL_OPTIONS) as channel:
+        try:
+            ask = NodeInfoGcsServiceStub(channel).GetClusterId
+            return bytes(ask(GetClusterIdRequest(), timeout=stretched(PROBE_S_MAX)).cluster_id)
+        except grpc.RpcError as error:
+            raise unreachable_error(f"Ray at {address} {_refusal(error)}") from None
+
+
+def _refusal(error: grpc.RpcError) -> str:
+    if error.code() is grpc.StatusCode.UNAUTHENTICATED:
+        return (
+            "requires an authentication token. Set RAY_AUTH_MODE=token, and RAY_AUTH_TOKEN_PATH "
+            "to the file that contains the token (Ray's default is ~/.ray/auth_token)"
+        )
+    return (
+        f"does not respond like the head of a cluster ({error.details()}): give the address that "
+        "`ray start --head` prints"
+    )
+
+
+def _init(address: str, runtime_env: dict[str, str] | None = None) -> Any:
+    main = threading.current_thread() is threading.main_thread()
+    before = signal.getsignal(signal.SIGTERM) if main else None
+    with warnings.catch_warnings():
+        # Hide Ray's warnings, since raytx's users cannot act on them.
+        warnings.simplefilter("ignore")
+        context = ray.init(
+            address, log_to_driver=False, logging_level=logging.ERROR, runtime_env=runtime_env
+        )
+    if main and callable(before):
+        # Ray replaces the SIGTERM handler, so restore the program's handler.
+        signal.signal(signal.SIGTERM, before)
+    return context
+
+
+def _authentication(token_path: Path) -> dict[str, str | None]:
+    return dict.fromkeys(_AUTH) | {"RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(token_path)}
+
+
+def _change_environment(changes: dict[str, str | None]) -> None:
+    ray_worker.keep_heads_private()
+    _Connection.undo.callback(_apply, {name: os.environ.get(name) for name in changes})
+    _apply(changes)
+
+
+def _set_variables(settings: dict[str, str | None]) -> None:
+    for name, value in settings.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
+
+
+def _apply(settings: dict[str, str | None]) -> None:
+    _set_variables(settings)
+    # Ray has already read the environment on import, so make Ray read it again.
+    Config.initialize("")
+    AuthenticationTokenLoader.instance().reset_cache()
+
+
+def _private_directory() -> Path:
+    """Create a private directory (0700) whose path is short enough for sockets."""
+    for base in (tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm"):  # noqa: S108 - mkdtemp makes it private
+        if len(base) <= _BASE_LENGTH_MAX:
+            with suppress(OSError):
+                return Path(tempfile.mkdtemp(prefix=ray_worker.HEAD_PREFIX, dir=base))
+    raise config_error(
+        "no directory for Ray's sockets: set TMPDIR to a writable directory whose path is at "
+        f"most {_BASE_LENGTH_MAX} characters long"
+    )
+
+
+def first_line(error: Exception) -> str:
+    return str(error).strip().partition("\n")[0] or type(error).__name__
+
+
+def find_actor(namespace: str, name: str) -> Any:
+    """Return the Ray handle of an actor; raises E_UNREACHABLE if it is not running."""
+    # Without a connection, Ray would start a new cluster just to look for the actor.
+    if not ray.is_initialized():
+        raise unreachable_error(f"actor {name}: this process is not connected to Ray any more")
+    try:
+        return ray.get_actor(name, namespace=namespace_of(name, namespace))
+    except (ValueError, RayError, ConnectionError) as error:
+        raise unreachable_error(f"actor {name}: {first_line(error)}") from None
+
+
+def kill_actors(namespace: str, names: list[str]) -> None:
+    for name in names if ray.is_initialized() else []:
+        with suppress(ValueError, RayError, ConnectionError):
+            ray.kill(ray.get_actor(name, namespace=namespace_of(name, namespace)), no_restart=True)
+
+
+def kill_run(record: DeploymentRecord) -> None:
+    """Kill a run's actors, and any that an interrupted reload has left."""
+    kill_actors(record.namespace, actor_names(record))
+    kill_other_runs(record.namespace)
+
+
+def kill_other_runs(namespace: str) -> None:
+    """Kill the shards and services that this run has replaced, or that were to replace it."""
+    with suppress(RayError, ConnectionError):
+        for actor in (
+            ray.util.list_named_actors(all_namespaces=True) if ray.is_initialized() else []
+        ):
+            name, found = actor["name"], actor["namespace"]
+            if of_start(found) == of_start(namespace) and found != namespace_of(name, namespace):
+                kill_actors(found, [name])
+
+
+def upload_folder(folder: str) -> str:
+    """Send a folder to the cluster, and return the URI that actors can use as `working_dir`."""
+    # Ray accepts a local folder only for a whole job. A supervisor's job outlives its code.
+    with tempfile.TemporaryDirectory() as scratch:
+        found = upload_working_dir_if_needed({"working_dir": folder}, True, scratch)
+    return str(found["working_dir"])
+
+
+def remove_actors(record: DeploymentRecord) -> None:
+    """Remove the actors that a killed supervisor left on a cluster, or raise E_UNREACHABLE."""
+    join(record.address, None)
+    try:
+        kill_run(record)
+        # `kill_run` ignores errors, so check that the head was there to carry it out.
+        cluster_id(record.address)
+    finally:
+        leave()
+
+
+def exposure_warnings(address: str) -> list[str]:
+    return warnings_of(address, with_token=get_authentication_mode() == AuthenticationMode.TOKEN)
+
+
+def warnings_of(address: str, *, with_token: bool) -> list[str]:
+    if with_token or is_loopback(address.rpartition(":")[0]):
+        return []
+    text = (
+        f"Ray's authentication is off, and {address} is not on loopback: anyone who can reach "
+        "that port can run code as this user. Start the cluster with RAY_AUTH_MODE=token, or "
+        "restrict access to its ports"
+    )
+    return [text]

@@ -1,0 +1,13 @@
+"""A deployment of the club in this process."""
+
+import pytest
+
+from raytx import connect
+from system.client import club
+
+
+@pytest.fixture
+def host(tmp_path):
+    """The client that runs the deployment on `tmp_path`."""
+    with connect(tmp_path, app=club.app, in_process=True) as client:
+        yield client

@@ -1,0 +1,120 @@
+"""After a fork with an open client, both processes keep working or fail immediately."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from system.deploy.small_deployment import SmallDeployment
+
+HEAD = """
+import concurrent.futures, multiprocessing, os, sys, threading, time
+from raytx import IndefiniteError, connect
+
+BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
+def place(key):
+    return client.submit("open_books", BOOKS, key=str(key)).outcome(10).committed
+
+def child(work):
+    pid = os.fork()
+    if pid == 0:
+        os._exit(0 if work() else 1)
+    return os.waitpid(pid, 0)[1] == 0
+"""
+PROGRAMS = {
+    "os.fork": "ok = child(lambda: place('c')) and place('p')",
+    "a pool of processes": """
+with multiprocessing.get_context('fork').Pool(2) as pool:
+    ok = all(pool.map(place, range(8))) and place('p')
+""",
+    "an executor": """
+with concurrent.futures.ProcessPoolExecutor(2, multiprocessing.get_context('fork')) as pool:
+    ok = all(pool.map(place, range(8))) and place('p')
+""",
+    "from a thread": """
+found = []
+thread = threading.Thread(target=lambda: found.append(child(lambda: place('c'))))
+thread.start(); thread.join()
+ok = found == [True] and place('p')
+""",
+    "a child of a child": """
+ok = child(lambda: child(lambda: place('g')) and place('c')) and place('p')
+""",
+    "a child that ends as a script does": """
+pid = os.fork()
+if pid == 0:
+    sys.exit(0)
+ok = os.waitpid(pid, 0)[1] == 0 and place('p')
+""",
+    "a child that closes what it inherited": """
+ok = child(lambda: client.close() is None) and place('p')
+""",
+    "a child that connects itself": """
+def own():
+    with connect(sys.argv[1]) as mine:
+        return mine.submit("open_books", BOOKS).outcome(10).committed
+ok = child(own) and place('p')
+""",
+    "a handle of the parent in the child": """
+handle = client.submit("open_books", BOOKS, key="wait")
+def told():
+    try:
+        handle.outcome(10)
+    except IndefiniteError as error:
+        return "before a fork" in str(error)
+ok = child(told) and not handle.done() and place('p')
+""",
+    "while others submit": """
+stop, placed = threading.Event(), []
+def load():
+    while not stop.is_set():
+        placed.append(place(len(placed)))
+thread = threading.Thread(target=load); thread.start()
+ok = all(child(lambda: place(f'c{n}')) for n in range(10))
+stop.set(); thread.join()
+ok = ok and all(placed) and placed != []
+""",
+}
+
+
+@pytest.fixture(scope="module", params=[True, False], ids=["brought up", "embedded"])
+def data(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Path]:
+    deployment = SmallDeployment(tmp_path_factory.mktemp("small") / "data", 2, keeper=request.param)
+    if not request.param:
+        # Keep this deployment running for the next program.
+        deployment.gateway._unused = None
+    yield deployment.directory.path
+    deployment.stop()
+
+
+def test_parent_and_child_both_place_orders(data: Path) -> None:
+    """The programs run in one process, each with a client of its own."""
+    program = f"""{HEAD}
+for name, text in {PROGRAMS}.items():
+    client = connect(sys.argv[1])
+    handle = None
+    exec(text)
+    if handle:
+        client.abandon(handle)
+    client.close()
+    print(name, ok, flush=True)
+"""
+    # Newer versions of Python warn about any fork in a process that has threads.
+    environment = os.environ | {"PYTHONWARNINGS": "ignore::DeprecationWarning"}
+    ended = subprocess.run(
+        [sys.executable, "-c", program, str(data)],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+        env=environment,
+    )
+    assert (ended.stderr, ended.returncode) == ("", 0)
+    assert ended.stdout.splitlines() == [f"{name} True" for name in PROGRAMS]

@@ -1,0 +1,155 @@
+"""A closing client hands over its requests, and reports those that it could not."""
+
+import pickle
+import sys
+from contextlib import suppress
+
+import pytest
+
+from polling import until
+from raytx import DefiniteError, IndefiniteError, Operator, Settings, TransactionQuery, connect
+from raytx.client import outbox
+from raytx.orchestrator.errors import RefusedForNowError
+from system.client import club
+from system.deploy.small_deployment import SmallDeployment
+
+BOOKS = {"accounts": [{"account": "ann", "amount_minor": 1}]}
+
+
+@pytest.fixture
+def unanswered(tmp_path):
+    deployment = SmallDeployment(tmp_path)
+    client = connect(tmp_path)
+    client.submit("open_books", BOOKS, key="wait")
+    yield client
+    deployment.stop()
+
+
+@pytest.mark.parametrize("end", [int, sys.exit, {}.popitem], ids=["normal", "exit", "error"])
+def test_submits_cancels_and_events_are_stored(host, tmp_path, end, caplog):
+    sleepers = [host.submit("pay", {}, key=key) for key in ("signalled", "cancelled")]
+    assert all(handle.waiting().answer() for handle in sleepers)
+    with suppress(SystemExit, KeyError), connect(tmp_path) as client:
+        for saga in ["join", "pay"] * 20:
+            client.submit(saga, {})
+        client.signal(club.paid, {}, key="signalled")
+        client.cancel(key="cancelled")
+        end()
+    assert len(host.transactions().answer()) == 42
+    assert [handle.outcome(60).code for handle in sleepers] == ["", "E_CANCELLED"]
+    assert "accepted" not in caplog.text
+
+
+def test_submits_that_wait_for_room_are_handed_over(tmp_path, monkeypatch):
+    monkeypatch.setattr(outbox, "BATCH_MAX", 4)
+    settings = Settings(shards=1, open_transactions_max=8)
+    with connect(tmp_path, app=club.app, in_process=True, settings=settings) as client:
+        for _ in range(60):
+            client.submit("join", {}, wait_ms=600_000)
+    with connect(tmp_path, in_process=True) as client:
+        assert len(client.transactions(TransactionQuery(limit=99)).answer()) == 60
+
+
+def test_only_a_refusal_that_the_program_has_missed_is_raised(host, tmp_path):
+    client, operator = connect(tmp_path), Operator(host)
+    operator.pause(saga="join", who="ann", reason="stocktaking")
+    handles = {key: client.submit("join", {}, key=key) for key in ("read", "retried", "missed")}
+    until(lambda: all(handle.done() for handle in handles.values()))
+    with pytest.raises(DefiniteError):
+        handles["read"].outcome()
+    operator.resume(saga="join", who="ann")
+    with pytest.raises(IndefiniteError, match=r": 1 of .*\(missed\).*E_PAUSED"), client:
+        client.submit("join", {}, key="retried")
+    with pytest.raises(IndefiniteError, match="closed"):
+        client.submit("join", {})
+
+
+def test_an_event_that_has_lost_a_race_is_logged_but_not_raised(host, tmp_path, caplog):
+    assert host.submit("join", {}, key="decided").outcome(60).committed
+    host.submit("pay", {}, key="open").waiting().answer(60)
+    host.signal("paid", {"number": 1}, key="open", item="deposit").answer(60)
+    with connect(tmp_path) as client:
+        client.signal("paid", {}, key="decided")
+        client.signal("paid", {"number": 2}, key="open", item="deposit")
+    assert [one.levelname for one in caplog.records] == ["WARNING"] * 2
+    assert "E_TOO_LATE (event paid for decided)" in caplog.text
+    assert "E_EVENT_CONFLICT (event paid/deposit for open)" in caplog.text
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_permanent_refusals_are_logged_but_not_raised(host, tmp_path, caplog, is_copy):
+    for key in ("read", "missed"):
+        assert host.submit("join", {}, key=key).outcome(60).committed
+    with pickle.loads(pickle.dumps(host)) if is_copy else connect(tmp_path) as client:
+        handles = [client.submit("join", {"number": 1}, key=key) for key in ("read", "missed")]
+        client.signal("paid", {}, key="nobody")
+        with pytest.raises(DefiniteError):
+            handles[0].outcome(60)
+    assert {one.levelname for one in caplog.records} == {"ERROR"}
+    assert "1 of this client's requests were refused with E_KEY_CONFLICT (missed)" in caplog.text
+    assert "E_UNKNOWN (event paid for nobody)" in caplog.text
+
+
+def test_a_mixed_batch_raises_only_for_requests_that_can_be_sent_again(host, tmp_path, caplog):
+    assert host.submit("join", {}, key="conflict").outcome(60).committed
+    Operator(host).pause(saga="pay", who="ann", reason="stocktaking")
+    client = connect(tmp_path)
+    client.submit("join", {"number": 1}, key="conflict")
+    with pytest.raises(IndefiniteError, match=r": 1 of .*\(paused\).*E_PAUSED"), client:
+        client.submit("pay", {}, key="paused")
+    assert "E_KEY_CONFLICT (conflict)" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("error", "is_raised"),
+    [
+        *((DefiniteError(code, "no"), True) for code in ("E_DISK_FULL", "E_UNAVAILABLE")),
+        (RefusedForNowError("E_DRAINING", "no", 100), True),
+        (IndefiniteError("E_UNREACHABLE", "no"), True),
+        *(
+            (DefiniteError(f"E_{code}", "no"), False)
+            for code in ("INVALID_INPUT", "TOO_LARGE", "UNKNOWN_SAGA", "UNKNOWN_EVENT")
+        ),
+    ],
+    ids=str,
+)
+def test_a_failure_is_either_raised_or_logged_once(error, is_raised, caplog):
+    box = outbox.Outbox()
+    box.failed("order", error)
+    assert (box.take_error() is not None, box.take_error()) == (is_raised, None)
+    assert caplog.text.count(f"{error.code} (order)") == (not is_raised)
+
+
+def test_a_silent_deployment_is_given_up(unanswered, monkeypatch):
+    monkeypatch.setattr(outbox, "HAND_OVER_S", 0.01)
+    with pytest.raises(IndefiniteError, match=r"\(wait\).*did not confirm"), unanswered:
+        pass
+
+
+def test_ctrl_c_does_not_wait(unanswered, monkeypatch, caplog):
+    monkeypatch.setattr(outbox, "_arrives", lambda *_: pytest.fail("the client has waited"))
+    with pytest.raises(KeyboardInterrupt), unanswered:
+        raise KeyboardInterrupt
+    assert "may not have been accepted (wait)" in caplog.text
+
+
+def test_close_takes_a_time_limit_and_logs(unanswered, caplog):
+    unanswered.close(timeout_s=0.01)
+    unanswered.close()
+    assert caplog.text.count("may not have been accepted (wait)") == 1
+
+
+def test_a_submit_during_the_hand_over_is_stored_too(host, tmp_path, monkeypatch):
+    arrives, late = outbox._arrives, ["late"]
+
+    def arrives_with_a_submit(*arguments):
+        if late:
+            host.submit("pay", {}, key="awaited")
+            arrives(*arguments)
+            client.submit("join", {}, key=late.pop())
+        return arrives(*arguments)
+
+    monkeypatch.setattr(outbox, "_arrives", arrives_with_a_submit)
+    with connect(tmp_path) as client:
+        client.signal(club.paid, {}, key="awaited", wait_ms=600_000)
+    assert host.lookup(key="late").outcome(60).committed

@@ -1,9 +1,0 @@
-"""A supervisor with this folder on its import path starts no Ray."""
-
-import sys
-
-if "raytx.orchestrator.deploy.supervisor" in sys.orig_argv:
-    import cluster_without_ray
-
-    for name in ("deployment", "handover"):
-        sys.modules[f"raytx.orchestrator.deploy.supervisor.{name}"] = cluster_without_ray

@@ -1,0 +1,70 @@
+"""Shared by the tests of `timeline_chart.py` in tests/unit and tests/cpu."""
+
+from __future__ import annotations
+
+import io
+
+import msgspec
+from rich.console import Console
+
+from raytx.admin.timeline import Timeline
+from raytx.admin.timeline_steps import StepView
+from raytx.cli.show import Waterfall
+
+BEGAN = 1_700_000_000_000
+VIEW = Timeline(
+    "0" * 32,
+    "key",
+    "buy",
+    1,
+    "COMMITTED",
+    "",
+    BEGAN,
+    BEGAN + 30_000,
+    "COMMIT",
+    BEGAN + 40,
+    BEGAN + 80,
+    "",
+    "",
+    "",
+    "",
+    1,
+    0,
+    [],
+    None,
+    [],
+    [],
+    [],
+)
+HOLD = StepView(
+    "hold",
+    "stock",
+    "hold",
+    "COMMITTED",
+    1,
+    request={},
+    prepared_ms=BEGAN + 10,
+    finished_ms=BEGAN + 50,
+)
+SHIP = StepView(
+    "ship",
+    "post",
+    "ship",
+    "COMMITTED",
+    2,
+    request={},
+    prepared_ms=BEGAN + 30,
+    finished_ms=BEGAN + 60,
+    after=["hold"],
+)
+
+
+def view(*steps: StepView, **changes: object) -> Timeline:
+    return msgspec.structs.replace(VIEW, steps=list(steps), **changes)
+
+
+def drawn(found: Timeline, width: int = 80, encoding: str = "utf-8") -> str:
+    sheet = io.TextIOWrapper(io.BytesIO(), encoding=encoding, newline="\n")
+    Console(file=sheet, width=width).print(Waterfall(found, BEGAN + 1_000))
+    sheet.seek(0)
+    return "\n".join(line.rstrip() for line in sheet.read().splitlines())

@@ -1,0 +1,71 @@
+"""Shared by the tests of `query_sender.py` in tests/unit and tests/system."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+
+from raytx.client import client as client_module
+from raytx.client.client import Client
+from raytx.client.connection import Connection
+from raytx.orchestrator.definitions.saga import encode_plain
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.errors import ErrorCode, IndefiniteError
+from raytx.orchestrator.wire.messages import (
+    SCHEMA_VERSION,
+    QueryBatch,
+    QueryReply,
+    QueryReplyBatch,
+    QueryRequest,
+)
+
+
+class Payment:
+    """Fails a given number of times, then answers every query with the result of `answer`."""
+
+    def __init__(self) -> None:
+        self.calls: list[list[QueryRequest]] = []
+        self.failures = 0
+        self.answer: Callable[[QueryRequest], QueryReply] = self.balance
+        self.open = asyncio.Event()
+        self.open.set()
+
+    def balance(self, query: QueryRequest) -> QueryReply:
+        return QueryReply(query.number, encode_plain({"of": query.query}))
+
+    async def call(self, payload: bytes) -> bytes:
+        await self.open.wait()
+        queries = msgspec.msgpack.decode(payload, type=QueryBatch).queries
+        if self.failures:
+            self.failures -= 1
+            raise IndefiniteError(ErrorCode.UNREACHABLE, "payment restarts")
+        self.calls.append(queries)
+        replies = [self.answer(query) for query in queries]
+        return msgspec.msgpack.encode(QueryReplyBatch(SCHEMA_VERSION, replies))
+
+
+@pytest.fixture
+def payment() -> Payment:
+    return Payment()
+
+
+@pytest.fixture
+def client(payment: Payment, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    monkeypatch.setattr(
+        client_module,
+        "open_connection",
+        lambda _: Connection(1, lambda _: payment, service_port=lambda _: payment),
+    )
+    deployment: Any = SimpleNamespace(
+        settings=Settings(),
+        record=SimpleNamespace(services=["payment", "shipping"]),
+        detach=lambda: None,
+        for_child_process=lambda: deployment,
+    )
+    with Client(deployment) as made:
+        yield made
