@@ -114,6 +114,7 @@ MOVED = {
     "orchestrator.admin": "admin",
     "orchestrator.client": "client",
     "orchestrator.core.executions": "orchestrator.core.locking_steps",
+    "orchestrator.core.lanes": "orchestrator.core.outlets",
     "orchestrator.core.trials": "orchestrator.core.quarantine",
     "orchestrator.deploy": "deploy",
     "orchestrator.storage.postgres.app_savepoints": "lending.app_savepoints",

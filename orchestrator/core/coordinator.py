@@ -41,10 +41,10 @@ from raytx.orchestrator.core.failing_steps import FailingStep, failing_steps
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
-from raytx.orchestrator.core.lanes import Lanes
 from raytx.orchestrator.core.locking_steps import Executions, LockWaitReport, lock_waits
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.operator_actions import OperatorActions
+from raytx.orchestrator.core.outlets import Outlets
 from raytx.orchestrator.core.prepares import is_sealed
 from raytx.orchestrator.core.receipt_checks import ReceiptCheck, ReceiptChecks
 from raytx.orchestrator.core.recovery import INTERVAL_MS, Recovery
@@ -155,7 +155,7 @@ class Coordinator:
         self._open = OpenTransactions(reserved_max=open_max // 4)
         self._call = CoreCall(limit)
         self._delivery = Delivery(
-            self._call, self._timers, service_limits, Lanes(open_max), external
+            self._call, self._timers, service_limits, Outlets(open_max), external
         )
         self._capacity = Capacity(self._call, self._open, self._delivery.service_limits, open_max)
         self._choose_versions(())
@@ -216,7 +216,11 @@ class Coordinator:
     def receive(self, replies: Iterable[Reply], now_ms: int) -> Effects:
         """Handle votes and acknowledgements, ignoring those for transactions no longer open."""
         effects = self._start_call(now_ms)
-        open_by_id, protocol, lanes = self._open.by_id, self._protocol, self._delivery.lanes.by_name
+        open_by_id, protocol, outlets = (
+            self._open.by_id,
+            self._protocol,
+            self._delivery.outlets.by_name,
+        )
         asked = self.receipts.asked
         # A parent may have a thousand starts waiting, and each review looks at all of them.
         waiting: dict[str, Transaction] = {}
@@ -228,7 +232,7 @@ class Coordinator:
                 if txn.waits and txn.decided is not None:
                     waiting[txn.id] = txn
                     self._deferrals.note_reply(txn, reply)
-                elif lanes or (reply.kind is _PERFORM and reply.status is not _ACK):
+                elif outlets or (reply.kind is _PERFORM and reply.status is not _ACK):
                     self._review(txn, reply)
         for txn in waiting.values():
             protocol.attempts.review_waits(txn)
@@ -815,7 +819,7 @@ class Coordinator:
             )
             return
         self._protocol.decisions.on_decided(txn, result.decided)
-        if self._delivery.lanes.by_name:
+        if self._delivery.outlets.by_name:
             self._review(txn)
 
     def _on_key_checked(self, key: str, check: ReceiptCheck) -> None:

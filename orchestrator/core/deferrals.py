@@ -2,8 +2,8 @@
 
 A transaction is *held up* if every service has applied its commit, and each of its remaining steps
 has failed, is waiting, or is taking long. A limited number of held-up transactions per operation
-stay in memory, where they are retried and parked as usual; see `lanes`. Any further one is
-*deferred*: it sleeps in the log until its lane has room. A dead consumer thus costs only disk.
+stay in memory, where they are retried and parked as usual; see `outlets`. Any further one is
+*deferred*: it sleeps in the log until its outlet has room. A dead consumer thus costs only disk.
 
 A `Deferral` records which steps are done, and a saga's results, so that a wake sends only the other
 steps. One of those may have succeeded unnoticed, so services keep their rows; see `Watermark`.
@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.finishing import Finishing
-from raytx.orchestrator.core.lanes import lane_of
 from raytx.orchestrator.core.open_transactions import OpenTransactions
+from raytx.orchestrator.core.outlets import outlet_of
 from raytx.orchestrator.core.states import Phase, Trust
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.core.transaction import Transaction
@@ -39,7 +39,7 @@ BACKOFF_MS_MIN, BACKOFF_MS_MAX = 1_000, 60_000
 
 
 class Deferrals:
-    """Keeps the lanes up to date, and defers the transactions for which they have no room."""
+    """Keeps the outlets up to date, and defers the transactions for which they have no room."""
 
     def __init__(
         self,
@@ -49,12 +49,12 @@ class Deferrals:
         finishing: Finishing,
     ) -> None:
         self._call, self._delivery, self._open = call, delivery, open_transactions
-        self._finishing, self._lanes = finishing, delivery.lanes
+        self._finishing, self._outlets = finishing, delivery.outlets
 
     def note_reply(self, txn: Transaction, reply: Reply) -> None:
         """Count the success or failure of a perform."""
         progress = txn.steps.get(reply.step)
-        # Starts and signals have no lane, or one paused saga would hold back those of all others.
+        # Starts and signals have no outlet, or one paused saga would hold back those of all others.
         if (
             progress is None
             or not progress.step.after_commit
@@ -62,19 +62,19 @@ class Deferrals:
         ):
             return
         if reply.status is Status.ACK:
-            self._lanes.note_success(txn.id, progress.step, has_woken=txn.recovered)
+            self._outlets.note_success(txn.id, progress.step, has_woken=txn.recovered)
         elif reply.is_set_aside:
             # The provider may have limited only this step's recipient.
             return
         elif reply.status in (Status.ERROR, Status.NOT_SERVING) or (
             reply.status is Status.NOT_YET and reply.code
         ):
-            self._lanes.note_failure(txn.id, progress.step)
+            self._outlets.note_failure(txn.id, progress.step)
 
     def review(self, txn: Transaction) -> bool:
-        """Update a transaction's place in the lanes; return True if it is deferred instead."""
+        """Update a transaction's place in the outlets; return True if it is deferred instead."""
         if not self._open.has(txn):
-            self._lanes.leave(txn.id)
+            self._outlets.leave(txn.id)
             return False
         left = _performs_under_way(txn)
         # An operator must decide about the steps of a backup, which keep their place until then.
@@ -85,26 +85,28 @@ class Deferrals:
         if not any(self._has_room(txn, progress) for progress in left) and self._defer(txn, left):
             return True
         places = [self._members(txn, progress) for progress in left]
-        self._lanes.leave(txn.id)
+        self._outlets.leave(txn.id)
         for members in places:
             members.add(txn.id)
         self._open.note_lagging(txn)
         return False
 
     def _members(self, txn: Transaction, progress: StepProgress) -> set[str]:
-        """Return the part of its lane to which a step belongs."""
-        lane = self._lanes.get(lane_of(progress.step))
+        """Return the part of its outlet to which a step belongs."""
+        outlet = self._outlets.get(outlet_of(progress.step))
         has_waited = progress.error_code or progress.waits or progress.parked
-        is_calling = progress.attempt and not has_waited and txn.id not in lane.resting
-        return lane.calling if is_calling else lane.resting
+        is_calling = progress.attempt and not has_waited and txn.id not in outlet.resting
+        return outlet.calling if is_calling else outlet.resting
 
     def _has_room(self, txn: Transaction, progress: StepProgress) -> bool:
-        lane, members = self._lanes.get(lane_of(progress.step)), self._members(txn, progress)
+        outlet, members = self._outlets.get(outlet_of(progress.step)), self._members(txn, progress)
         if txn.id in members:
             return True
-        if not progress.attempt and self._lanes.delays(txn.id, progress.step):
+        if not progress.attempt and self._outlets.delays(txn.id, progress.step):
             return False
-        size_max = self._lanes.calling_max if members is lane.calling else self._lanes.resting_max
+        size_max = (
+            self._outlets.calling_max if members is outlet.calling else self._outlets.resting_max
+        )
         return len(members) < size_max
 
     def _defer(self, txn: Transaction, left: list[StepProgress]) -> bool:
@@ -123,13 +125,13 @@ class Deferrals:
             return False
         first, wall_ms = left[0], self._call.wall_ms
         until_ms = wall_ms + min(self._backoff_ms(txn, other) for other in left)
-        deferral = Deferral(first.step.name, lane_of(first.step), until_ms, done)
+        deferral = Deferral(first.step.name, outlet_of(first.step), until_ms, done)
         why = first.error_message or first.error_code or "earlier calls are still waiting"
         self._call.append(Parked.defer(txn.id, wall_ms, deferral, why, first.step.service))
         for progress in left:
             self._delivery.withdraw(txn, progress)
         self._finishing.forget(txn)
-        self._lanes.leave(txn.id)
+        self._outlets.leave(txn.id)
         return True
 
     def _backoff_ms(self, txn: Transaction, progress: StepProgress) -> int:

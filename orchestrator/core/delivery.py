@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
 from raytx.orchestrator.core.flows.wake_cause import is_woken_by_timer
-from raytx.orchestrator.core.lanes import Lanes
+from raytx.orchestrator.core.outlets import Outlets
 from raytx.orchestrator.core.service_limits import ServiceLimits
 from raytx.orchestrator.core.states import Phase
 from raytx.orchestrator.core.step_progress import StepProgress
@@ -25,7 +25,7 @@ from raytx.orchestrator.wire.records import TransactionState
 NO_TRANSACTION = ""
 # How often to check whether a message to a paused service can be sent.
 PAUSED_CHECK_MS = 1_000
-# A perform that its lane holds back is sent after this time, unless it is deferred by then.
+# A perform that its outlet holds back is sent after this time, unless it is deferred by then.
 DELAYED_MS = 1_000
 # Each timer of a transaction looks at all of its steps. If more than this many are waiting, such as
 # the starts of a billing run, they share timers at this interval.
@@ -45,10 +45,10 @@ class Delivery:
         call: CoreCall,
         timers: Timers,
         policy: ServiceLimitsPolicy,
-        lanes: Lanes,
+        outlets: Outlets,
         external: Collection[tuple[str, str]] = (),
     ) -> None:
-        self.lanes = lanes
+        self.outlets = outlets
         self.service_limits = ServiceLimits(policy, call.log)
         # The services that an operator has paused. They get no prepares or performs.
         self.paused: frozenset[str] = frozenset()
@@ -58,7 +58,7 @@ class Delivery:
     def send_first(self, txn: Transaction, progress: StepProgress) -> None:
         """Send the first commit, rollback or perform of a step."""
         step = progress.step
-        if self.lanes.by_name and step.after_commit and self.lanes.delays(txn.id, step):
+        if self.outlets.by_name and step.after_commit and self.outlets.delays(txn.id, step):
             self.retry_at(txn, progress, DELAYED_MS)
         elif not self.service_limits.open_breakers or not self.blocked_by_breaker(txn, progress):
             self.send(txn, progress)

@@ -59,7 +59,7 @@ class ServiceLimits:
     the service's response times, because retries make a slow service slower. Steps that wait for an
     external call or a lock are counted separately, by operation, and block only the sagas that need
     that operation. Steps that wait on `NotYet` are not counted, and have their own retry budget.
-    Nor are after-commit steps that fail or call a provider, because `Lanes` limits those.
+    Nor are after-commit steps that fail or call a provider, because `Outlets` limits those.
     Nor are steps that their service has set aside, because they delay nobody else.
 
     Each bulkhead counts the steps without a caller separately, so that neither a billing run nor

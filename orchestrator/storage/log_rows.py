@@ -219,18 +219,18 @@ def other_sequences(sql: Sql, transactions: Sequence[str]) -> list[int]:
     ]
 
 
-def queue_of(saga: str, lane: str) -> str:
+def queue_of(saga: str, outlet: str) -> str:
     """Return what the column `saga` of `sleepers` has for a deferred transaction.
 
-    Each lane is thus read by its own range of the index, like a saga.
+    Each outlet is thus read by its own range of the index, like a saga.
     """
-    return f"{saga}/{lane}"
+    return f"{saga}/{outlet}"
 
 
 def split_queue(queue: str) -> tuple[str, str]:
-    """Return the saga and the lane; the lane is "" for a sleeper that is not deferred."""
-    saga, _, lane = queue.partition("/")
-    return saga, lane
+    """Return the saga and the outlet; the outlet is "" for a sleeper that is not deferred."""
+    saga, _, outlet = queue.partition("/")
+    return saga, outlet
 
 
 def count_sleepers(sql: Sql) -> dict[tuple[str, int], int]:

@@ -411,8 +411,8 @@ class TransactionLog(Actor):
             sleeping[saga] += count
         for saga, count in sleeping.items():
             metrics.value("sleeping", count, saga=saga)
-        for lane, count in store.deferred_counts.items():
-            service, _, operation = lane.rpartition(".")
+        for outlet, count in store.deferred_counts.items():
+            service, _, operation = outlet.rpartition(".")
             metrics.value("deferred", count, service=service, operation=operation)
         metrics.value("log_queue", writer.waiting)
         metrics.value("log_appends", writer.appended)

@@ -36,7 +36,7 @@ from raytx.orchestrator.storage.log_rows import (
 )
 from raytx.orchestrator.storage.tables import ASLEEP, Sql, StoreSnapshot
 from raytx.orchestrator.transaction_log.sleeper_counts import (
-    deferred_by_lane,
+    deferred_by_outlet,
     queue_counts,
     without_deferred,
 )
@@ -333,7 +333,7 @@ def backlog_of(sql: StoreSnapshot, now_ms: int) -> Backlog:
         _by_step([record for records in waits.values() for record in records]),
         without_deferred(sleepers),
         {(step.service, step.code): redact(step.message) for step in reversed(steps)},
-        deferred_by_lane(sleepers),
+        deferred_by_outlet(sleepers),
     )
 
 

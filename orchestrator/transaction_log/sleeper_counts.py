@@ -32,11 +32,11 @@ def without_deferred(counts: Counts) -> Counts:
     return {key: count for key, count in counts.items() if not split_queue(key[0])[1]}
 
 
-def deferred_by_lane(counts: Counts) -> dict[str, int]:
+def deferred_by_outlet(counts: Counts) -> dict[str, int]:
     found: Counter[str] = Counter()
     for (queue, _), count in sorted(counts.items()):
-        if lane := split_queue(queue)[1]:
-            found[lane] += count
+        if outlet := split_queue(queue)[1]:
+            found[outlet] += count
     return dict(found)
 
 

@@ -55,7 +55,7 @@ from raytx.orchestrator.transaction_log.schedule_states import ScheduleStates
 from raytx.orchestrator.transaction_log.sleeper_counts import (
     Counts,
     SleeperCounts,
-    deferred_by_lane,
+    deferred_by_outlet,
     without_deferred,
 )
 from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, is_failure
@@ -174,8 +174,8 @@ class LogStore:
 
     @property
     def deferred_counts(self) -> dict[str, int]:
-        """How many transactions are deferred, by lane; safe to read from any thread."""
-        return deferred_by_lane(self._sleepers.counts)
+        """How many transactions are deferred, by outlet; safe to read from any thread."""
+        return deferred_by_outlet(self._sleepers.counts)
 
     @property
     def watermark_ms(self) -> int:

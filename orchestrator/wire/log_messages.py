@@ -145,14 +145,14 @@ class DueRequest(Wire, frozen=True):
     # The maximum number of undecided sleepers per saga, earliest first. Decided sleepers do not
     # count.
     limit: int
-    # Overrides `limit` for individual sagas, and for the lanes of deferred transactions.
+    # Overrides `limit` for individual sagas, and for the outlets of deferred transactions.
     limits: dict[str, int] = {}  # noqa: RUF012
 
 
 class DueSleeper(Wire, frozen=True):
     transaction: str
     stage: int
-    # Empty for a cancelled sleeper, to which no limit applies. For a deferred one, its lane.
+    # Empty for a cancelled sleeper, to which no limit applies. For a deferred one, its outlet.
     saga: str = ""
 
 

@@ -343,7 +343,7 @@ class Deferral(Wire, frozen=True):
     """The progress of a committed transaction that sleeps until a step can be performed."""
 
     step: str
-    # That step's "service.operation".
+    # That step's "service.operation", which names its outlet; see `core.outlets`.
     lane: str
     # The earliest wake, in Unix ms.
     until_ms: int

@@ -429,10 +429,10 @@ def failing(observed: Observed) -> Iterator[Advice]:
 
 
 def deferred(observed: Observed) -> Iterator[Advice]:
-    for lane, count in observed.backlog.deferred.items():
+    for outlet, count in observed.backlog.deferred.items():
         yield warning(
             f"{plural(count, 'committed transaction')} waiting on disk for the after-commit step "
-            f"{lane}",
+            f"{outlet}",
             "the service is failing or too slow; `raytx list --state committing` lists them. They "
             "continue automatically, and new transactions are not affected",
         )

@@ -1,4 +1,4 @@
-"""The chart of a timeline: a lane of spans for each step, and the scale of its time axis.
+"""The chart of a timeline: a track of spans for each step, and the scale of its time axis.
 
 Only writes have a stored time, namely a step's vote and the step's completion. The time at which a
 prepare was sent is not stored. The span of a prepare therefore starts at the earliest possible
@@ -20,7 +20,7 @@ from raytx.admin.timeline_steps import StepView, position_in_flow
 _SKEWED = 12
 
 
-class LanePhase(StrEnum):
+class TrackPhase(StrEnum):
     # The step is waiting for earlier steps.
     WAIT = "waits"
     # This phase lasts from the earliest time the prepare could be sent until the vote is stored.
@@ -38,22 +38,22 @@ class LanePhase(StrEnum):
 class Span(msgspec.Struct, frozen=True):
     """One phase of a step. `going` means that the phase has not ended yet."""
 
-    phase: LanePhase
+    phase: TrackPhase
     from_ms: int
     to_ms: int
     going: bool = False
 
 
-class TimelineLane(msgspec.Struct, frozen=True):
+class TimelineTrack(msgspec.Struct, frozen=True):
     step: str
     service: str
     spans: list[Span]
     parked_ms: list[int]
-    # Instead of a step, a lane can show a flow's wait.
+    # Instead of a step, a track can show a flow's wait.
     wait: StageView | None = None
 
 
-def lanes(view: Timeline, now_ms: int) -> list[TimelineLane]:
+def tracks(view: Timeline, now_ms: int) -> list[TimelineTrack]:
     """Return the spans of every step. Spans that have not ended extend to `now_ms`."""
     by_name = {step.step: step for step in view.steps}
     found = []
@@ -65,25 +65,25 @@ def lanes(view: Timeline, now_ms: int) -> list[TimelineLane]:
             for event in view.events
             if (event.what, event.step) == ("parked", step.step)
         ]
-        found.append(TimelineLane(step.step, step.service, _without_overlaps(spans), parked))
+        found.append(TimelineTrack(step.step, step.service, _without_overlaps(spans), parked))
     # Insert each wait before the first step that started after that wait.
     for stage in reversed(view.flow.stages if view.flow else []):
         if stage.wait is not None:
             later = (at for at, step in enumerate(view.steps) if _follows(step, stage))
-            span = _span(LanePhase.SLEEP, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
-            lane = TimelineLane(stage.wait.event or "timer", "wait", [span], [], stage)
-            found.insert(next(later, len(view.steps)), lane)
+            span = _span(TrackPhase.SLEEP, stage.at_ms, stage.woken_ms, view.decided_ms, now_ms)
+            track = TimelineTrack(stage.wait.event or "timer", "wait", [span], [], stage)
+            found.insert(next(later, len(view.steps)), track)
     return found
 
 
-def times_of(view: Timeline, drawn: Sequence[TimelineLane]) -> set[int]:
-    """Return all times that a chart of these lanes shows.
+def times_of(view: Timeline, drawn: Sequence[TimelineTrack]) -> set[int]:
+    """Return all times that a chart of these tracks shows.
 
     No returned time is earlier than the transaction's start.
     """
     times = {view.began_ms, view.decided_ms, view.ended_ms}
-    for lane in drawn:
-        times.update(lane.parked_ms, *((span.from_ms, span.to_ms) for span in lane.spans))
+    for track in drawn:
+        times.update(track.parked_ms, *((span.from_ms, span.to_ms) for span in track.spans))
     return {max(at_ms, view.began_ms) for at_ms in times}
 
 
@@ -98,24 +98,26 @@ def _spans(step: StepView, before: list[StepView], view: Timeline, now_ms: int) 
     if could_start:
         ready_ms = max(votes, default=step.started_ms or view.began_ms)
     if ready_ms > view.began_ms:
-        yield Span(LanePhase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms)
+        yield Span(
+            TrackPhase.WAIT, view.began_ms, ready_ms, not could_start and not view.decided_ms
+        )
     # A prepare that kept failing has left only a tombstone, but the decision counts its attempts.
     if could_start and (not step.is_tombstone or (step.step == view.step and view.attempts)):
         voted_ms = 0 if step.state == "ASKED" or step.is_tombstone else step.prepared_ms
         yield _span(
-            LanePhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
+            TrackPhase.PREPARE, ready_ms, voted_ms, step.answered_ms or view.decided_ms, now_ms
         )
     if step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK"):
         # A flow rolls back an abandoned step without waiting for the transaction's decision.
         is_early = step.abandoned and 0 < step.finished_ms < (view.decided_ms or inf)
         if _voted_yes(step):
             until_ms = step.finished_ms if is_early else view.decided_ms
-            yield _span(LanePhase.HELD, step.prepared_ms, until_ms, 0, now_ms)
+            yield _span(TrackPhase.HELD, step.prepared_ms, until_ms, 0, now_ms)
         if view.decided_ms and not is_early:
             phase = (
-                LanePhase.COMMIT
+                TrackPhase.COMMIT
                 if view.decision == "COMMIT" and not step.abandoned
-                else LanePhase.ROLLBACK
+                else TrackPhase.ROLLBACK
             )
             finished_ms = 0 if step.state == "PREPARED" else step.finished_ms
             yield _span(phase, view.decided_ms, finished_ms, view.ended_ms, now_ms)
@@ -133,15 +135,15 @@ def _perform_spans(
     if step.finished_ms:
         # A perform waits only for the steps whose results it reads.
         ready_ms = min(ready_ms, step.finished_ms)
-    yield Span(LanePhase.WAIT, view.began_ms, ready_ms)
-    yield _span(LanePhase.PERFORM, ready_ms, step.finished_ms, view.ended_ms, now_ms)
+    yield Span(TrackPhase.WAIT, view.began_ms, ready_ms)
+    yield _span(TrackPhase.PERFORM, ready_ms, step.finished_ms, view.ended_ms, now_ms)
 
 
 def _voted_yes(step: StepView) -> bool:
     return step.state in ("PREPARED", "COMMITTED", "ROLLED_BACK") and not step.is_tombstone
 
 
-def _span(phase: LanePhase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) -> Span:
+def _span(phase: TrackPhase, from_ms: int, to_ms: int, cut_ms: int, now_ms: int) -> Span:
     """Return a span that ends at `to_ms`, or at `cut_ms` if `to_ms` is 0.
 
     If both are 0, the span is ongoing.

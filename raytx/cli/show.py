@@ -20,7 +20,7 @@ from raytx.admin.timeline import (
     tracebacks_of,
     with_live_state,
 )
-from raytx.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
+from raytx.admin.timeline_chart import Scale, TimelineTrack, TrackPhase, times_of, tracks
 from raytx.admin.timeline_steps import StepView
 from raytx.admin.waits import awaited, describe_lock, event_name
 from raytx.cli import output
@@ -46,13 +46,13 @@ BAR_MIN, BAR_MAX = 16, 64
 _OTHER_COLUMNS = 44
 # The glyph of each phase, its replacement for terminals without Unicode, and its style.
 _GLYPHS = {
-    LanePhase.WAIT: ("·", ".", "dim"),
-    LanePhase.PREPARE: ("░", "-", "cyan"),
-    LanePhase.HELD: ("▒", "=", "blue"),
-    LanePhase.COMMIT: ("█", "#", "green"),
-    LanePhase.ROLLBACK: ("◄", "<", "red"),
-    LanePhase.PERFORM: ("■", "*", "magenta"),
-    LanePhase.SLEEP: ("┄", "z", "yellow"),
+    TrackPhase.WAIT: ("·", ".", "dim"),
+    TrackPhase.PREPARE: ("░", "-", "cyan"),
+    TrackPhase.HELD: ("▒", "=", "blue"),
+    TrackPhase.COMMIT: ("█", "#", "green"),
+    TrackPhase.ROLLBACK: ("◄", "<", "red"),
+    TrackPhase.PERFORM: ("■", "*", "magenta"),
+    TrackPhase.SLEEP: ("┄", "z", "yellow"),
 }
 _PARKED = ("!", "bold yellow")
 
@@ -241,13 +241,13 @@ class Waterfall:
     """A rich renderable with one bar per step, scaled to the width of the console."""
 
     def __init__(self, view: Timeline, now_ms: int) -> None:
-        self._view, self._lanes = view, lanes(view, now_ms)
-        self._times = times_of(view, self._lanes)
+        self._view, self._tracks = view, tracks(view, now_ms)
+        self._times = times_of(view, self._tracks)
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         plain = not options.encoding.lower().startswith("utf")
-        names = max((len(lane.step) for lane in self._lanes), default=0)
-        names += max((len(lane.service) for lane in self._lanes), default=0)
+        names = max((len(track.step) for track in self._tracks), default=0)
+        names += max((len(track.service) for track in self._tracks), default=0)
         room = options.max_width - _OTHER_COLUMNS - names
         yield self._bars(min(max(room, BAR_MIN), BAR_MAX), plain=plain)
 
@@ -265,10 +265,10 @@ class Waterfall:
         table.add_column("state", overflow="fold")
         table.add_row("", "", self._marks(scale, width), "", "", "", "")
         steps = iter(self._view.steps)
-        for lane in self._lanes:
-            details = self._wait_details(lane.wait) if lane.wait else self._details(next(steps))
-            bar = _bar(lane, scale, width, plain=plain)
-            table.add_row(Text(lane.step), Text(lane.service), bar, *map(Text, details))
+        for track in self._tracks:
+            details = self._wait_details(track.wait) if track.wait else self._details(next(steps))
+            bar = _bar(track, scale, width, plain=plain)
+            table.add_row(Text(track.step), Text(track.service), bar, *map(Text, details))
         return Group(table, self._legend(compressed=scale.compressed, plain=plain))
 
     def _marks(self, scale: Scale, width: int) -> Text:
@@ -321,13 +321,13 @@ class Waterfall:
         return f"+{format_duration(at_ms - self._view.began_ms)}" if at_ms else ""
 
     def _legend(self, *, compressed: bool, plain: bool) -> Text:
-        present = {span.phase for lane in self._lanes for span in lane.spans}
+        present = {span.phase for track in self._tracks for span in track.spans}
         legend = Text()
-        for phase in LanePhase:
+        for phase in TrackPhase:
             if phase in present:
                 legend.append(*_glyph(phase, plain=plain))
                 legend.append(f" {phase.value}  ")
-        if any(lane.parked_ms for lane in self._lanes):
+        if any(track.parked_ms for track in self._tracks):
             legend.append(*_PARKED)
             legend.append(" parked  ")
         if compressed:
@@ -335,19 +335,19 @@ class Waterfall:
         return legend
 
 
-def _bar(lane: TimelineLane, scale: Scale, width: int, *, plain: bool) -> Text:
+def _bar(track: TimelineTrack, scale: Scale, width: int, *, plain: bool) -> Text:
     cells: list[tuple[str, str]] = [(" ", "")] * width
     cursor = 0
-    for span in lane.spans:
+    for span in track.spans:
         first = max(scale.column(span.from_ms), cursor)
-        last = max(scale.column(span.to_ms), first + (span.phase is not LanePhase.WAIT))
+        last = max(scale.column(span.to_ms), first + (span.phase is not TrackPhase.WAIT))
         cursor = min(last, width)
         cells[first:cursor] = [_glyph(span.phase, plain=plain)] * (cursor - first)
-    for at_ms in lane.parked_ms:
+    for at_ms in track.parked_ms:
         cells[min(scale.column(at_ms), width - 1)] = _PARKED
     return Text.assemble(*cells[:width])
 
 
-def _glyph(phase: LanePhase, *, plain: bool) -> tuple[str, str]:
+def _glyph(phase: TrackPhase, *, plain: bool) -> tuple[str, str]:
     glyph, replacement, style = _GLYPHS[phase]
     return replacement if plain else glyph, style

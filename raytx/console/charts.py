@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from raytx.admin.number_text import format_duration, plain_number, plural, short_number
 from raytx.admin.timeline import Timeline
-from raytx.admin.timeline_chart import LanePhase, Scale, TimelineLane, lanes, times_of
+from raytx.admin.timeline_chart import Scale, TimelineTrack, TrackPhase, times_of, tracks
 from raytx.orchestrator.telemetry.event_log import Traceback
 from raytx.orchestrator.telemetry.metrics import MetricsWindow
 
@@ -41,7 +41,7 @@ _VALUE_TICKS = 4
 _TIME_TICKS = 5
 # This minimum width keeps a bar visible even if its duration is zero.
 _BAR_MIN = 4
-# A lane marks only this many of its latest failed attempts.
+# A track marks only this many of its latest failed attempts.
 _FAILED_MARKS_MAX = 100
 
 
@@ -163,7 +163,7 @@ class Bar(NamedTuple):
     title: str
 
 
-class DrawnLane(NamedTuple):
+class DrawnTrack(NamedTuple):
     name: str
     detail: str
     bars: list[Bar]
@@ -173,7 +173,7 @@ class DrawnLane(NamedTuple):
 
 
 class Picture(NamedTuple):
-    lanes: list[DrawnLane]
+    tracks: list[DrawnTrack]
     phases: list[str]
     span: str
     compressed: bool
@@ -196,7 +196,7 @@ def plot(title: str, unit: str, series: Sequence[Series], *, begin_ms: int, end_
 
 def picture(found: Timeline, now_ms: int, failed: Sequence[Traceback]) -> Picture:
     """Draw a transaction. `failed` has the attempts that raised, according to the log files."""
-    drawn = lanes(found, now_ms)
+    drawn = tracks(found, now_ms)
     until_ms = found.ended_ms or max(now_ms, found.began_ms)
     decided_ms = found.decided_ms or until_ms
     by_step: defaultdict[str, list[Traceback]] = defaultdict(list)
@@ -208,45 +208,45 @@ def picture(found: Timeline, now_ms: int, failed: Sequence[Traceback]) -> Pictur
     scale = Scale(times, TIMELINE_WIDTH - _BAR_MIN)
     whole = [_bar(scale, found.began_ms, decided_ms, "decide", going=not found.decided_ms)]
     if found.decided_ms:
-        ending = LanePhase.COMMIT if found.decision == "COMMIT" else LanePhase.ROLLBACK
+        ending = TrackPhase.COMMIT if found.decision == "COMMIT" else TrackPhase.ROLLBACK
         whole.append(_bar(scale, decided_ms, until_ms, ending, going=not found.ended_ms))
-    own = DrawnLane("transaction", "log", whole, [], ", ".join(bar.title for bar in whole))
+    own = DrawnTrack("transaction", "log", whole, [], ", ".join(bar.title for bar in whole))
     rows = [_with_failures(own, scale, by_step[""], found.began_ms)]
-    for lane in drawn:
-        row, attempts = _drawn_lane(scale, lane, found.began_ms), by_step[lane.step]
-        rows.append(row if lane.wait else _with_failures(row, scale, attempts, found.began_ms))
+    for track in drawn:
+        row, attempts = _drawn_track(scale, track, found.began_ms), by_step[track.step]
+        rows.append(row if track.wait else _with_failures(row, scale, attempts, found.began_ms))
     present = {bar.kind.split()[0] for row in rows for bar in (*row.bars, *row.marks)}
     return Picture(
         rows,
-        [str(kind) for kind in ("decide", *LanePhase, "failed", "parked") if kind in present],
+        [str(kind) for kind in ("decide", *TrackPhase, "failed", "parked") if kind in present],
         format_duration(max(times) - found.began_ms),
         scale.compressed,
     )
 
 
-def _drawn_lane(scale: Scale, lane: TimelineLane, began_ms: int) -> DrawnLane:
+def _drawn_track(scale: Scale, track: TimelineTrack, began_ms: int) -> DrawnTrack:
     bars = [
-        _bar(scale, span.from_ms, span.to_ms, span.phase, going=span.going) for span in lane.spans
+        _bar(scale, span.from_ms, span.to_ms, span.phase, going=span.going) for span in track.spans
     ]
     marks = [
         Bar(scale.column(at), _BAR_MIN, "parked", f"parked after {format_duration(at - began_ms)}")
-        for at in lane.parked_ms
+        for at in track.parked_ms
     ]
-    summary = ", ".join(bar.title for bar in bars if not bar.kind.startswith(LanePhase.WAIT))
-    return DrawnLane(lane.step, lane.service, bars, marks, summary)
+    summary = ", ".join(bar.title for bar in bars if not bar.kind.startswith(TrackPhase.WAIT))
+    return DrawnTrack(track.step, track.service, bars, marks, summary)
 
 
 def _with_failures(
-    lane: DrawnLane, scale: Scale, failed: Sequence[Traceback], began_ms: int
-) -> DrawnLane:
+    track: DrawnTrack, scale: Scale, failed: Sequence[Traceback], began_ms: int
+) -> DrawnTrack:
     if not failed:
-        return lane
+        return track
     marks = []
     for attempt in failed[-_FAILED_MARKS_MAX:]:
         title = f"failed after {format_duration(attempt.at_ms - began_ms)}: {attempt.error}"
         marks.append(Bar(scale.column(attempt.at_ms), _BAR_MIN, "failed", title))
-    summary = ", ".join(filter(None, (plural(len(failed), "failed attempt"), lane.summary)))
-    return lane._replace(marks=marks + lane.marks, summary=summary)
+    summary = ", ".join(filter(None, (plural(len(failed), "failed attempt"), track.summary)))
+    return track._replace(marks=marks + track.marks, summary=summary)
 
 
 def _bar(scale: Scale, from_ms: int, to_ms: int, kind: str, *, going: bool) -> Bar:

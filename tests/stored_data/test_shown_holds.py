@@ -10,7 +10,7 @@ from rich.console import Console
 from polling import until
 from raytx.admin.health import advise, observe
 from raytx.admin.timeline import timeline, with_live_state
-from raytx.admin.timeline_chart import lanes
+from raytx.admin.timeline_chart import tracks
 from raytx.admin.timeline_steps import GrantedLock, HeldKey
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
@@ -44,7 +44,7 @@ def test_a_sleeper_shows_its_held_keys_and_warns_of_refusals(data) -> None:
         until(lambda: lock_rows(data) == ["(held)"])
         view = shown(data, holder)
         assert [one.holds for one in view.steps] == [[HeldKey("A1")], [HeldKey("tea", -3)]]
-        assert [lane.step for lane in lanes(view, view.began_ms)] == ["seat", "tea", "paid"]
+        assert [track.step for track in tracks(view, view.began_ms)] == ["seat", "tea", "paid"]
         assert 'step tea holds at hall: key "tea" (takes 3)' in text_of(view)
         assert [run(client, "book").code for _ in range(2)] == ["E_HELD"] * 2
 

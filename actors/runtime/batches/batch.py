@@ -34,7 +34,7 @@ from raytx.actors.runtime.handlers.invocation import (
     run_handler,
 )
 from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
-from raytx.actors.runtime.handlers.quarantine import Lane, Quarantine
+from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.locking.locks import LockTable
@@ -609,7 +609,7 @@ def _unless_quarantined(quarantine: Quarantine, run: _Run) -> _Run:
         mark = mark_of(work.command)
         if why := quarantine.refusal(mark, retried=work.command.retried):
             return ledger.answer(work.command, Status.NO, ErrorCode.QUARANTINED, why)
-        return quarantine.run(Lane.BATCHES, mark, run, runner, work, row, batch)
+        return quarantine.run(MarkSlot.BATCHES, mark, run, runner, work, row, batch)
 
     return guarded
 

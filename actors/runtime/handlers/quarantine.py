@@ -46,7 +46,7 @@ CALLING: Final[ContextVar[Command | None]] = ContextVar("calling", default=None)
 T = TypeVar("T")
 
 
-class Lane(IntEnum):
+class MarkSlot(IntEnum):
     """A thread that runs the app's code. The enum value is the offset of the thread's slot."""
 
     BATCHES = _SLOT_BYTES
@@ -76,29 +76,29 @@ class CrashMarks:
         with path.open("r+b", buffering=0) as file:
             # Write every byte. On a full disk, writing into a hole of a sparse file would kill the
             # process with SIGBUS.
-            file.write(header + bytes(len(Lane) * _SLOT_BYTES))
+            file.write(header + bytes(len(MarkSlot) * _SLOT_BYTES))
             self._memory = mmap.mmap(file.fileno(), 0)
 
     @property
-    def lanes(self) -> range:
+    def slots(self) -> range:
         return range(_SLOT_BYTES, len(self._memory), _SLOT_BYTES)
 
     def add_lanes(self, count: int) -> range:
-        """Make room for further threads, before any mark is set, and return their lanes."""
+        """Make room for further threads, before any mark is set, and return their slots."""
         with self._path.open("a+b", buffering=0) as file:
             file.write(bytes(count * _SLOT_BYTES))
             self._memory = mmap.mmap(file.fileno(), 0)
-        return self.lanes[-count:]
+        return self.slots[-count:]
 
-    def set(self, lane: int, mark: Mark) -> None:
+    def set(self, slot: int, mark: Mark) -> None:
         content = _encode(mark)
         # Names have a length limit, so only a message from another program can be too long.
         if len(content) < _SLOT_BYTES:
-            self._memory[lane + 1 : lane + 1 + len(content)] = content
-            self._memory[lane] = len(content)
+            self._memory[slot + 1 : slot + 1 + len(content)] = content
+            self._memory[slot] = len(content)
 
-    def clear(self, lane: int) -> None:
-        self._memory[lane] = 0
+    def clear(self, slot: int) -> None:
+        self._memory[slot] = 0
 
 
 def _read(path: Path, header: bytes) -> list[Mark]:
@@ -106,9 +106,9 @@ def _read(path: Path, header: bytes) -> list[Mark]:
         content = path.read_bytes()
         if not content.startswith(header):
             return []
-        lanes = range(_SLOT_BYTES, len(content), _SLOT_BYTES)
-        slots = [content[lane + 1 : lane + 1 + content[lane]] for lane in lanes]
-        return [msgspec.msgpack.decode(slot, type=Mark) for slot in slots if slot]
+        slots = range(_SLOT_BYTES, len(content), _SLOT_BYTES)
+        marks = [content[slot + 1 : slot + 1 + content[slot]] for slot in slots]
+        return [msgspec.msgpack.decode(mark, type=Mark) for mark in marks if mark]
     except (FileNotFoundError, IndexError, msgspec.DecodeError):
         # After a power failure, the file may contain garbage.
         return []
@@ -141,12 +141,12 @@ class Quarantine(Suspects):
             return None
         return cls(service, store, run, marks)
 
-    def run(self, lane: Lane, mark: Mark, code: Callable[..., T], *arguments: Any) -> T:
+    def run(self, slot: MarkSlot, mark: Mark, code: Callable[..., T], *arguments: Any) -> T:
         """Call the app's code while the crash mark is set."""
         if self._suspects and (mark.transaction, mark.step) in self._suspects:
             with self._alone:
-                return self._run_marked(lane, mark, code, arguments)
-        return self._run_marked(lane, mark, code, arguments)
+                return self._run_marked(slot, mark, code, arguments)
+        return self._run_marked(slot, mark, code, arguments)
 
     async def watch_tasks(self) -> None:
         """From now on, set the mark whenever a task of an external call runs on this loop."""
@@ -162,26 +162,26 @@ class Quarantine(Suspects):
 
         loop.set_task_factory(make_task)
 
-    def clear_marks(self, lanes: Iterable[int] = ()) -> None:
+    def clear_marks(self, slots: Iterable[int] = ()) -> None:
         """Clear these marks, or all, so that no step is blamed if the process exits now."""
-        for lane in lanes or self.marks.lanes:
-            self.marks.clear(lane)
+        for slot in slots or self.marks.slots:
+            self.marks.clear(slot)
 
     def _run_marked(
-        self, lane: Lane, mark: Mark, code: Callable[..., T], arguments: tuple[Any, ...]
+        self, slot: MarkSlot, mark: Mark, code: Callable[..., T], arguments: tuple[Any, ...]
     ) -> T:
-        self.marks.set(lane, mark)
+        self.marks.set(slot, mark)
         try:
             result = code(*arguments)
         except BaseException as error:
             # Any other error makes the process exit, so keep the mark in order to count the exit as
             # a crash.
             if is_app_error(error) or (
-                lane is Lane.CALLS and isinstance(error, asyncio.CancelledError)
+                slot is MarkSlot.CALLS and isinstance(error, asyncio.CancelledError)
             ):
-                self.marks.clear(lane)
+                self.marks.clear(slot)
             raise
-        self.marks.clear(lane)
+        self.marks.clear(slot)
         return result
 
 
@@ -197,10 +197,10 @@ class _MarkedCoroutine(Coroutine[Any, Any, Any]):
         self._inner, self._quarantine, self._mark = inner, quarantine, mark
 
     def send(self, value: Any) -> Any:
-        return self._quarantine.run(Lane.CALLS, self._mark, self._inner.send, value)
+        return self._quarantine.run(MarkSlot.CALLS, self._mark, self._inner.send, value)
 
     def throw(self, *error: Any) -> Any:
-        return self._quarantine.run(Lane.CALLS, self._mark, self._inner.throw, *error)
+        return self._quarantine.run(MarkSlot.CALLS, self._mark, self._inner.throw, *error)
 
     def close(self) -> None:
         self._inner.close()

@@ -9,7 +9,7 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from raytx.actors.runtime.handlers.quarantine import Lane, Quarantine, mark_of_query
+from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine, mark_of_query
 from raytx.actors.runtime.locking.holds import Holds
 from raytx.actors.runtime.queries.query import Query, find_query
 from raytx.actors.runtime.queries.views import View
@@ -170,7 +170,7 @@ class QueryServer:
         finished = thread_limit().run(QUERY_S_MAX, partial(view.finish, self._quarantine))
         if self._quarantine is not None:
             # The time limit may have interrupted a handler.
-            self._quarantine.clear_marks([Lane.BATCHES])
+            self._quarantine.clear_marks([MarkSlot.BATCHES])
             self._quarantine.acquit(view.finished)
         if finished is None:
             raise DefiniteError(
@@ -216,7 +216,7 @@ class QueryServer:
         mark = mark_of_query(query)
         if why := self._quarantine.refusal(mark):
             return QueryReply(query.number, code=ErrorCode.QUARANTINED, message=why)
-        reply = self._quarantine.run(Lane.BATCHES, mark, self._ask_in_time, query, state)
+        reply = self._quarantine.run(MarkSlot.BATCHES, mark, self._ask_in_time, query, state)
         self._quarantine.acquit([mark])
         return reply
 

@@ -13,7 +13,7 @@ from weakref import WeakSet
 
 from raytx.actors.runtime.batches.ledger import Key, Row, RowState
 from raytx.actors.runtime.handlers.operation import Operation
-from raytx.actors.runtime.handlers.quarantine import Lane, Quarantine
+from raytx.actors.runtime.handlers.quarantine import MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import Mark, mark_of
 from raytx.actors.runtime.locking.changes import decided_writes
 from raytx.actors.runtime.locking.locks import LockRow, LockTable, Writes
@@ -250,7 +250,7 @@ class View:
                     f"but {why}"
                 )
                 raise DefiniteError(ErrorCode.QUARANTINED, problem)
-            new_context().run(quarantine.run, Lane.BATCHES, mark, self._finish, command, row)
+            new_context().run(quarantine.run, MarkSlot.BATCHES, mark, self._finish, command, row)
             self.finished.append(mark)
 
     def _commits(self, row: Row) -> bool:

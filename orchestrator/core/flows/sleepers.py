@@ -215,9 +215,9 @@ class Sleepers:
         if now_ms >= self._ask_ms or were_full.keys() - self._full.keys():
             self._ask_ms, self._is_asking = NEVER_MS, True
             partitions, wall_ms = list(self._open.epochs), self._call.wall_ms
-            lanes = self._delivery.lanes
-            lanes.keep_only(self._open.by_id, now_ms)
-            rooms |= {name: lanes.room(name, now_ms) for name in lanes.by_name}
+            outlets = self._delivery.outlets
+            outlets.keep_only(self._open.by_id, now_ms)
+            rooms |= {name: outlets.room(name, now_ms) for name in outlets.by_name}
             self._call.effects.due = DueRequest(partitions, wall_ms, self._quota.room(), rooms)
 
     def on_due(self, due: Sequence[DueSleeper]) -> None:
@@ -225,8 +225,8 @@ class Sleepers:
         self._is_asking = False
         if self._polls:
             self.ask_soon(POLL_MS)
-        lanes = {item.saga for item in due if item.stage == DEFERRED_STAGE}
-        rooms = {name: self._delivery.lanes.room(name, self._call.now_ms) for name in lanes}
+        outlets = {item.saga for item in due if item.stage == DEFERRED_STAGE}
+        rooms = {name: self._delivery.outlets.room(name, self._call.now_ms) for name in outlets}
         for due_flow in due:
             identity = due_flow.transaction
             is_known = identity in self._waking or identity in self._open.by_id
@@ -237,7 +237,7 @@ class Sleepers:
                     self._wake(identity, due_flow.stage, [])
             elif rooms[due_flow.saga]:
                 rooms[due_flow.saga] -= 1
-                self._delivery.lanes.note_wake(identity, due_flow.saga)
+                self._delivery.outlets.note_wake(identity, due_flow.saga)
                 self._wake(identity, due_flow.stage, [])
 
     def on_woken(self, record: Woken, result: AppendResult) -> None:

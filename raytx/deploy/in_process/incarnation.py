@@ -12,7 +12,7 @@ from contextvars import Context
 from typing import Any, NoReturn, Protocol
 
 from raytx.actors.runtime.handlers.operation import Operation
-from raytx.actors.runtime.handlers.quarantine import CALLING, Lane, Quarantine
+from raytx.actors.runtime.handlers.quarantine import CALLING, MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import mark_of
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallThread
@@ -163,7 +163,7 @@ class Incarnation(LogProcess, ServiceProcess, Lifetime):
     def _blame(self, error: BaseException) -> None:
         """Leave a crash mark for the external call that has raised an exception."""
         if self._quarantine is not None and (command := CALLING.get()) is not None:
-            self._quarantine.run(Lane.CALLS, mark_of(command), _raise, error)
+            self._quarantine.run(MarkSlot.CALLS, mark_of(command), _raise, error)
 
 
 class _PatientWatchdog(Watchdog):

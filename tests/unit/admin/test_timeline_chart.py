@@ -7,7 +7,7 @@ import pytest
 
 from raytx.admin.number_text import format_duration
 from raytx.admin.timeline import Timeline, TimelineEvent
-from raytx.admin.timeline_chart import LanePhase, Scale, Span, lanes
+from raytx.admin.timeline_chart import Scale, Span, TrackPhase, tracks
 from raytx.admin.timeline_steps import StepView
 from raytx.orchestrator.wire.records import Parked
 from unit.admin.timeline_chart_fixtures import BEGAN, HOLD, SHIP, drawn, view
@@ -28,10 +28,10 @@ TELL = StepView(
 
 def spans(found: Timeline, now_ms: int = BEGAN + 1_000) -> dict[str, list[tuple[str, int, int]]]:
     return {
-        lane.step: [
-            (span.phase.name, span.from_ms - BEGAN, span.to_ms - BEGAN) for span in lane.spans
+        track.step: [
+            (span.phase.name, span.from_ms - BEGAN, span.to_ms - BEGAN) for span in track.spans
         ]
-        for lane in lanes(found, now_ms)
+        for track in tracks(found, now_ms)
     }
 
 
@@ -102,20 +102,20 @@ def test_unfinished_spans_extend_to_the_current_time() -> None:
     held = StepView("hold", "stock", "hold", "PREPARED", 1, request={}, prepared_ms=BEGAN + 10)
     asked = StepView("pay", "bank", "pay")
     waits = StepView("ship", "post", "ship", after=["pay"])
-    found = lanes(view(held, asked, waits, decision="", decided_ms=0, ended_ms=0), BEGAN + 1_000)
-    assert [lane.spans[-1] for lane in found] == [
-        Span(LanePhase.HELD, BEGAN + 10, BEGAN + 1_000, going=True),
-        Span(LanePhase.PREPARE, BEGAN, BEGAN + 1_000, going=True),
-        Span(LanePhase.WAIT, BEGAN, BEGAN + 1_000, going=True),
+    found = tracks(view(held, asked, waits, decision="", decided_ms=0, ended_ms=0), BEGAN + 1_000)
+    assert [track.spans[-1] for track in found] == [
+        Span(TrackPhase.HELD, BEGAN + 10, BEGAN + 1_000, going=True),
+        Span(TrackPhase.PREPARE, BEGAN, BEGAN + 1_000, going=True),
+        Span(TrackPhase.WAIT, BEGAN, BEGAN + 1_000, going=True),
     ]
 
 
 def test_clock_skew_causes_no_overlapping_bars() -> None:
     early = msgspec.structs.replace(HOLD, prepared_ms=BEGAN + 45, finished_ms=BEGAN + 39)
-    (lane,) = lanes(view(early), BEGAN + 1_000)
+    (track,) = tracks(view(early), BEGAN + 1_000)
     assert all(
         before.to_ms <= after.from_ms <= after.to_ms
-        for before, after in zip(lane.spans, lane.spans[1:], strict=False)
+        for before, after in zip(track.spans, track.spans[1:], strict=False)
     )
 
 

@@ -16,7 +16,7 @@ from raytx import OutcomeKind, TransactionQuery
 from raytx.admin.health import Observed, advise
 from raytx.admin.operator import Operator
 from raytx.admin.timeline import join_timeline, timeline, with_live_state
-from raytx.admin.timeline_chart import LanePhase, lanes
+from raytx.admin.timeline_chart import TrackPhase, tracks
 from raytx.admin.waits import lock_waiters
 from raytx.cli.show import render
 from raytx.cli.status import backlog_lines
@@ -118,12 +118,12 @@ def test_show_describes_a_committed_flow(data: Path) -> None:
 
 
 def test_a_wait_is_drawn_as_its_own_row_between_the_steps(data: Path) -> None:
-    found = lanes(timeline(data, market.app, COMMITTED), BEGAN_MS + 9 * DAY_MS)
-    assert [lane.step for lane in found] == ["book", "book.2", "approval", "charge"]
+    found = tracks(timeline(data, market.app, COMMITTED), BEGAN_MS + 9 * DAY_MS)
+    assert [track.step for track in found] == ["book", "book.2", "approval", "charge"]
     (span,) = found[2].spans
-    assert (span.phase, span.to_ms, span.going) == (LanePhase.SLEEP, BEGAN_MS + DAY_MS + 2, False)
+    assert (span.phase, span.to_ms, span.going) == (TrackPhase.SLEEP, BEGAN_MS + DAY_MS + 2, False)
     # Even without ledger rows, the span of an answered step ends when its stage does.
-    assert [lane.spans[-1].to_ms - lane.spans[-1].from_ms for lane in found[:2]] == [4, 4]
+    assert [track.spans[-1].to_ms - track.spans[-1].from_ms for track in found[:2]] == [4, 4]
 
 
 def test_a_woken_flow_has_a_new_deadline(data: Path) -> None:

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from raytx import Call, Service, State
 from raytx.actors.runtime.batches.batch import BatchRunner
 from raytx.actors.runtime.batches.work import Work
-from raytx.actors.runtime.handlers.quarantine import CrashMarks, Lane, Quarantine
+from raytx.actors.runtime.handlers.quarantine import CrashMarks, MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import Mark
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -179,5 +179,5 @@ def test_the_crashes_of_a_deferred_step_lead_to_its_quarantine(order, tmp_path):
     for _ in range(10):
         marks = CrashMarks(tmp_path / "marks", "run")
         quarantine = Quarantine("mail", order.store, "run", marks)
-        marks.set(Lane.BATCHES, mark)
+        marks.set(MarkSlot.BATCHES, mark)
     assert quarantine.refusal(mark)

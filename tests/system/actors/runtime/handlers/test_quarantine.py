@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from child_processes import ChildProcess
-from raytx.actors.runtime.handlers.quarantine import CrashMarks, Lane, Quarantine
+from raytx.actors.runtime.handlers.quarantine import CrashMarks, MarkSlot, Quarantine
 from raytx.actors.runtime.handlers.suspects import CRASHES_MAX, Mark
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.orchestrator.storage.data_directory import DataDirectory
@@ -201,7 +201,7 @@ class Successors:
 
     def crash(self, times, run="first"):
         for _ in range(times):
-            CrashMarks(self.path, "first").set(Lane.BATCHES, self.MARK)
+            CrashMarks(self.path, "first").set(MarkSlot.BATCHES, self.MARK)
             quarantine = self.open(run)
         return quarantine
 
