@@ -95,6 +95,8 @@ _OTHER_LIMITS = (
     (unsynced, "UNSYNCED_MESSAGES_MAX", 1),
     (views, "UNDO_IDLE_S", 1),
 )
+# Draws depend on a fault's name, so renamed modules keep theirs and seeds keep their schedules.
+_DRAWN_AS = {locking_steps: "executions", outlets: "lanes"}
 
 
 @contextmanager
@@ -102,7 +104,7 @@ def limits_of(options: Options, rng: SeededRandom) -> Iterator[None]:
     """Set the limits of a schedule. A random one counts as a fault, so shrinking may omit it."""
     limits = [*(_SMALL_LIMITS if options.small_limits else _USUAL_LIMITS)]
     for module, name, least in (*_SMALL_LIMITS, *_OTHER_LIMITS):
-        kind = f"small {module.__name__.rpartition('.')[2]}.{name}"
+        kind = f"small {_DRAWN_AS.get(module, module.__name__.rpartition('.')[2])}.{name}"
         if rng.hits(kind, options.random_limits):
             limits.append((module, name, least * rng.pick(kind, (1, 1, 1, 1, 2, 3))))
     before = [getattr(module, name) for module, name, _ in limits]
