@@ -176,6 +176,13 @@ def test_doctor_names_a_mistake_in_the_app(site, tmp_path, options, found):
     assert sql(site.url, "SELECT to_regclass('raytx_receipts')") is None
 
 
+def test_doctor_names_every_missing_variable_at_once(site, tmp_path, monkeypatch):
+    variables = [f"RAYTX_NOTES_{name}" for name in ("URL", "BASE_URL", "SECRET")]
+    for variable in variables:
+        monkeypatch.delenv(variable)
+    assert [re.search(r"RAYTX_\w+", found)[0] for found, _ in doctor(tmp_path)] == variables
+
+
 def test_doctor_notices_another_database(site, tmp_path):
     site.serve()
     site.set(URL=new_database(site.server, "SELECT"))

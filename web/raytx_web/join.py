@@ -3,7 +3,7 @@
 # ruff: noqa: PLC0415 - an app has only one of the ORMs
 
 import inspect
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from .asgi import AsgiEndpoint
 from .callbacks import hold_background_tasks
@@ -14,6 +14,8 @@ from .lending.watched_threads import watch_threads
 from .participant import Participant
 from .reception import Reception
 from .wsgi import serve_wsgi
+
+_WRAPPERS_MAX: Final = 16
 
 
 class Join:
@@ -26,7 +28,8 @@ class Join:
         app: the WSGI or ASGI app.
         secret: the secret that raytx signs with. During a rotation, give both in a list, or
             separated by a space.
-        engine: the app's SQLAlchemy Engine or AsyncEngine, or a function that returns it.
+        engine: the app's SQLAlchemy Engine or AsyncEngine, or a function that returns it. For a
+            Flask app, the function runs in the app's context.
         alias: for Django, the key in `DATABASES`. Give either this or `engine`.
         bytes_max: the largest envelope, and the largest size of its responses together.
         duration_ms_max: the longest time that an envelope may take, whatever raytx asks for.
@@ -53,7 +56,7 @@ class Join:
             if type(value) is not int or value < 1:
                 raise ValueError(f"Join: `{name}` must be a positive integer, not {value!r}")
         self._app, self._reception = app, Reception(Secrets(secret), bytes_max)
-        database = _database(engine, alias, is_asgi=_is_asgi(app))
+        database = _database(_in_flask_context(engine, app), alias, is_asgi=_is_asgi(app))
         self._participant = Participant(database, bytes_max, duration_ms_max)
         self._asgi = AsgiEndpoint(app, self._reception, self._participant, is_django=engine is None)
         watch_threads()
@@ -109,6 +112,29 @@ def _is_asgi(app: Any) -> bool:
     except TypeError:
         return True
     return False
+
+
+def _in_flask_context(engine: Any, app: Any) -> Any:
+    """Flask-SQLAlchemy's `db.engine` needs the app's context, which only a request would enter."""
+    if not callable(engine) or (flask := _flask_of(app)) is None:
+        return engine
+
+    def find() -> Any:
+        with flask.app_context():
+            return engine()
+
+    return find
+
+
+def _flask_of(app: Any) -> Any:
+    """Look behind middlewares too, which by Werkzeug's convention keep the next one as `app`."""
+    for _ in range(_WRAPPERS_MAX):
+        app = getattr(app, "__self__", app)
+        # Quart's app has an `app_context` too, but it is asynchronous.
+        if hasattr(app, "app_context") and hasattr(app, "wsgi_app"):
+            return app
+        app = getattr(app, "app", None)
+    return None
 
 
 def _database(engine: Any, alias: str | None, *, is_asgi: bool) -> Database:

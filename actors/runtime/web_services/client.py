@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from enum import Enum
 from json import dumps
 from typing import TYPE_CHECKING, Any, Final, NoReturn
-from urllib.parse import quote
+from urllib.parse import quote, urlsplit
 
 import httpx2
 
@@ -161,7 +161,20 @@ def _checked(response: httpx2.Response) -> httpx2.Response:
         return response
     request, status = response.request, f"{response.status_code} {response.reason_phrase}"
     message = f"{request.method} {request.url.path} answered {status.strip()}"
-    raise StatusError(message, request=request, response=response)
+    raise StatusError(message + _redirection(response), request=request, response=response)
+
+
+def _redirection(response: httpx2.Response) -> str:
+    """Name the target of a redirect, without the login and the query, which may be credentials."""
+    if not response.has_redirect_location:
+        return ""
+    try:
+        target, own = urlsplit(response.headers["location"]), urlsplit(str(response.request.url))
+    except ValueError:
+        return ""
+    is_local = not target.netloc or target[:2] == own[:2]
+    server = "" if is_local else f"{target.scheme or own.scheme}://{target.netloc.split('@')[-1]}"
+    return f" to {server}{target.path}"
 
 
 def _joined(path: Sequence[object], references: list[Reference]) -> str:
@@ -181,7 +194,9 @@ def _segment(part: object) -> str:
     text = str(part.value if isinstance(part, Enum) else part)
     # Web servers decode an escaped slash before they choose the route.
     if part is None or text in ("", ".", "..") or "/" in text:
-        raise RefusedRequest(ErrorCode.INVALID_INPUT, f"{text[:80]!r} cannot be a path's segment")
+        hint = "" if text else ": for a trailing slash, end the list with Web.SLASH"
+        message = f"{text[:80]!r} cannot be a path's segment{hint}"
+        raise RefusedRequest(ErrorCode.INVALID_INPUT, message)
     return quote(text, safe="")
 
 

@@ -1,5 +1,6 @@
 """Finds the mistakes in the set-up of a web service, by sending it an envelope without requests."""
 
+from collections.abc import Iterator
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
@@ -7,6 +8,7 @@ import psycopg
 from psycopg.sql import Identifier
 
 from raytx.actors.runtime.databases.requirements import may_use_receipts
+from raytx.actors.runtime.web_services.definition import base_url_of, signer_of
 from raytx.actors.runtime.web_services.envelope import (
     CannotConnectError,
     EndpointError,
@@ -20,6 +22,7 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.postgres.connection import describe
 
 _NO_PRIVILEGE, _NO_TABLE = "42501", "42P01"
+_SEE_THE_GUIDE: Final = "see docs/how-to/web-services.md"
 # The app is among these, because its middleware has just connected.
 _OUTSIDERS: Final = """
 SELECT DISTINCT usename FROM pg_stat_activity
@@ -33,17 +36,27 @@ class Mistake(NamedTuple):
 
 def mistakes_of(service: Any) -> list[Mistake]:
     """Check raytx's login and one replica of the app. This leaves nothing behind."""
+    if unusable := list(_of_settings(service)):
+        return unusable
     prefix = f"RAYTX_{service.name.upper()}"
     try:
         with closing(Probe(service)) as probe:
             return [*_of_database(probe, service), *_of_middleware(probe, prefix)]
     except DefiniteError as error:
-        return [Mistake(error.message, "see docs/how-to/web-services.md")]
+        return [Mistake(error.message, _SEE_THE_GUIDE)]
     except psycopg.Error as error:
         remedy = (
             f"check {prefix}_URL; to create the login, run CREATE ROLE NAME LOGIN PASSWORD '...'"
         )
         return [Mistake(f"raytx cannot use the database: {describe(error)}", remedy)]
+
+
+def _of_settings(service: Any) -> Iterator[Mistake]:
+    for read in (type(service).connection_options, base_url_of, signer_of):
+        try:
+            read(service)
+        except DefiniteError as error:
+            yield Mistake(error.message, _SEE_THE_GUIDE)
 
 
 def _of_database(probe: Probe, service: Any) -> list[Mistake]:

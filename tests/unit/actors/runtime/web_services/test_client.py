@@ -88,3 +88,27 @@ def test_a_client_sends_nothing_after_its_step(web):
     web.close()
     with pytest.raises(RuntimeError):
         web.send_all([request])
+
+
+def test_an_empty_last_segment_points_to_the_trailing_slash(web):
+    with pytest.raises(RefusedRequest, match=r"Web\.SLASH"):
+        web.post(["items", ""])
+
+
+@pytest.mark.parametrize(
+    ("location", "ending"),
+    [
+        ("http://stock.test/items/?token=hidden#hidden", " to /items/"),
+        ("https://user:hidden@stock.test/items", " to https://stock.test/items"),
+        ("/login?next=hidden", " to /login"),
+        ("http://[", ""),
+    ],
+)
+def test_a_redirect_names_its_target_without_a_credential(location, ending):
+    redirect = WebResponse(307, [("Location", location)], b"")
+    with (
+        Web("http://stock.test", lambda _: [redirect]) as web,
+        pytest.raises(httpx2.HTTPStatusError) as raised,
+    ):
+        web.send_all([web.build_request("POST", "/items")])
+    assert str(raised.value) == f"POST /items answered 307 Temporary Redirect{ending}"
