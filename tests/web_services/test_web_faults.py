@@ -225,6 +225,19 @@ def test_a_flow_outlasts_the_loss_of_its_own_connections(rig):
     assert rig.prepared() == [0, 0]
 
 
+def test_a_commit_needs_neither_the_app_nor_the_connections_of_the_seal(rig, monkeypatch):
+    def cut_and_commit(*given):
+        site.close()
+        sql(rig.urls[0], f"SELECT pg_terminate_backend(pid, 5000) {OWN_SESSIONS}")
+        commit(*given)
+
+    site, commit = rig.enter_context(Site(rig.urls[0])), FlowDriver._commit
+    rig.east.base_url = site.url
+    monkeypatch.setattr(FlowDriver, "_commit", cut_and_commit)
+    assert rig.run(transfer, 1).committed
+    assert (rig.balances(), rig.prepared()) == ([99, 101], [0, 0])
+
+
 def test_a_request_that_raytx_may_not_cancel_is_left_to_finish(rig, monkeypatch):
     def note(*given, **options):
         interrupt(*given, **options)
