@@ -101,7 +101,7 @@ class LoadPlan:
     def _workload_problems(self) -> Iterator[str]:
         is_shop = self.workload in list(OrderProfile)
         if not is_shop and self.workload not in (BANK, APPEND) and ":" not in self.workload:
-            known = f"{', '.join(OrderProfile)}, {BANK}, {APPEND}, or your own as MODULE:SAGA"
+            known = f"{', '.join(OrderProfile)}, {BANK}, {APPEND}, or your own as MODULE:FLOW"
             yield f"--workload: there is no workload {self.workload!r}: choose from {known}"
         if self.events and ":" not in self.workload:
             yield "--event is for your own flows: also give --workload MODULE:FLOW"
@@ -126,7 +126,7 @@ class LoadPlan:
             yield f"--stock-share must be above 0, got {share}"
         if share is not None and ":" in self.workload:
             yield (
-                "--stock-share does not apply to your own saga: the seed data comes from the "
+                "--stock-share does not apply to your own flow: the seed data comes from the "
                 "app's `opening`"
             )
         if share is not None and self.workload == APPEND:
@@ -371,10 +371,10 @@ def _replay(
 def _saga_of(workload: str, chosen: str) -> tuple[App, str, str]:
     app, path, names = find_sagas(CheckPlan(workload, chosen))
     if len(names) != 1:
-        examples = ", ".join(names) or "no saga"
+        examples = ", ".join(names) or "no flow"
         raise config_error(
-            f"--workload: {workload} is an app, not a saga. It has examples for {examples}: name "
-            "a single saga as MODULE:SAGA"
+            f"--workload: {workload} is an app, not a flow. It has examples for {examples}: name "
+            "a single flow as MODULE:FLOW"
         )
     return app, path, names[0]
 

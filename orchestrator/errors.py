@@ -13,7 +13,7 @@ class RaytxError(Exception):
         field: the argument or the member of the input that is at fault, such as `lines.0.price`.
             It is empty if no single field is to blame.
         is_missing: whether the request asked for something that does not exist, such as a
-            transaction, a saga or a query.
+            transaction, a flow or a query.
     """
 
     field: str = ""
@@ -215,17 +215,17 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "`state.add`",
     ),
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
-        "the deployed app has no saga with this name or version",
+        "the deployed app has no flow with this name or version",
         "check the name, or deploy the app that defines it",
-        parked_remedy="deploy an app that has this version of the saga; it is then retried "
+        parked_remedy="deploy an app that has this version of the flow; it is then retried "
         "automatically",
         field="saga",
         is_missing=True,
     ),
     ErrorCode.KEY_CONFLICT: CatalogueEntry(
-        "the key was already used with a different saga or input",
+        "the key was already used with a different flow or input",
         "look up the key first, because its transaction may have committed; a retry must repeat "
-        "the original saga and input, and unrelated work needs a key of its own",
+        "the original flow and input, and unrelated work needs a key of its own",
         parked_remedy=_REFUSED_SEND,
         field="key",
     ),
@@ -356,7 +356,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy="fix the saga's request builder and run `raytx reload`",
     ),
     ErrorCode.SAGA_DEFINITION: CatalogueEntry(
-        "a saga's definition is invalid", "fix the step that the message names"
+        "a flow's definition is invalid", "fix the step that the message names"
     ),
     ErrorCode.SERVICE_DEFINITION: CatalogueEntry(
         "a service's definition is invalid, or a request to a WebService cannot join its flow",
@@ -390,7 +390,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "`raytx load` cannot parse a row of its file", "correct the row, or pass `--skip-bad`"
     ),
     ErrorCode.PAUSED: CatalogueEntry(
-        "an operator has paused the saga or one of its services, so this submit started nothing",
+        "an operator has paused the flow or one of its services, so this submit started nothing",
         "retry with the same key once it is resumed; `raytx status` shows who paused it",
         aborted_remedy=f"wait until it is resumed, {_NEW_KEY}",
         parked_remedy="run `raytx resume`; the step is retried automatically",

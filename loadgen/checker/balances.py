@@ -302,7 +302,7 @@ def check_states(
     elif expected.unknown_sagas:
         names = ", ".join(sorted(expected.unknown_sagas))
         report.left_out.append(
-            f"stock and money against the decisions: the effects of the sagas {names} are not known"
+            f"stock and money against the decisions: the effects of the flows {names} are not known"
         )
     else:
         for service in _NO_EFFECT:

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from raytx.loadgen.workloads.workload import Answer, Feed, Source, Work
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.definitions.saga import Saga, encode_plain
+from raytx.orchestrator.definitions.saga import Saga, encode_plain, named
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import NEXT_SAMPLE
@@ -76,8 +76,7 @@ class Samples(Source):
             data = self._saga.example(sample)
         except Exception as error:
             message = (
-                f"saga {self._saga.name!r}: its example {sample} raised "
-                f"{type(error).__name__}: {error}"
+                f"{named(self._saga)}: its example {sample} raised {type(error).__name__}: {error}"
             )
             raise DefiniteError(ErrorCode.SAGA_DEFINITION, message) from error
         return Work(number, self._saga.name, f"{self.run}-{number}", data)

@@ -274,7 +274,7 @@ class SeedDataFeed(Feed):
         self._attempts[number] += 1
         if answer is not Answer.ABORTED or self._attempts[number] >= SEED_ATTEMPTS_MAX:
             other_app = code == ErrorCode.UNKNOWN_SAGA
-            advice = ": for an app of your own, give --workload MODULE:SAGA" if other_app else ""
+            advice = ": for an app of your own, give --workload MODULE:FLOW" if other_app else ""
             raise DefiniteError(
                 code or ErrorCode.UNREACHABLE,
                 f"the initial stock and credit could not be loaded{advice}",

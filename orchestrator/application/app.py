@@ -35,7 +35,7 @@ from raytx.orchestrator.core.admission import newest
 from raytx.orchestrator.core.locking_steps import lock_plan
 from raytx.orchestrator.definitions.copying import Copyable
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga, Step
+from raytx.orchestrator.definitions.saga import Saga, Step, named
 from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, config_error
 from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, note_app_module
@@ -55,7 +55,7 @@ class App(Copyable):
         schedules: the schedules that start transactions of these flows.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION; the message names the saga, step
+        DefiniteError: E_SAGA_DEFINITION or E_SERVICE_DEFINITION; the message names the flow, step
             and service.
     """
 
@@ -107,7 +107,7 @@ class App(Copyable):
             if (saga.name, saga.version) in known:
                 raise DefiniteError(
                     ErrorCode.SAGA_DEFINITION,
-                    f"saga {saga.name!r} version {saga.version} is defined twice",
+                    f"{named(saga)} version {saga.version} is defined twice",
                 )
             known.add((saga.name, saga.version))
             for step in saga.steps:
@@ -148,7 +148,7 @@ class App(Copyable):
 
     @property
     def saga_names(self) -> set[str]:
-        """The names of the sagas and flows."""
+        """The names of the flows."""
         return {saga.name for saga in self.sagas}
 
     def saga(self, name: str, version: int | None = None) -> Saga:
@@ -162,7 +162,7 @@ class App(Copyable):
             known = ", ".join(sorted({s.name for s in self.sagas}))
             which = name if version is None else f"{name} version {version}"
             raise DefiniteError(
-                ErrorCode.UNKNOWN_SAGA, f"saga: this app has no saga {which!r}; it has {known}"
+                ErrorCode.UNKNOWN_SAGA, f"saga: this app has no flow {which!r}; it has {known}"
             )
         return max(found, key=lambda s: s.version)
 
@@ -182,7 +182,7 @@ class App(Copyable):
                 text = (
                     error.message
                     if isinstance(error, DefiniteError)
-                    else "write (saga name, input)"
+                    else "write (flow name, input)"
                 )
                 raise DefiniteError(
                     ErrorCode.SAGA_DEFINITION, f"the app's opening transaction {number}: {text}"
@@ -196,7 +196,7 @@ class App(Copyable):
             if names.count(schedule.name) > 1:
                 problem = "two schedules have this name: rename one"
             elif schedule.saga_name not in self.by_saga:
-                problem = f"saga {schedule.saga_name!r} is not in the app: add it to App(sagas=...)"
+                problem = f"flow {schedule.saga_name!r} is not in the app: add it to App(flows=...)"
             else:
                 continue
             raise DefiniteError(ErrorCode.SAGA_DEFINITION, f"schedule {schedule.name!r}: {problem}")

@@ -11,7 +11,7 @@ from raytx.orchestrator.errors import DefiniteError, config_error
 from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, name_of_script
 
 _REMEDY = (
-    "put the services and sagas in a file of their own, such as shop.py (in a notebook with "
+    "put the services and flows in a file of their own, such as shop.py (in a notebook with "
     '%%writefile shop.py), and then call connect(..., app="shop:app"); or pass in_process=True'
 )
 

@@ -23,7 +23,7 @@ NOT_ON_A_DIRECTORY = (
 )
 NOT_IN_MEMORY = (
     "it cannot run in memory: test it with raytx.testing.SqlServiceBench(service, url), and its "
-    "saga with `raytx test MODULE:SAGA --postgres URL --schema FILE`"
+    "flow with `raytx test MODULE:FLOW --postgres URL --schema FILE`"
 )
 
 

@@ -31,7 +31,7 @@ class Schedule:
         name: lower-case letters, digits and _.
         saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
         cron: five fields: minute, hour, day of month, month and day of week.
-        input: a function that builds the saga's input from the tick's time, given in `zone`.
+        input: a function that builds the flow's input from the tick's time, given in `zone`.
         zone: an IANA time zone, such as "Europe/London".
         missed: which of the ticks that passed during an outage or a pause to start afterwards:
             "all" (oldest first), only the "last", or "none".

@@ -68,7 +68,7 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
     if saga is None:
         raise DefiniteError(
             ErrorCode.UNKNOWN_SAGA,
-            f"saga: the deployed app has no saga named {clipped(request.saga, ECHO_CHARS_MAX)!r}",
+            f"saga: the deployed app has no flow named {clipped(request.saga, ECHO_CHARS_MAX)!r}",
         )
     check_deadline(request.duration_ms)
     if request.traceparent and trace_context.parse(request.traceparent) is None:
@@ -124,5 +124,5 @@ class Paused:
 
 
 def _describe(pause: Pause) -> str:
-    what = f"saga {pause.saga!r}" if pause.saga else f"service {pause.service!r}"
+    what = f"flow {pause.saga!r}" if pause.saga else f"service {pause.service!r}"
     return f"{what} is paused by {pause.who}{f': {pause.reason}' if pause.reason else ''}"

@@ -130,7 +130,7 @@ class CoreCall:
 
     def reject_key_conflict(self, caller: ReplyTo, transaction: str) -> None:
         message = (
-            f"the key is bound to transaction {transaction}, which has a different saga or input"
+            f"the key is bound to transaction {transaction}, which has a different flow or input"
         )
         self.reject(caller, ErrorCode.KEY_CONFLICT, message)
 

@@ -266,7 +266,7 @@ class OperatorActions:
         elif txn.decided is None:
             self._refuse(caller, _UNDECIDED)
         elif progress is None:
-            known = ", ".join(txn.steps) or "none: its saga is not in the deployed app"
+            known = ", ".join(txn.steps) or "none: its flow is not in the deployed app"
             self._call.reject(
                 caller,
                 ErrorCode.INVALID_INPUT,

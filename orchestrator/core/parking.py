@@ -129,7 +129,7 @@ class Parking:
         if txn.knows_steps:
             # A cancel can still finish it, and then clears the record.
             txn.note_fault()
-        saga = f"saga {txn.begun.saga!r} version {txn.begun.version}"
+        saga = f"flow {txn.begun.saga!r} version {txn.begun.version}"
         self.record(txn, ErrorCode.UNKNOWN_SAGA, f"{saga} is not in the deployed app")
 
     def park_for_service(self, txn: Transaction, progress: StepProgress, why: str) -> None:

@@ -429,7 +429,7 @@ class Asked:
         if not isinstance(name, str):
             self.refuse(f"`saga` must be a Flow, a Saga or the name of one; got {saga!r}")
         if name not in self.sagas:
-            self.refuse(f"{name!r} is not in the app's sagas=[...]: {', '.join(self.sagas)}")
+            self.refuse(f"{name!r} is not in the app's flows=[...]: {', '.join(self.sagas)}")
         return self.sagas[name]
 
     def other_key(self, key: str) -> str:

@@ -39,7 +39,7 @@ class FlowService(Protocol):
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Flow(Saga, Copyable, Generic[InputT, ValueT]):
-    """A saga written as a deterministic `async def` function, which can loop, branch and wait.
+    """A transaction written as a deterministic `async def` function that can loop, branch and wait.
 
     If the function returns, its successful steps commit. If the function raises `Abort`, the steps
     are rolled back. The function does not run again after that. A flow also takes the `version`,

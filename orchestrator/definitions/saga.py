@@ -309,7 +309,7 @@ class Saga:
     def __post_init__(self) -> None:
         if not NAME.fullmatch(self.name):
             raise _definition(
-                f"saga {self.name!r}: `name` must be 1 to 64 lower-case letters, digits and _, and "
+                f"{named(self)}: `name` must be 1 to 64 lower-case letters, digits and _, and "
                 "begin with a letter"
             )
         # Compare by identity, because an explicit deadline may equal the default.
@@ -371,18 +371,18 @@ class Saga:
         """
         if self.example is None:
             raise _definition(
-                f"saga {self.name!r} has no example: add example=..., a function that returns the "
+                f"{named(self)} has no example: add example=..., a function that returns the "
                 "nth sample input"
             )
         try:
             return input_reader(self.input)(self.example(number))
         except ValidationError as error:
             raise _definition(
-                f"saga {self.name!r}: its example {number} is not a valid input: {describe(error)}"
+                f"{named(self)}: its example {number} is not a valid input: {describe(error)}"
             ) from None
         except Exception as error:
             raise _definition(
-                f"saga {self.name!r}: its example {number} raised {describe_failure(error)}"
+                f"{named(self)}: its example {number} raised {describe_failure(error)}"
             ) from error
 
     def encode_input(self, data: Any) -> bytes:
@@ -570,15 +570,19 @@ def _definition(message: str) -> DefiniteError:
     return DefiniteError(ErrorCode.SAGA_DEFINITION, message)
 
 
+def named(saga: Saga) -> str:
+    """Return how an error message refers to a definition, such as `flow 'order'`."""
+    return f"{'flow' if saga.is_flow else 'saga'} {saga.name!r}"
+
+
 def _check_numbers(saga: Saga) -> None:
     if type(saga.version) is not int or saga.version < 1:
         raise _definition(
-            f"saga {saga.name!r}: `version` must be a whole number, at least 1; got "
-            f"{saga.version!r}"
+            f"{named(saga)}: `version` must be a whole number, at least 1; got {saga.version!r}"
         )
     if type(saga.deadline_ms) is not int or not 1 <= saga.deadline_ms <= DEADLINE_MS_MAX:
         raise _definition(
-            f"saga {saga.name!r}: `deadline_ms` must be a whole number from 1 to "
+            f"{named(saga)}: `deadline_ms` must be a whole number from 1 to "
             f"{DEADLINE_MS_MAX}, or a timedelta of at most a day; got {saga.deadline_ms!r}"
         )
 
@@ -594,7 +598,7 @@ def _rollback_order(saga: Saga) -> RollbackOrder:
 
 
 def _check_parts(saga: Saga) -> None:
-    where = f"saga {saga.name!r}"
+    where = named(saga)
     if not isinstance(saga.input, type) or not issubclass(saga.input, BaseModel):
         got = getattr(saga.input, "__name__", repr(saga.input))
         raise _definition(

@@ -337,7 +337,7 @@ class Tx:
 
         Args:
             saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
-            input: the saga's input, as a model or plain data. The model of another version is
+            input: the flow's input, as a model or plain data. The model of another version is
                 accepted if its fields fit.
             key: the new transaction's key. If the key is in use with the same input, nothing new is
                 started. With another input, the step is parked with E_KEY_CONFLICT. If the key's

@@ -14,7 +14,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} started or scheduled transactions aborted in the last 24 hours ({{ $labels.deployment }})"
-          description: "No caller retries them. `raytx status` names their sagas and codes."
+          description: "No caller retries them. `raytx status` names their flows and codes."
       - alert: RaytxTicksSkipped
         expr: max by (deployment) (ray_raytx_skipped_ticks) > 0
         labels: {severity: warning}

@@ -317,7 +317,7 @@ class TransactionLog(Actor):
         act = _ACT.decode(payload)
         has_target = act.kind is ActKind.CLOSE_LOSS or bool(act.saga) is not bool(act.service)
         if act.kind not in _PAUSE_EVENTS or not has_target:
-            raise invalid_input("specify either a saga or a service to pause or resume")
+            raise invalid_input("specify either a flow or a service to pause or resume")
         changed = await (await self._serving()).call(
             lambda store: store.pause(act, self._process.wall_ms())
         )

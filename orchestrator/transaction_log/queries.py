@@ -111,7 +111,7 @@ class TransactionQuery(msgspec.Struct, frozen=True):
     - `since_ms`, `until_ms`: inclusive bounds on the transaction's start, in Unix ms
     - `after`: the last transaction of the previous page; only older ones match
     - `limit`: the most transactions to return, 50 by default
-    - `saga`: the name of a flow or saga
+    - `saga`: the name of a flow
     - `parked`, `sleeping`: True for only such transactions, or False to leave them out
     - `business_key`: a business key
     - `key`: a business key or an idempotency key

@@ -104,7 +104,7 @@ class AuditReport(msgspec.Struct):
             services, then the log.
         worst_violation: the first violation of the most serious check.
         examples: up to ten violations of each check.
-        committed: the number of committed transactions of the app's first saga. `aborted` also
+        committed: the number of committed transactions of the app's first flow. `aborted` also
             counts only that saga.
         parked_transactions: up to a hundred ids.
         asserted: the number of steps that an operator has resolved, but that their service's ledger
@@ -400,7 +400,7 @@ class _Audit:
         if self._moved:
             yield f"{plural(self._moved, 'transaction')} that changed while the audit was starting"
         for (saga, version), count in sorted(self._undefined.items()):
-            reason = f"the app has no saga {saga!r} version {version}"
+            reason = f"the app has no flow {saga!r} version {version}"
             yield f"missing rows of {plural(count, 'transaction')}: {reason}"
         for name in sorted(self._removed):
             yield f"service {name!r}: the app no longer has it, so only its ledger is checked"

@@ -168,7 +168,7 @@ def is_healthy(observed: Observed, advice: Sequence[Advice]) -> bool:
 
 
 def describe_pause(pause: Pause) -> str:
-    what = f"service {pause.service}" if pause.service else f"saga {pause.saga}"
+    what = f"service {pause.service}" if pause.service else f"flow {pause.saga}"
     reason = f": {redact(pause.reason)}" if pause.reason else ""
     return f"{what} (by {redact(pause.who)} since {iso(pause.at_ms)}{reason})"
 
@@ -442,8 +442,8 @@ def crowded(observed: Observed) -> Iterator[Advice]:
     for saga in sorted({saga for actor in observed.actors for saga in actor.get("crowded") or ()}):
         yield warning(
             f"no more sleeping flows of {saga} can wake, because too many are awake and unfinished",
-            f"`raytx list --saga {saga} --state open --no-sleeping` lists them; fix their "
-            "cause, or raise open_transactions_max. Other sagas are unaffected",
+            f"`raytx list --flow {saga} --state open --no-sleeping` lists them; fix their "
+            "cause, or raise open_transactions_max. Other flows are unaffected",
         )
 
 

@@ -300,19 +300,19 @@ class Operator:
     def pause(
         self, *, saga: str | None = None, service: str | None = None, who: str, reason: str
     ) -> bool:
-        """Reject new transactions until `resume`, either for one saga or for one service.
+        """Reject new transactions until `resume`, either for one flow or for one service.
 
         Pausing a service rejects the new transactions that need it. Open transactions can still
         commit or roll back their steps at that service, but their new steps there wait.
 
         Args:
-            saga: the saga to pause; give either this or `service`.
+            saga: the flow to pause; give either this or `service`.
             service: the service to pause.
             who: the operator's name, stored with the action.
             reason: shown to rejected callers.
 
         Returns:
-            False if the saga or service was already paused. On return, the pause is durable, and
+            False if the flow or service was already paused. On return, the pause is durable, and
             every shard has applied it.
 
         Raises:
@@ -324,25 +324,25 @@ class Operator:
     def resume(
         self, *, saga: str | None = None, service: str | None = None, who: str, reason: str = ""
     ) -> bool:
-        """End a pause, and return whether the saga or service was paused.
+        """End a pause, and return whether the flow or service was paused.
 
         The arguments and errors are the same as for `pause`.
         """
         return self._change_pause(ActKind.RESUME, saga, service, who, reason)
 
     def pin(self, saga: str, version: int, *, who: str, reason: str) -> bool:
-        """Send a saga's new transactions to one of its deployed versions, until `unpin`.
+        """Send a flow's new transactions to one of its deployed versions, until `unpin`.
 
         Open transactions keep their version. The pin outlasts restarts and reloads.
 
         Args:
-            saga: the saga's name.
+            saga: the flow's name.
             version: the version that new transactions run, instead of the highest.
             who: the operator's name, stored with the action.
             reason: stored with the action, and shown by `raytx status`.
 
         Returns:
-            False if the saga was already pinned to this version. On return, the pin is durable, and
+            False if the flow was already pinned to this version. On return, the pin is durable, and
             every shard has applied it.
 
         Raises:
@@ -364,7 +364,7 @@ class Operator:
         return self._apply(Act("", ActKind.PIN, who, reason, now_ms, saga=saga, version=version))
 
     def unpin(self, saga: str, *, who: str, reason: str = "") -> bool:
-        """Send a saga's new transactions to its highest version again; False if it was not pinned.
+        """Send a flow's new transactions to its highest version again; False if it was not pinned.
 
         The arguments and errors are the same as for `pin`.
         """
@@ -420,7 +420,7 @@ class Operator:
             )
 
     def pauses(self) -> Pauses:
-        """Return the paused sagas and services and the pinned sagas, with who did so and why."""
+        """Return the paused flows and services and the pinned flows, with who did so and why."""
         with open_log(self._place) as log:
             return log.pauses()
 
@@ -588,7 +588,7 @@ class Operator:
         self, kind: ActKind, saga: str | None, service: str | None, who: str, reason: str
     ) -> None:
         if (saga is None) == (service is None):
-            raise invalid_input("specify either a saga or a service")
+            raise invalid_input("specify either a flow or a service")
         if kind is ActKind.PAUSE and isinstance(reason, str) and not reason.strip():
             raise invalid_input("reason: a pause needs a reason", "reason")
         _check_author(who, reason)

@@ -16,7 +16,7 @@ _CAUSES = {
     SkipCause.OPERATOR: f"an operator dropped them (`raytx acts`): {_RESUBMIT}",
     SkipCause.NEW_RULE: f"they were overdue when a deploy changed the schedule: {_RESUBMIT}",
     SkipCause.MISSED: f"they were late, so its `missed` policy dropped them: {_RESUBMIT}",
-    SkipCause.PAUSED: f"its saga was paused, so its `missed` policy dropped them: {_RESUBMIT}",
+    SkipCause.PAUSED: f"its flow was paused, so its `missed` policy dropped them: {_RESUBMIT}",
     SkipCause.OVERLAP: "the previous tick was still open, so its `overlap` policy dropped them: "
     f"{_INSPECT}",
     SkipCause.QUEUED: "they were queued behind the previous tick, which was still open, until its "
@@ -42,7 +42,7 @@ def _aborted(entries: Sequence[Undone]) -> tuple[str, str]:
         f"{last.code} in the last {KEPT_DAYS} days, the latest at {iso(last.at_ms)}"
     )
     return what, (
-        f"nothing retries these: `raytx list --saga {last.name} --code {last.code}` lists them, "
+        f"nothing retries these: `raytx list --flow {last.name} --code {last.code}` lists them, "
         f"and `raytx show {last.example}` has the latest one's input and cause. Their keys have "
         "aborted for good, so submit the work that is still wanted under new keys"
     )

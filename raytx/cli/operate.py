@@ -60,7 +60,7 @@ Limit = Annotated[int, typer.Option(min=1, max=LIMIT_MAX, help="Maximum number, 
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")]
 Who = Annotated[str | None, option("NAME", "Operator's name. Defaults to user@host.")]
 PausedSaga = Annotated[str | None, flow_option("Name of a flow.")]
-SagaName = Annotated[str, typer.Argument(metavar="SAGA", help="Name of a saga.")]
+SagaName = Annotated[str, typer.Argument(metavar="FLOW", help="Name of a flow.")]
 PausedService = Annotated[str | None, option("NAME", "Name of a service.")]
 
 
@@ -205,7 +205,7 @@ def pause(
     acting: Acting,
     as_json: Json = False,
 ) -> None:
-    """Reject new transactions of a saga, or those that need a service, until `raytx resume`.
+    """Reject new transactions of a flow, or those that need a service, until `raytx resume`.
 
     Open transactions continue, but nothing new is prepared or performed at a paused service.
 
@@ -222,7 +222,7 @@ def resume(
     acting: Acting,
     as_json: Json = False,
 ) -> None:
-    """Resume a paused saga or service.
+    """Resume a paused flow or service.
 
     Example: raytx resume --service payment
     """
@@ -237,7 +237,7 @@ def pin(
     acting: Acting,
     as_json: Json = False,
 ) -> None:
-    """Send a saga's new transactions to an older version, until `raytx unpin`.
+    """Send a flow's new transactions to an older version, until `raytx unpin`.
 
     Open transactions keep their version. The pinned version ignores input fields that it lacks.
 
@@ -245,18 +245,18 @@ def pin(
     """
     with acting.operator() as operator:
         changed = operator.pin(saga, version, who=acting.name, reason=reason)
-    text = f"saga {saga} {'is' if changed else 'was already'} pinned to version {version}"
+    text = f"flow {saga} {'is' if changed else 'was already'} pinned to version {version}"
     print_result({"saga": saga, "version": version, "changed": changed}, text, as_json=as_json)
 
 
 def unpin(saga: SagaName, *, reason: Reason = "", acting: Acting, as_json: Json = False) -> None:
-    """Send a saga's new transactions to its highest version again.
+    """Send a flow's new transactions to its highest version again.
 
     Example: raytx unpin withdraw
     """
     with acting.operator() as operator:
         changed = operator.unpin(saga, who=acting.name, reason=reason)
-    text = f"saga {saga} {'is unpinned' if changed else 'was not pinned'}"
+    text = f"flow {saga} {'is unpinned' if changed else 'was not pinned'}"
     print_result({"saga": saga, "version": None, "changed": changed}, text, as_json=as_json)
 
 
@@ -403,7 +403,7 @@ def _is_confirmed(question: str) -> bool:
 def _target(saga: str | None, service: str | None, schedule: str | None = None) -> str:
     if schedule:
         return f"schedule {schedule}"
-    return f"saga {saga}" if saga else f"service {service}" if service else "the deployment"
+    return f"flow {saga}" if saga else f"service {service}" if service else "the deployment"
 
 
 def _action_json(stored: StoredAct) -> dict[str, Any]:
@@ -439,7 +439,7 @@ def _note_omitted_sleepers(operator: Operator, selection: Selection) -> None:
 
 
 def _exit_with(results: list[ActionResult], *, as_json: bool) -> NoReturn:
-    table = make_table("transaction", "saga", "state before", "result", "code", "message")
+    table = make_table("transaction", "flow", "state before", "result", "code", "message")
     for action in results:
         done, message = action.done.replace("_", " "), redact(action.message)
         table.add_row(

@@ -345,7 +345,7 @@ def _counts_by_saga(report: AuditReport) -> list[RenderableType]:
         (name or "(cancelled before it was submitted)", *map(number, astuple(counts)))
         for name, counts in sorted(sagas.items())
     ]
-    return [total, make_table("saga", *counts_of, rows=rows, numbers=counts_of)]
+    return [total, make_table("flow", *counts_of, rows=rows, numbers=counts_of)]
 
 
 def _or_dash(value: Any) -> str:

@@ -34,7 +34,7 @@ WORKERS_MAX = 64
 Target = Annotated[
     str,
     typer.Argument(
-        metavar="MODULE:SAGA", help="A saga or flow; or MODULE:APP for all that have an example."
+        metavar="MODULE:FLOW", help="A flow; or MODULE:APP for all that have an example."
     ),
 ]
 
@@ -43,7 +43,7 @@ Target = Annotated[
 class Effort:
     """The options that control how much testing is done."""
 
-    seeds: Annotated[int, typer.Option(min=1, help="Number of random schedules for each saga.")] = (
+    seeds: Annotated[int, typer.Option(min=1, help="Number of random schedules for each flow.")] = (
         2_000
     )
     minutes: Annotated[
@@ -78,7 +78,7 @@ class Effort:
 class Setup:
     """The options that select the app and storage, and the contract check's exemptions."""
 
-    app: Annotated[str, option("MODULE:APP", "App of the saga, if it is in another module.")] = ""
+    app: Annotated[str, option("MODULE:APP", "App of the flow, if it is in another module.")] = ""
     disk: Annotated[
         bool, typer.Option("--disk", help="Run the schedules on SQLite, with disk faults.")
     ] = False
@@ -106,7 +106,7 @@ class Setup:
 
 
 def prove(target: Target, *, effort: Effort, setup: Setup, as_json: Json = False) -> None:
-    """Test a saga under crashes and lost, repeated and late messages; exit 0 if no check fails.
+    """Test a flow under crashes and lost, repeated and late messages; exit 0 if no check fails.
 
     Example: raytx test shop.orders:place_order --seeds 5000
     """

@@ -70,7 +70,7 @@ _LOG_COLUMNS = {
     "disk free": "disk_free_bytes",
 }
 _SAGA_COLUMNS = {
-    "saga": "saga",
+    "flow": "saga",
     "committed/s": "committed_per_s",
     "aborted/s": "aborted_per_s",
     "p50 ms": "decide_p50_ms",

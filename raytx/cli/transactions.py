@@ -90,7 +90,7 @@ def transactions_table(found: Sequence[TransactionSummary], now_ms: int, width: 
             row.transaction if is_wide else row.transaction[: output.ID_CHARS]
         ),
         "state": _state,
-        "saga": lambda row: row.saga + (f" v{row.version}" if is_wide or row.version > 1 else ""),
+        "flow": lambda row: row.saga + (f" v{row.version}" if is_wide or row.version > 1 else ""),
         "key": lambda row: redact(row.business_key or row.key) or "-",
         "began": lambda row: iso(row.began_ms),
         "age": lambda row: format_duration(max(now_ms - row.began_ms, 0)),

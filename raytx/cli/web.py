@@ -80,13 +80,13 @@ PathPrefix = Annotated[
 ]
 Webhooks = Annotated[
     list[str] | None,
-    option("[SAGA=]URL", "Send the outcomes of a saga, or of all others, to this URL; repeatable."),
+    option("[FLOW=]URL", "Send the outcomes of a flow, or of all others, to this URL; repeatable."),
 ]
 SecretFile = Annotated[
     list[str] | None,
     option(
-        "[SAGA=]FILE",
-        "File with the webhook secrets (whsec_...) of a saga, or of all others; repeatable. "
+        "[FLOW=]FILE",
+        "File with the webhook secrets (whsec_...) of a flow, or of all others; repeatable. "
         f"Defaults to ${SECRET_VARIABLE}.",
     ),
 ]
@@ -359,7 +359,7 @@ def _webhook_secret(given: list[str]) -> str | dict[str, str]:
 
 
 def _by_saga(option: str, kind: str, given: list[str]) -> dict[str, str]:
-    """Return the values of a [SAGA=]VALUE option by saga name; "*" stands for all other sagas."""
+    """Return the values of a [FLOW=]VALUE option by saga name; "*" stands for all other sagas."""
     values: dict[str, str] = {}
     for text in given:
         saga, equals, value = text.partition("=")
@@ -368,7 +368,7 @@ def _by_saga(option: str, kind: str, given: list[str]) -> dict[str, str]:
             saga, value = "*", text
         if saga in values:
             raise config_error(
-                f"{option}: there are two {kind} for {'all sagas' if saga == '*' else saga}"
+                f"{option}: there are two {kind} for {'all flows' if saga == '*' else saga}"
             )
         values[saga] = value
     return values

@@ -59,12 +59,12 @@ class Change:
 
     @property
     def saga(self) -> str:
-        """The name of the saga or flow."""
+        """The name of the flow."""
         return self._commit.begun.saga
 
     @property
     def version(self) -> int:
-        """The saga's version."""
+        """The flow's version."""
         return self._commit.begun.version
 
     @property

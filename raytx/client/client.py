@@ -215,12 +215,12 @@ class Client:
 
         Args:
             saga: the `Saga` or `Flow`, or its name. With a `Flow`, `Outcome.value` is typed.
-            data: the saga's input, as a model or as plain data that fits the input model.
+            data: the flow's input, as a model or as plain data that fits the input model.
             key: the idempotency key, 1 to 256 bytes. During the retention period, the same key and
                 input identify the same transaction. By default a new key is generated. To retry the
                 submit, read that key from `handle.key`.
             deadline_ms: the time allowed to reach an outcome, 1 ms to 24 h, as milliseconds or a
-                `timedelta`. The default is the saga's deadline. For a flow, the deadline applies
+                `timedelta`. The default is the definition's. For a `Flow`, the deadline applies
                 only until the first wait.
             traceparent: the W3C Trace Context of the transaction's parent span. If tracing is on,
                 the default is OpenTelemetry's current span.
@@ -295,7 +295,7 @@ class Client:
 
         Args:
             saga: the `Saga` or `Flow`, or its name.
-            data: the saga's input, as a model or as plain data that fits the input model.
+            data: the flow's input, as a model or as plain data that fits the input model.
             key: the idempotency key. During the retention period, repeating it starts nothing.
             at: when to run the first step, as in `submit`; by default, at once.
             traceparent: as in `submit`.
@@ -434,7 +434,7 @@ class Client:
 
         Returns:
             A handle for the list. Await the handle, or call its `answer()`. The handle may raise
-            DefiniteError with E_INVALID_INPUT for an unknown saga or service, or IndefiniteError
+            DefiniteError with E_INVALID_INPUT for an unknown flow or service, or IndefiniteError
             with E_UNREACHABLE if the log cannot be read.
 
         Raises:

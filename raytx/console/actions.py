@@ -45,7 +45,7 @@ class ConsoleAction(NamedTuple):
         if self.name == "resolve":
             return f"step {self.step} of {self.transactions[0]}"
         if self.name in _PAUSES:
-            return f"saga {self.saga}" if self.saga else f"service {self.service}"
+            return f"flow {self.saga}" if self.saga else f"service {self.service}"
         count = len(self.transactions)
         return self.transactions[0] if count == 1 else f"{count} transactions"
 
@@ -198,7 +198,7 @@ def _action_of(fields: QueryParams, ids: Sequence[str]) -> ConsoleAction:
         raise invalid_input(f"act: choose one of {', '.join(NAMES)}")
     if name in _PAUSES:
         if bool(texts["saga"]) == bool(texts["service"]):
-            raise invalid_input(f"{name}: name either a saga or a service")
+            raise invalid_input(f"{name}: name either a flow or a service")
         return ConsoleAction(name, saga=texts["saga"], service=texts["service"])
     transactions = tuple(dict.fromkeys(ids))
     most = 1 if name == "resolve" else TRANSACTIONS_MAX

@@ -226,7 +226,7 @@ def action_filters_of(values: Mapping[str, str]) -> Filters:
         if name in values and name not in ("zone", "after") and not value:
             raise invalid_input(f"{name}: enter a value, or leave the filter out", name)
     if not filters.restrict:
-        raise invalid_input("choose a filter first, such as a state or a saga")
+        raise invalid_input("choose a filter first, such as a state or a flow")
     refuse_empty_filters(filters.query(filters.limit))
     return filters
 

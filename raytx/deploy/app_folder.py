@@ -79,7 +79,7 @@ def refuse_other_app(folder: AppFolder, before: DeployedCode | None, new: Deploy
     had, has = ({key.rpartition(" ")[0] for key in code.sagas} for code in (before, new))
     if had.isdisjoint(has):
         raise config_error(
-            f"app: the app in {folder.path} has none of the deployed sagas, so it may belong to "
+            f"app: the app in {folder.path} has none of the deployed flows, so it may belong to "
             "another project: name the folder to deploy with --working-dir"
         )
 

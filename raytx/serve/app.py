@@ -121,11 +121,11 @@ def create_app(
             `allowed_hosts`. This host check keeps out web sites, but you need a token if other
             machines can reach the server.
         allowed_hosts: other host names that need no token; "*" allows any name.
-        webhooks: the URL that receives the outcomes of each saga, by saga name; "*" stands for all
-            other sagas. Webhooks are sent during the application's lifespan.
+        webhooks: the URL that receives the outcomes of each flow, by flow name; "*" stands for all
+            other flows. Webhooks are sent during the application's lifespan.
         webhook_secret: the key that signs the webhooks. It consists of `whsec_` followed by at
             least 24 random bytes in base64. Separate two keys by a space while you rotate them. A
-            mapping gives the keys by saga name, like `webhooks`.
+            mapping gives the keys by flow name, like `webhooks`.
         allowed_origins: web sites whose pages may call the API (CORS), such as
             "https://shop.example"; "*" allows any site and requires a token.
         path_prefix: the path under which a proxy publishes the API, such as "/shop". The proxy may
@@ -344,7 +344,7 @@ class HttpApi:
     async def _search(self, request: Request, caller: Caller) -> Response:
         caller.require_any("search")
         query = requests.search_of(request)
-        caller.require("search", query.saga or "", "" if query.saga else "all sagas: give ?saga=")
+        caller.require("search", query.saga or "", "" if query.saga else "all flows: give ?saga=")
         found = await self._client.transactions(replace(query, limit=query.limit + 1))
         return _data_response(as_page(found, query.limit))
 
@@ -441,11 +441,11 @@ class HttpApi:
             # Do not ask a shard, because a transaction of any saga may take the key meanwhile.
             problem = "no transaction has this id or key"
             if right == "cancel":
-                problem += ", and only a token that may cancel all sagas can cancel an unused key"
+                problem += ", and only a token that may cancel all flows can cancel an unused key"
             raise DefiniteError(ErrorCode.UNKNOWN, problem)
         # A key that was cancelled before it was submitted has no saga and no content.
         if stored.begun.saga:
-            caller.require(right, stored.begun.saga, "a transaction of this saga")
+            caller.require(right, stored.begun.saga, "a transaction of this flow")
 
     async def _may_look_up(self, caller: Caller, identity: Mapping[str, str]) -> bool:
         if caller.has_all("look_up") or not caller.has_any("look_up"):

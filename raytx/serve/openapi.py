@@ -49,14 +49,14 @@ _SUBMIT_STATUSES: Final = {
     "201": "Committed.",
     "200": "Aborted: nothing has changed, and `code` says why.",
     "202": "Not decided yet: look it up at Location. A flow that sleeps has `waiting`.",
-    "409": "The key belongs to another input or saga.",
+    "409": "The key belongs to another input or flow.",
     "422": "The input is wrong; `field` says where.",
     "429": "Overloaded: retry after Retry-After seconds.",
     "503": "Unavailable: retry after Retry-After seconds.",
 }
 _START_STATUSES: Final = {
     "202": "The transaction is durable: look up its outcome at Location.",
-    "409": "The key belongs to another input or saga, or a submit or cancel has left it aborted.",
+    "409": "The key belongs to another input or flow, or a submit or cancel has left it aborted.",
     "422": _SUBMIT_STATUSES["422"],
     "503": "Not confirmed yet: retry after Retry-After seconds.",
 }
@@ -188,7 +188,7 @@ def _changes() -> Json:
     statuses = {"200": "One page.", "410": "The position has expired, or a restore has lost it."}
     return {
         "summary": "Read committed transactions in the log's order",
-        "description": "The page has only the sagas that the token's right `changes` lists.",
+        "description": "The page has only the flows that the token's right `changes` lists.",
         "parameters": [
             _parameter(
                 "after", "query", "The last `position`, or `now`; omit it for the oldest commit."
@@ -207,7 +207,7 @@ def _search() -> Json:
         "description": "The list includes sleeping flows.",
         "parameters": [
             _parameter("label", "query", about, type="array", items={"type": "string"}),
-            _parameter("saga", "query", "The name of a saga."),
+            _parameter("saga", "query", "The name of a flow."),
             _parameter("state", "query", "The state.", enum=[*STATES, "open"]),
             _parameter("after", "query", "The `next` of the previous page."),
             _integer("limit", f"The page size; {SEARCH_LIMIT} by default.", 1, SEARCH_LIMIT_MAX),

@@ -42,15 +42,15 @@ class Token:
         name: identifies the token in error messages, and is recorded as the sender of its events.
         secret: the text that callers send, at least 32 characters long. While you rotate the
             secret, give a list of the old and the new one.
-        submit: the sagas that callers may submit.
-        look_up: the sagas whose transactions callers may look up by id or key.
-        search: the sagas whose transactions callers may list.
-        cancel: the sagas whose transactions callers may cancel. Without `look_up`, the answer
+        submit: the flows that callers may submit.
+        look_up: the flows whose transactions callers may look up by id or key.
+        search: the flows whose transactions callers may list.
+        cancel: the flows whose transactions callers may cancel. Without `look_up`, the answer
             has the status, but no results and no reason for an earlier abort.
         events: the events that callers may send, to any flow that has such an event.
         queries: the queries that callers may run, also in snapshots, as "service.query" or
             "service.*".
-        changes: the sagas whose commits callers get from the change feed, with all their content.
+        changes: the flows whose commits callers get from the change feed, with all their content.
 
     Raises:
         DefiniteError: E_CONFIG, naming the token and the field.

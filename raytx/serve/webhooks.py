@@ -338,7 +338,7 @@ def _signers(
     if ALL_SAGAS not in secrets and (unsigned := urls.keys() - secrets.keys()):
         raise config_error(
             f"the webhook of {min(unsigned)} has no secret. Give it its own, or give one for all "
-            "sagas"
+            "flows"
         )
     return {saga: Signer(secret) for saga, secret in secrets.items()}
 

@@ -147,13 +147,13 @@ def find_sagas(plan: CheckPlan) -> tuple[App, str, list[str]]:
         if failed_in_app(error):
             text = f"{plan.target!r} fails when it is imported: {describe_failure(error)}"
             raise config_error(text) from error
-        text = import_error_message(plan.target, error, "package.module:saga or package.module:app")
+        text = import_error_message(plan.target, error, "package.module:flow or package.module:app")
         raise config_error(text) from None
     if isinstance(found, App):
         names = [saga.name for saga in found.sagas if saga.example is not None]
         return found, plan.target, list(dict.fromkeys(names))
     if not isinstance(found, Saga):
-        text = f"{plan.target!r} is a {type(found).__name__}, neither a Saga nor an App"
+        text = f"{plan.target!r} is a {type(found).__name__}, neither a Flow, a Saga nor an App"
         targets = [
             f"{module_name}:{name}"
             for name, value in vars(module).items()
@@ -202,7 +202,7 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     forks_of(plan.variation)
     if not names and "contract" not in plan.parts:
         raise config_error(
-            f"{plan.target!r} has no saga or flow with an example, so there is nothing to test: "
+            f"{plan.target!r} has no flow with an example, so there is nothing to test: "
             "give one an `example` function that returns an input"
         )
     for flow in flows_of(app):
@@ -395,7 +395,7 @@ def _app_with(module: Any, saga: Saga) -> str:
         if isinstance(value, App) and saga in value.sagas:
             return f"{module.__name__}:{name}"
     raise config_error(
-        f"{module.__name__} has no App with the saga {saga.name!r}: "
+        f"{module.__name__} has no App with the flow {saga.name!r}: "
         "name the app with --app MODULE:ATTRIBUTE"
     )
 

@@ -291,7 +291,7 @@ def test_a_hanging_input_function_is_interrupted_and_rarely_retried() -> None:
         ({"missed": "skip"}, "`missed` must be"),
         ({"input": Entry(name="")}, "`input` must be a function of the tick's time"),
         ({"name": "Nightly run"}, "`name` must be"),
-        ({"saga": "payout"}, "saga 'payout' is not in the app"),
+        ({"saga": "payout"}, "flow 'payout' is not in the app"),
         ({"name": "other"}, "two schedules have this name"),
     ],
 )

@@ -161,7 +161,7 @@ def test_every_search_gets_a_turn_however_short_the_time() -> None:
 
 @pytest.mark.parametrize(
     ("example", "message"),
-    [(None, "no saga or flow with an example"), (lambda _: sys.exit(0), "SystemExit: 0")],
+    [(None, "no flow with an example"), (lambda _: sys.exit(0), "SystemExit: 0")],
 )
 def test_an_app_that_was_not_tested_does_not_pass(example, message) -> None:
     untested = replace(app, sagas=[replace(one, example=example) for one in app.sagas])

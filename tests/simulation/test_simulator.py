@@ -213,7 +213,7 @@ def test_the_command_reports_a_process_that_raises_as_a_violation() -> None:
     ("arguments", "told"),
     [
         (["nowhere:saga"], "cannot load 'nowhere:saga'"),
-        (["simulation.trips:PLACES"], "is a int, neither a Saga nor an App"),
+        (["simulation.trips:PLACES"], "is a int, neither a Flow, a Saga nor an App"),
         (["simulation.trips:_trip"], "use one of simulation.trips:book_trip, simulation.trips:"),
         (["simulation.trips:app", "--only", "luck"], "there is no part 'luck'"),
         (["simulation.trips:app", "--pairs", "many"], "neither a number nor all"),

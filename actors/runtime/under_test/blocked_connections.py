@@ -22,7 +22,7 @@ _OUTSIDE = frozenset(
 )
 _REMEDY = (
     "create a test app that passes a stand-in for the external system to the service's __init__, "
-    "and run `raytx test MODULE:SAGA --app MODULE:APP`"
+    "and run `raytx test MODULE:FLOW --app MODULE:APP`"
 )
 _EVERY_THREAD = 0
 

@@ -221,7 +221,7 @@ def _broken_pins(
         if before is not None and key in before.sagas and key not in new.sagas:
             yield Obstacle(
                 f"{pin.saga} is pinned to version {pin.version}, which the new code lacks: keep "
-                f"that version in the app's `sagas`, or run `raytx unpin {pin.saga}` while the "
+                f"that version in the app's `flows`, or run `raytx unpin {pin.saga}` while the "
                 "previous code is running"
             )
 
@@ -265,7 +265,7 @@ def _version_errors(
     # If the last deployment also lacked this version, the missing version is no reason to refuse
     # the new deployment.
     if old is not None or (before is None and not is_parked_for_it):
-        remedy = "keep version {version} in the app's `sagas`"
+        remedy = "keep version {version} in the app's `flows`"
         if begun.saga in app.by_saga and (kept := app.by_saga[begun.saga].version) < begun.version:
             pin = f"raytx pin {begun.saga} --version {kept} --reason rollback"
             remedy += f" (`{pin}` keeps new transactions off it)"

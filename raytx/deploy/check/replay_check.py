@@ -120,7 +120,7 @@ def version_refusal(begun: Begun, problem: str, remedy: str = _NEW_VERSION) -> D
         f"the new code would change open transaction {begun.transaction} of {kind} {begun.saga} "
         f"version {begun.version}: {clipped(problem)}. To deploy the new code, "
         f"{remedy.format(version=begun.version)}; or run the previous code until this {kind}'s "
-        f"transactions have finished (`raytx list --state open --saga {begun.saga}`)"
+        f"transactions have finished (`raytx list --state open --flow {begun.saga}`)"
     )
 
 
@@ -485,7 +485,7 @@ class FlowReplay(Replay):
         if (child := self._app.by_saga.get(send.saga)) is None:
             raise self._refusal(
                 f"step {step.name!r} has yet to start {send.saga}, which the app no longer has",
-                f"keep {send.saga} in the app's `sagas`",
+                f"keep {send.saga} in the app's `flows`",
             )
         what = f"input that step {step.name!r} gives to {send.saga}"
         self._read_whole(what, "keep that input model compatible", child.decode_input, send.input)

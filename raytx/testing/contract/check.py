@@ -87,9 +87,9 @@ def check_app(
     sample event or timing out.
 
     Args:
-        app: the app to check; its sagas need an `example`.
+        app: the app to check; its flows need an `example`.
         services: the names of the services to check; by default, all.
-        examples: how many examples of each saga to run.
+        examples: how many examples of each flow to run.
         seed: the seed of the random cases.
         cases: the number of random cases for each service.
         case: the number of a single random case to run instead.

@@ -398,7 +398,7 @@ def sweep(
     refusing: Iterable[str] | None = None,
     progress: Callable[[int, int, int], None] = lambda _runs, _case, _cases: None,
 ) -> SweepReport:
-    """Test a saga or flow with each possible crash, pair of crashes and message fault.
+    """Test a flow with each possible crash, pair of crashes and message fault.
 
     The sweep runs once with every service accepting, and once with each service refusing. Locking
     steps also run concurrently with a second transaction.
@@ -408,7 +408,7 @@ def sweep(
     the end of each code path, and crashes it whenever it logs progress or wakes.
 
     Args:
-        workload: the saga or flow to test.
+        workload: the flow to test.
         books: the state to begin with, as given by `Simulator(workload).books`.
         pairs_max: roughly how many pairs of crashes to try for each outcome; None tries all.
         refusing: the services that refuse, one at a time; by default, all that prepare a step.

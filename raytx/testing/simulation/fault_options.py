@@ -26,7 +26,7 @@ class Options:
         transactions: the number of transactions that are submitted.
         spread_ms: the period within which the transactions are submitted.
         phase_ms: the period during which faults may happen.
-        deadline_ms: the deadline of each transaction; 0 uses the saga's own deadline.
+        deadline_ms: the deadline of each transaction; 0 uses the flow's own deadline.
         in_doubt_after_ms: how long a service waits before it asks about a prepared step.
         retention_ms: how long ended transactions are kept.
         repeat: the probability that several callers submit the same key.
@@ -72,8 +72,8 @@ class Options:
             a retry.
         apply_wait_ms: how long an outcome waits for the services to apply it.
         first_example: the number of the first transaction's sample input.
-        mix: the probability that a transaction's saga is drawn from all sagas of the app, instead
-            of being the saga under test.
+        mix: the probability that a transaction's flow is drawn from all flows of the app, instead
+            of being the flow under test.
         snapshots: the number of snapshots at random times. An additional snapshot follows each
             commit.
         followers: the number of transactions that are submitted right after another transaction

@@ -65,7 +65,7 @@ class Simulator:
     """Tests a workload in simulated runs with random faults. Each run is called a schedule.
 
     Args:
-        workload: the saga under test. The app's opening transactions run once first, without
+        workload: the flow under test. The app's opening transactions run once first, without
             faults.
         on_disk: whether to use the real databases on simulated disks. This is slower, but covers
             more kinds of disk faults.

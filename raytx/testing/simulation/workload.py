@@ -79,14 +79,14 @@ class TimedSnapshot(NamedTuple):
 
 
 class Workload:
-    """A saga of an app, with inputs to test it on.
+    """A flow of an app, with inputs to test it on.
 
     Args:
-        app: the app that has the saga.
-        saga: the name of the saga under test. The inputs come from the saga's `example`.
+        app: the app that has the flow.
+        saga: the name of the flow under test. The inputs come from the flow's `example`.
 
     Raises:
-        DefiniteError: E_UNKNOWN_SAGA; E_SAGA_DEFINITION if the saga has no example or an invalid
+        DefiniteError: E_UNKNOWN_SAGA; E_SAGA_DEFINITION if the flow has no example or an invalid
             one.
     """
 

@@ -295,7 +295,7 @@ def test_the_overview_has_recent_failures_and_every_saga(site):
     site.link.attach(shard_status(2_000, 50, saga="open_books"), at_ms=2_000)
     text = re.sub(r"<[^>]+>|\s+", " ", site.browser().get("/").text)
     text = " ".join(text.split())
-    failures, _, sagas = text.partition("Sagas totals and percentiles")
+    failures, _, sagas = text.partition("Flows totals and percentiles")
     assert "OUT_OF_STOCK inventory, step receive" in failures
     assert "E_TIMEOUT" in failures
     assert "open_books 20 50 2 (3.8 %)" in sagas
@@ -340,7 +340,7 @@ def test_a_failed_handler_is_shown_with_its_traceback(tmp_path):
         ("/acts/new?act=explode", 400, "act: "),
         ("/acts/new?act=retry", 400, "no transaction"),
         ("/acts/new?act=retry&id=x", 400, "id: "),
-        ("/acts/new?act=pause", 400, "saga or a service"),
+        ("/acts/new?act=pause", 400, "flow or a service"),
         (f"/acts/new?act=resolve&id={transaction_id(2)}", 400, "step"),
         ("/acts/new?act=retry&matching=yes&state=x", 400, "state"),
         ("/acts/new?act=cancel&matching=yes", 400, "choose a filter"),
@@ -486,7 +486,7 @@ def test_actions_and_pauses_are_listed(tmp_path):
     paused = Act("", ActKind.PAUSE, "ann", f"token=secret1 {HOSTILE}", BEGAN_MS, "", "open_books")
     write_log(directory, usual_records(), paused)
     text = ConsoleSite(directory, Access()).browser().get("/acts").text
-    assert "Saga open_books" in text
+    assert "Flow open_books" in text
     assert "secret1" not in text
     assert "<script>alert" not in text
     assert re.search(r'data-label="Operator">ann</td><td data-label="Action">pause</td>', text)
@@ -497,7 +497,7 @@ def test_a_pin_is_shown_with_its_saga_and_among_the_actions(tmp_path):
     pin = Act("", ActKind.PIN, "ann", HOSTILE, BEGAN_MS, saga="open_books", version=1)
     write_log(directory, usual_records(), pin)
     browser = ConsoleSite(directory, Access()).browser()
-    for path, shown in (("/services", "pinned to 1"), ("/acts", "saga open_books version 1")):
+    for path, shown in (("/services", "pinned to 1"), ("/acts", "flow open_books version 1")):
         text = browser.get(path).text
         assert shown in text
         assert "<script>alert" not in text

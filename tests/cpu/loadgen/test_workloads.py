@@ -165,9 +165,9 @@ def test_an_example_that_raises_later_is_identified_by_its_number():
 @pytest.mark.parametrize(
     ("examples", "message"),
     [
-        ("", "examples for no saga"),
+        ("", "examples for no flow"),
         ("replace(transfer, example=id)", None),
-        ("transfer, transfer_back", "examples for transfer, transfer_back: name a single saga"),
+        ("transfer, transfer_back", "examples for transfer, transfer_back: name a single flow"),
     ],
 )
 def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
@@ -186,7 +186,7 @@ def test_an_app_is_a_workload_if_one_of_its_sagas_has_an_example(
         assert app_for(f"{name}:app", tmp_path, None) == f"{name}:app"
     else:
         with pytest.raises(
-            DefiniteError, match=f"--workload: {name}:app is an app, not a saga. It has {message}"
+            DefiniteError, match=f"--workload: {name}:app is an app, not a flow. It has {message}"
         ):
             app_for(f"{name}:app", tmp_path, None)
     sys.modules.pop(name)

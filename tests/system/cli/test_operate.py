@@ -189,7 +189,7 @@ def test_a_cancel_that_came_too_late_is_refused(data: Path) -> None:
         ),
         (
             lambda operator: operator.pause(who="ann", reason="why"),
-            "specify either a saga or a service",
+            "specify either a flow or a service",
         ),
         (
             lambda operator: operator.pause(saga="zoo", who="ann", reason="why"),

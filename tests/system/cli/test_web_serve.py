@@ -104,7 +104,7 @@ def test_webhooks_can_cover_all_sagas_or_one(run):
     [
         (["--token-file", "/nowhere"], "--token-file: /nowhere cannot be read"),
         (["--token-file", "/dev/null"], "/dev/null is empty"),
-        (["--webhook", "https://a", "--webhook", "https://b"], "two URLs for all sagas"),
+        (["--webhook", "https://a", "--webhook", "https://b"], "two URLs for all flows"),
         (["--private-key", "x"], "give the matching --certificate"),
     ],
 )

@@ -232,7 +232,7 @@ def test_an_unknown_version_is_reported_and_its_rows_are_still_checked(history: 
     history.rows(9, hold="COMMITTED")
     report = history.audit()
     assert report.ok
-    assert "missing rows of 1 transaction: the app has no saga 'buy' version 2" in report.left_out
+    assert "missing rows of 1 transaction: the app has no flow 'buy' version 2" in report.left_out
     history.begin(10, "committed", version=2)
     history.rows(10, hold="ROLLED_BACK")
     assert found(history.audit()) == {"atomicity": 1}

@@ -44,7 +44,7 @@ def test_the_counts_cover_every_saga(sagas, total) -> None:
 def test_each_of_several_sagas_has_a_line() -> None:
     lines = printed({"rent": (2, 1, 0), "give_back": (5, 0, 6), "": (0, 3, 0)}, first="rent")
     assert lines[2:6] == [
-        "saga committed aborted open",
+        "flow committed aborted open",
         "(cancelled before it was submitted) 0 3 0",
         "give_back 5 0 6",
         "rent 2 1 0",

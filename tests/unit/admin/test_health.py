@@ -181,7 +181,7 @@ def test_without_problems_there_is_no_advice() -> None:
             {"backlog": Backlog(parked={("", "E_UNKNOWN_SAGA"): 1})},
             "warn",
             "1 parked: E_UNKNOWN_SAGA",
-            "version of the saga",
+            "version of the flow",
         ),
         (
             {"backlog": Backlog(overdue=7)},
@@ -228,7 +228,7 @@ def test_without_problems_there_is_no_advice() -> None:
             {"actors": [actor("shard-0", crowded=["renew"])]},
             "warn",
             "flows of renew",
-            "--saga renew",
+            "--flow renew",
         ),
         (
             {"actors": [actor("shard-0", schedules=[HELD], schedule_states=[HELD])]},
@@ -240,7 +240,7 @@ def test_without_problems_there_is_no_advice() -> None:
             {"actors": [actor("log", undone=[UNDONE])]},
             Severity.WARN,
             "2 started or scheduled transactions of pay aborted with E_TIMEOUT",
-            "raytx list --saga pay --code E_TIMEOUT",
+            "raytx list --flow pay --code E_TIMEOUT",
         ),
         (
             {"backlog": Backlog(parked={("(raytx)", "E_TOO_LATE"): 1})},
@@ -380,7 +380,7 @@ def test_a_pause_is_described_with_its_operator_and_reason() -> None:
     )
     assert (
         describe_pause(Pause("refund", "", "ann", "", 1))
-        == "saga refund (by ann since 1970-01-01T00:00:00.001Z)"
+        == "flow refund (by ann since 1970-01-01T00:00:00.001Z)"
     )
     assert "tok_" not in describe_pause(Pause("refund", "", "tok_who", "card tok_live123 leaks", 1))
 

@@ -26,7 +26,7 @@ def _nothing_typed(monkeypatch: pytest.MonkeyPatch) -> None:
         ),
         ("(`raytx list --state open`)", "(`raytx list --state open --data my trips`)"),
         ("stop it first (`raytx down --data other`)", "stop it first (`raytx down --data other`)"),
-        ("`raytx test MODULE:SAGA` takes it", "`raytx test MODULE:SAGA` takes it"),
+        ("`raytx test MODULE:FLOW` takes it", "`raytx test MODULE:FLOW` takes it"),
         ("the table `raytx`", "the table `raytx`"),
     ],
 )

@@ -148,10 +148,10 @@ def drawn(found: dict[str, Any], width: int, remarks: tuple[str, ...] = ()) -> l
 
 @pytest.mark.parametrize("width", [80, 120])
 def test_the_tables_show_the_metrics(width: int) -> None:
-    lines = drawn(frame(*readings()), width, ("paused: saga order by ann",))
+    lines = drawn(frame(*readings()), width, ("paused: flow order by ann",))
     assert max(map(len, lines)) <= width
     text = "\n".join(lines)
-    assert "paused: saga order by ann" in text
+    assert "paused: flow order by ann" in text
     assert "committed 30/s   aborted 2/s   refused 0/s   retries 0/s   timeouts 0/s" in text
     assert "open 30   parked -   prepared but undecided 4" in text
     (stock,) = [line for line in lines if line.startswith("stock")]

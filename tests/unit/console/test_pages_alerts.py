@@ -55,7 +55,7 @@ def test_alerts_have_a_page_and_a_start_time():
             3, unfinished=1, oldest_unfinished_ms=90_000, parked={("office", "CLOSED"): 2}
         ),
         now_ms=NOW_MS,
-        paused=["saga s (by ann: x)"],
+        paused=["flow s (by ann: x)"],
     )
     alerts = by_rule(alerts_of(ATTACHED, observed, "d"))
     assert alerts.keys() == {"breakers", "unreachable", "unfinished", "parked", "paused"}

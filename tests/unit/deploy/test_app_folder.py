@@ -93,7 +93,7 @@ def test_another_projects_app_is_deployed_only_if_it_is_named(server) -> None:
     server.enter("2")
     shop, bank = (replace(server.code, sagas={name: []}) for name in ("order 1", "transfer 1"))
     refuse_other_app(server.choose("."), shop, bank)
-    with pytest.raises(DefiniteError, match="none of the deployed sagas"):
+    with pytest.raises(DefiniteError, match="none of the deployed flows"):
         refuse_other_app(server.choose(), shop, bank)
 
 

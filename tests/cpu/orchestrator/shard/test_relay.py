@@ -263,7 +263,7 @@ def test_parents_of_a_paused_saga_hold_up_only_their_own_saga() -> None:
 @pytest.mark.parametrize(
     ("call", "problem"),
     [
-        (lambda tx: tx.start("nothing", ADA, key="k"), "'nothing' is not in the app's sagas"),
+        (lambda tx: tx.start("nothing", ADA, key="k"), "'nothing' is not in the app's flows"),
         (lambda tx: tx.start(fan_out, ADA, key="k"), "`saga` must be a Flow, a Saga or the name"),
         (lambda tx: tx.start(booking, {"amount": 1}, key="k"), "booking: name: Field required"),
         (lambda tx: tx.start(booking, ADA, key=""), "key: must be 1 to 256 bytes"),

@@ -98,7 +98,7 @@ def test_an_edit_that_would_change_an_open_transaction_is_refused(
     refusal = hostel.refusal(*edits)
     assert f"open transaction {waiting} of saga stay version 1: " in refusal
     assert named in refusal
-    assert "raytx list --state open --saga stay" in refusal
+    assert "raytx list --state open --flow stay" in refusal
 
 
 def test_every_edit_is_accepted_if_no_transaction_is_open(hostel: Hostel) -> None:

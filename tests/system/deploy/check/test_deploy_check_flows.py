@@ -150,7 +150,7 @@ def test_an_edit_that_would_change_a_sleeper_is_refused(inn: Hostel) -> None:
         refusal = inn.refusal(*edits).replace(f"{inn.folder}/", "")
         assert f"open transaction {sleeper} of flow stay version 1: " in refusal
         assert named in refusal
-        assert "raytx list --state open --saga stay" in refusal
+        assert "raytx list --state open --flow stay" in refusal
 
 
 @pytest.mark.parametrize("is_woken", [False, True])

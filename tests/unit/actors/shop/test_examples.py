@@ -48,9 +48,9 @@ def test_an_invalid_example_is_reported_at_first_use(made: Saga, says: str) -> N
         ),
         (
             [app.opening[0], ("nothing", {})],
-            "opening transaction 1: saga: this app has no saga 'nothing'",
+            "opening transaction 1: saga: this app has no flow 'nothing'",
         ),
-        ([{"stock": []}], r"opening transaction 0: write \(saga name, input\)"),
+        ([{"stock": []}], r"opening transaction 0: write \(flow name, input\)"),
     ],
 )
 def test_invalid_opening_transactions_are_reported_at_first_use(opening, says: str) -> None:

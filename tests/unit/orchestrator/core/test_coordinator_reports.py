@@ -177,7 +177,7 @@ def test_a_perform_that_waits_for_a_day_is_parked_with_its_reason() -> None:
 @pytest.mark.parametrize(
     ("paused", "words"),
     [
-        ({"saga": "sample", "service": "", "reason": ""}, "saga 'sample' is paused by ann"),
+        ({"saga": "sample", "service": "", "reason": ""}, "flow 'sample' is paused by ann"),
         ({"saga": "", "service": "A", "reason": "repair"}, "service 'A' is paused by ann: repair"),
     ],
 )

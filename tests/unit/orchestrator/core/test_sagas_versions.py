@@ -77,7 +77,7 @@ def test_each_version_finishes_under_its_own_definition(tmp_path: Path, occurred
         (parked,) = _shown(tmp_path, versions_app.new, "one")["parked"]
         assert (parked["code"], parked["message"]) == (
             "E_UNKNOWN_SAGA",
-            "saga 'book' version 1 is not in the deployed app",
+            "flow 'book' version 1 is not in the deployed app",
         )
     with running(tmp_path, versions_app.both, "d") as fourth:
         fourth.opened = True
