@@ -19,13 +19,9 @@ def forward(name: str) -> None:
     # The module `raytx.old_names` of this process is the earlier release's.
     current_name = runpy.run_path(str(Path(__file__).parents[2] / "old_names.py"))["current_name"]
     for old, module in list(sys.modules.items()):
-        # A package keeps its old folder, so the installed package is imported instead.
-        if (
-            old.startswith("raytx.orchestrator.")
-            and old != name
-            and not hasattr(module, "__path__")
-        ):
-            # The code in `lending` was rewritten when it moved.
-            if not (new := current_name(old)).startswith("raytx.lending."):
-                sys.modules.setdefault(new, module)
+        # A loaded package still has its old folder, and `lending` was rewritten when it moved.
+        if not old.startswith("raytx.orchestrator.") or old == name or hasattr(module, "__path__"):
+            continue
+        if not (new := current_name(old)).startswith("raytx.lending."):
+            sys.modules.setdefault(new, module)
     sys.modules[name] = import_module(current_name(name))

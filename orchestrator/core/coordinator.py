@@ -159,17 +159,26 @@ class Coordinator:
         )
         self._capacity = Capacity(self._call, self._open, self._delivery.service_limits, open_max)
         self._choose_versions(())
-        shared = self._call, self._delivery, self._open
         self.receipts = ReceiptChecks(
             self._call, self._delivery, sagas, lambda: self.watermark_ms, external
         )
-        self._protocol = protocol = TwoPhaseCommit(
-            *shared,
+        self._protocol = TwoPhaseCommit(
+            self._call,
+            self._delivery,
+            self._open,
             serializable=serializable,
             apply_wait_ms=apply_wait_ms,
             quarantine_after=quarantine_after,
             receipts=self.receipts,
         )
+        self._assemble(services, external, open_max)
+
+    def _assemble(
+        self, services: Iterable[str], external: Collection[tuple[str, str]], open_max: int
+    ) -> None:
+        """Create the parts that drive the protocol."""
+        sagas, protocol = self._sagas, self._protocol
+        shared = self._call, self._delivery, self._open
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
         self._flows = FlowDriver(protocol, self._chosen, external)
         self._drivers = Drivers(SagaDriver(protocol, deployed), self._flows)

@@ -1,4 +1,9 @@
-"""The kinds of service, which differ in where their data is and in how a step is undone."""
+"""The kinds of service, which differ in where their data is and in how a step is undone.
+
+The kinds are closed: neither users nor plugins can add one, because the core, the audit, the deploy
+check and the test tools each have rules for every kind. A new way to reach a system is a subclass
+of an existing kind, as `HttpService` and `WebService` are.
+"""
 
 from enum import Enum
 

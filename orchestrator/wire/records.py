@@ -1,4 +1,16 @@
-"""The records of the transaction log."""
+"""The records of the transaction log.
+
+Records are stored as arrays, so a field is known by its position. To add a field:
+
+1. Append it to its record, with a default that describes the records of earlier releases.
+2. Append a migration to the `schema.py` of both SQL engines, even if no table changes, so that
+   earlier releases refuse the data. List new tables in `storage/tables.py` and
+   `storage/contents.py`.
+3. Number the two new formats in `storage/formats.py`, and describe them in
+   `docs/reference/storage.md`.
+4. Add samples of both formats to `tests/release/`, with a script and a test like
+   `make_format_20.py` and `test_format_20.py`.
+"""
 
 from __future__ import annotations
 

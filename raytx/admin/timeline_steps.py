@@ -1,7 +1,7 @@
 """The steps of a transaction's timeline, each joined from the log and its service's ledger."""
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import islice
 from math import inf
 from typing import Any
@@ -202,13 +202,9 @@ def _with_locks(step: StepView, lock: LockedStep) -> StepView:
     return replace(step, holds=holds, hold_count=len(changes))
 
 
-def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> list[StepView]:
-    """Return a flow's steps from the log.
-
-    The log still has the steps after their ledger rows have been purged.
-    """
-    end = (decided and decided.flow) or FlowEnd()
-    left_out = [answered for stage in records.stages for answered in stage.left_out]
+def _step_viewer(records: FlowRecords, end: FlowEnd) -> Callable[..., StepView]:
+    """Return a function that shows a logged step with its answer and times."""
+    left_out = (answered for stage in records.stages for answered in stage.left_out)
     answers = {answered.step.name: answered.answer for answered in left_out}
     answers |= {answer.step: answer for answer in (*logged_answers(records), *end.answers)}
     parts = [(stage, stage.part) for stage in records.stages if stage.part is not None]
@@ -217,8 +213,6 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
     answered_ms |= {
         answered.step.name: stage.at_ms for stage, part in parts for answered in part.steps
     }
-    abandoned, sent = {*records.abandoned(), *undone_ms}, {sent.step: sent for sent in records.sent}
-    commits = None if decided is None or decided.commits is None else set(decided.commits)
 
     def view(step: LoggedStep, **more: Any) -> StepView:
         answer = answers.get(step.name) or StepAnswer(step.name)
@@ -234,6 +228,21 @@ def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> 
             finished_ms=undone_ms.get(step.name, 0),
             **more,
         )
+
+    return view
+
+
+def _flow_steps(begun: Begun, records: FlowRecords, decided: Decided | None) -> list[StepView]:
+    """Return a flow's steps from the log.
+
+    The log still has the steps after their ledger rows have been purged.
+    """
+    end = (decided and decided.flow) or FlowEnd()
+    view, sent = _step_viewer(records, end), {sent.step: sent for sent in records.sent}
+    left_out = [answered for stage in records.stages for answered in stage.left_out]
+    parts = [(stage, stage.part) for stage in records.stages if stage.part is not None]
+    abandoned = {*records.abandoned(), *(name for _, part in parts for name in part.undone)}
+    commits = None if decided is None or decided.commits is None else set(decided.commits)
 
     def is_abandoned(step: LoggedStep) -> bool:
         return step.name in abandoned or (commits is not None and step.name not in commits)

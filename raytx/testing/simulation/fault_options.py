@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 
 from raytx.orchestrator.errors import config_error
 from raytx.testing.simulation.seeded_random import SeededRandom
@@ -245,16 +246,26 @@ def draw(rng: SeededRandom) -> Options:
     Most kinds of faults are off in most schedules, so that each kind is tested in combination with
     only a few others.
     """
+    drawn = _draw_each(rng)
+    if _maybe(rng, "overload", 0.05, 1):
+        wait_ms = _number(rng, "wait", 0, 0, 300, 5_000)
+        drawn = replace(drawn, transactions=3, open_max=1, wait_ms=wait_ms, calm=0)
+    return drawn if any(getattr(drawn, name) for name in _FAULTS) else replace(drawn, kills=1)
 
-    def maybe(name: str, share: float, *values: float) -> float:
-        if rng.between("whether " + name, 1, 1_000) > share * 1_000:
-            return 0
-        return rng.pick("how much " + name, values)
 
-    def number(name: str, *values: int) -> int:
-        return rng.pick("how much " + name, values)
+def _maybe(rng: SeededRandom, name: str, share: float, *values: float) -> float:
+    if rng.between("whether " + name, 1, 1_000) > share * 1_000:
+        return 0
+    return rng.pick("how much " + name, values)
 
-    drawn = Options(
+
+def _number(rng: SeededRandom, name: str, *values: int) -> int:
+    return rng.pick("how much " + name, values)
+
+
+def _draw_each(rng: SeededRandom) -> Options:
+    maybe, number = partial(_maybe, rng), partial(_number, rng)
+    return Options(
         shards=number("shards", 1, 1, 1, 1, 1, 2, 3),
         transactions=number("transactions", *(1,) * 12, 2, 3),
         spread_ms=number("spread", 0, 0, 200, 2_000),
@@ -301,10 +312,6 @@ def draw(rng: SeededRandom) -> Options:
         apply_wait_ms=number("apply_wait", 1_000, 1_000, 1_000, 0, 20),
         inline=maybe("inline", 0.5, 0.5, 1.0),
     )
-    if maybe("overload", 0.05, 1):
-        wait_ms = number("wait", 0, 0, 300, 5_000)
-        drawn = replace(drawn, transactions=3, open_max=1, wait_ms=wait_ms, calm=0)
-    return drawn if any(getattr(drawn, name) for name in _FAULTS) else replace(drawn, kills=1)
 
 
 def with_aim(options: Options, rng: SeededRandom) -> Options:
