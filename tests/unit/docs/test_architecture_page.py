@@ -9,11 +9,17 @@ from manual import ROOT
 PAGE = (ROOT / "docs/contributing/architecture.md").read_text()
 
 
-def test_the_code_tour_names_eight_files_and_their_definitions() -> None:
-    stops = re.findall(r"^\d\. `([^`]+\.py)`: (?:`(\w+)`)?", PAGE, re.MULTILINE)
-    assert len(dict(stops)) == 8
+def test_the_code_tour_names_existing_files_and_their_definitions() -> None:
+    tour = PAGE.partition("## One order through the code")[2].partition("\n## ")[0]
+    files = [
+        path for top in ("actors", "orchestrator", "raytx") for path in (ROOT / top).rglob("*.py")
+    ]
+    stops = re.findall(r"`([\w/]+\.py)`(?:: `(\w+)`)?", tour)
+    assert any(name for _, name in stops)
     for file, name in stops:
-        assert re.search(rf"(def |class |^){name}\b", (ROOT / file).read_text(), re.MULTILINE), file
+        texts = [path.read_text() for path in files if path.as_posix().endswith(f"/{file}")]
+        assert texts, file
+        assert not name or any(f"def {name}(" in text for text in texts), (file, name)
 
 
 def test_the_layout_lists_exactly_the_existing_packages() -> None:
