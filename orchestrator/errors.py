@@ -412,8 +412,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "use `raytx cancel` if the transaction is undecided; otherwise wait or use `raytx retry`",
     ),
     ErrorCode.TOO_LATE: CatalogueEntry(
-        "the transaction was already decided differently or has ended, or the wait for this event "
-        "has timed out and the flow did not wait for it again",
+        "the request came too late, because the transaction has already been decided or has ended; "
+        "an event is also too late if the flow has timed out and stopped waiting for it",
         "see `raytx show` for its outcome",
         parked_remedy=_REFUSED_SEND,
     ),

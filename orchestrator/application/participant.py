@@ -39,24 +39,35 @@ class Payloads(msgspec.Struct, frozen=True):
 
 
 class LedgerRow(msgspec.Struct, frozen=True):
-    """One row of a service's ledger, as the audit and `raytx show` read it."""
+    """A service's record of one step, as the audit and `raytx show` read it.
+
+    Attributes:
+        transaction: the transaction's id.
+        step: the step's name.
+        operation: the name of the operation that the step calls.
+        state: one of ASKED, PREPARED, REFUSED, COMMITTED, ROLLED_BACK and DONE.
+        request: the step's request.
+        result: the stored result. It is plain data, except in fields that allow several types.
+        code: the code of a refusal.
+        message: the message of a refusal.
+        attempts: the highest attempt number that the service has recorded.
+        prepared_ms: when the record was first written, in Unix ms, or 0.
+        finished_ms: when its state last changed, in Unix ms, or 0.
+        payloads: the request and result as they are stored. This is set only if their models
+            cannot be rebuilt from plain data.
+    """
 
     transaction: str
     step: str
     operation: str
-    # One of ASKED, PREPARED, REFUSED, COMMITTED, ROLLED_BACK and DONE.
     state: str
     request: Any
-    # The stored vote. It is plain data, except in fields that allow several types.
     result: Any
     code: str
     message: str
     attempts: int
-    # The time of the first write in Unix ms, or 0.
     prepared_ms: int
-    # The time of the last transition in Unix ms, or 0.
     finished_ms: int
-    # This is set only if the request and result models cannot be rebuilt from plain data.
     payloads: Payloads | None = None
 
 
