@@ -9,6 +9,9 @@ import { duplexPair } from 'node:stream'
 const BYTES_MAX = 4 << 20, DURATION_MS_MAX = 60_000
 const CONFLICTS = ['55P03', '40001', '40P01'], TAKEN = ['23505', '42710', '53200']
 const TRANSACTION_CONTROL = /^\s*(begin|start|commit|end|rollback|abort|prepare\s+transaction)\b(?!\s+to\b)/i
+// A COMMIT evaluates this cursor and therefore fails, wherever it is hidden in the app's SQL
+const GUARD = "DECLARE raytx_guard CURSOR WITH HOLD FOR SELECT current_setting('raytx forbids COMMIT here')"
+const PLAIN_ONLY = 'send only a plain BEGIN, COMMIT or ROLLBACK'
 const current = new AsyncLocalStorage()
 
 class Refusal extends Error {}
@@ -48,7 +51,7 @@ export function join(app, pool, secret) {
 
 async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepare, requests }, host) {
   const duration = Math.min(timeout_ms, DURATION_MS_MAX), signal = AbortSignal.timeout(duration)
-  await db.query('BEGIN')
+  await db.query(`BEGIN; ${GUARD}`)
   const { rows } = await db.query(
     `SELECT pg_try_advisory_xact_lock_shared($1::bigint) AS free, set_config('application_name', $2, true),
       set_config('lock_timeout', $3, true), set_config('statement_timeout', $4, true),
@@ -68,7 +71,7 @@ async function run(app, db, { claim, session, lock_timeout_ms, timeout_ms, prepa
   if (requests.length && !loan.isUsed) throw new Refusal('the request never used the pool that was given to join()')
   if (loan.owner) throw new Refusal('the app responded before it ended its transaction')
 
-  await db.query('SET CONSTRAINTS ALL IMMEDIATE')
+  await db.query('CLOSE raytx_guard; SET CONSTRAINTS ALL IMMEDIATE')
   await db.query("SELECT set_config('role', $1, true)", [prepare.role])
   try {
     await db.query(`INSERT INTO ${db.escapeIdentifier(prepare.schema)}.raytx_receipts VALUES ($1, $2, $3, $4, $5, '')`, prepare.receipt)
@@ -92,15 +95,23 @@ class Loan {
 
   async query(connection, statement, values, callback) {
     if (this.isOver) throw new Error("the request's transaction has ended")
+    if (this.failure) throw this.failure
     this.isUsed = true
     try {
       if (typeof (callback ?? values) === 'function') throw new Refusal('use promises instead of callbacks')
       if (this.owner && this.owner !== connection) throw new Refusal('use one connection until its transaction ends')
-      return await this.db.query(this.translated(connection, statement), values)
+      const result = await this.db.query(this.translated(connection, statement), values)
+      if ([result].flat().some((one) => one.command === 'ROLLBACK') && await this.hasEnded()) throw new Refusal(PLAIN_ONLY)
+      return result
     } catch (error) {
+      if (error.message?.includes('raytx forbids COMMIT')) this.failure ??= new Refusal(PLAIN_ONLY)
       if (error instanceof Refusal || CONFLICTS.includes(error.code)) this.failure ??= error
       throw error
     }
+  }
+
+  async hasEnded() {
+    return !(await this.db.query("SELECT FROM pg_cursors WHERE name = 'raytx_guard'")).rowCount
   }
 
   translated(connection, statement) {
@@ -108,7 +119,7 @@ class Loan {
     if (!TRANSACTION_CONTROL.test(text)) return statement
     const own = { BEGIN: 'SAVEPOINT app', COMMIT: 'RELEASE app', ROLLBACK: 'ROLLBACK TO app; RELEASE app' }
     const word = text.replace(/[\s;]+$/, '').trim().toUpperCase()
-    if (!own[word]) throw new Refusal('send only a plain BEGIN, COMMIT or ROLLBACK')
+    if (!own[word]) throw new Refusal(PLAIN_ONLY)
     this.owner = word === 'BEGIN' ? connection : null
     return own[word]
   }

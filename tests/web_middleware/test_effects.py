@@ -249,3 +249,14 @@ def test_the_same_code_serves_a_request_and_a_database_service(url, site_of, sta
                 assert end() == rows
                 site.join.close()
             assert calls.pop() == "called"
+
+
+@pytest.mark.parametrize("stack", ["flask psycopg", "fastapi psycopg"])
+def test_the_log_record_of_an_exception_has_no_credentials(site_of, stack, caplog):
+    """Error trackers and JSON formatters send a record's arguments too."""
+    site = site_of(stack)
+    site.app.testing, site.works = True, [lambda _: 1 / 0]
+    site.raytx.send(request("/work/0?key=t0ps3cret", headers=[["authorization", "t0ps3cret"]]))
+    (record,) = (one for one in caplog.records if one.name == "raytx_web")
+    assert "POST /work/0 raised" in record.getMessage()
+    assert "t0ps3cret" not in repr(vars(record))

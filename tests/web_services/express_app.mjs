@@ -19,6 +19,10 @@ app.post('/notes/:id/replies', async (request, response) => {
   await pool.query('INSERT INTO notes (text) VALUES ($1)', [`to ${request.params.id} and ${request.body.note}`])
   response.json({})
 })
+app.post('/statements', async (request, response) => {
+  for (const statement of request.body) await pool.query(statement).catch(() => {})
+  response.json({})
+})
 
 const server = http.createServer(join(app, pool, process.env.RAYTX_SECRET))
 server.listen(0, '127.0.0.1', () => console.log(server.address().port))

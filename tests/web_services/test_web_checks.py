@@ -25,6 +25,8 @@ from manual import EXAMPLES, block_with
 from providers.loyalty import BUNDLED_NODE
 from raytx import Abort, App, Flow, Tx, Web, WebService, connect
 from raytx.actors.runtime.databases.connection import RECEIPTS_TABLE
+from raytx.actors.runtime.web_services.envelope import WebRequest
+from raytx.actors.runtime.web_services.probe import Probe
 from raytx.cli.main import cli
 from raytx.testing import Rule, check_app
 from raytx.testing.contract import web_conformance
@@ -281,3 +283,20 @@ def test_the_participant_for_node_conforms_and_takes_part_in_flows(site, tmp_pat
     with connect(tmp_path, app=site.app, in_process=True) as client:
         _, kept = (client.submit("add", {"text": t}).applied().answer() for t in ("abort", "keep"))
     assert site.notes() == ["keep", f"to {kept.value} and {kept.value}"]
+
+
+def test_an_app_on_node_cannot_end_the_flows_transaction(site):
+    def outcome_of(*statements):
+        headers = [("content-type", "application/json")]
+        sent = WebRequest("POST", "/statements", headers, json.dumps(statements).encode())
+        return probe.send(probe.envelope([sent])).outcome, probe.roll_back(), site.notes()
+
+    if "NODE_PATH" not in os.environ:
+        pytest.skip("needs npm's packages pg and express on NODE_PATH")
+    site.serve_express()
+    sql(site.url_of(site.role), RECEIPTS_TABLE)
+    with closing(Probe(Notes())) as probe:
+        for ending in ("SELECT 1; COMMIT", "/* done */ COMMIT", "-- undo\nROLLBACK"):
+            assert outcome_of(INSERT, ending, INSERT) == ("refused", 0, [])
+        assert outcome_of("BEGIN", INSERT) == ("refused", 0, [])
+        assert outcome_of("SAVEPOINT a", "ROLLBACK TO a", INSERT) == ("prepared", 1, [])

@@ -4,6 +4,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import flask
 import httpx2
 import psycopg
 import pytest
@@ -11,6 +12,7 @@ import pytest
 from databases.banks import ONCE, PATIENCE_S, sql, transfer
 from polling import until
 from raytx import Abort, Refused, StepError
+from raytx_web import after_commit
 from web_services.web_banks import Site
 
 TAKE = {"amount": -1}
@@ -210,3 +212,68 @@ def test_the_timeline_shows_requests_without_credentials(rig, ops):
     assert [event["what"] for event in events if event["source"] == "east"] == expected
     assert expected[1] in ops.console(f"/transactions/{transaction}")
     assert not any("t0ps3cret" in path.read_text() for path in rig.data.glob("logs/*.jsonl"))
+
+
+@pytest.mark.parametrize("target", ["/accounts/0", "/nowhere"])
+def test_following_a_redirect_cannot_hide_a_discarded_write(rig, target):
+    @rig.site.plain.after_request
+    def redirect(response):
+        if response.status_code == 303:
+            response.location = target
+        return response
+
+    outcome = rig.call(
+        lambda web: web.post("/status/303", follow_redirects=True), prepare_retry=ONCE
+    )
+    assert (outcome.committed, rig.balances()) == (False, [100, 100])
+    assert f"POST /status/303 answered 303 See Other to {target}" in outcome.message
+
+
+def test_a_redirect_that_keeps_the_method_can_be_followed(rig):
+    @rig.site.plain.route("/old", methods=["GET", "POST"])
+    def moved():
+        return "", 308, {"location": "/accounts/0"}
+
+    def script(web):
+        web.follow_redirects = True
+        return web.get("/old").json()["balance"], web.post("/old", json=TAKE).json()["balance"]
+
+    assert (rig.call(script).value, rig.balances()) == ("(100, 99)", [99, 100])
+
+
+def test_flows_whose_authentication_writes_a_row_can_read_and_then_write(rig):
+    @rig.site.plain.before_request
+    def authenticate():
+        with rig.site.engine.begin() as db:
+            db.exec_driver_sql("UPDATE accounts SET balance = balance + 1 WHERE id = 1")
+
+    async def careful(tx):
+        await tx.step("east.read", 0)
+        await tx.step("east.add", (0, -1))
+
+    handles = [rig.submit(careful) for _ in range(3)]
+    assert all(handle.applied().answer(PATIENCE_S).committed for handle in handles)
+    assert (rig.balances(), rig.balances(1), rig.prepared()) == ([97, 100], [103, 100], [0, 0])
+
+
+@pytest.mark.parametrize("second", [-2, None])
+def test_the_callback_of_an_undone_write_does_not_run_with_its_successor(rig, second):
+    @rig.site.plain.before_request
+    def register():
+        amount = flask.request.json["amount"]
+        after_commit(lambda: calls.append(amount))
+
+    async def hesitant(tx):
+        with suppress(Abort):
+            async with tx.attempt():
+                await tx.step("east.add", (0, -7))
+                raise Abort("SECOND_THOUGHTS")
+        if second:
+            await tx.step("east.add", (0, second))
+
+    calls = []
+    # The callbacks learn nothing until the flow has ended.
+    with rig.site.joined._participant._decisions._asking:
+        assert rig.run(hesitant).committed
+    rig.site.joined.close()
+    assert (calls, len(set(rig.site.names))) == ([second] if second else [], 1)

@@ -107,7 +107,7 @@ class Site(ExitStack):
     def __init__(self, url: str, workers: int = 8) -> None:
         super().__init__()
         login = make_conninfo(url, user="app")
-        engine = sqlalchemy.create_engine(
+        self.engine = engine = sqlalchemy.create_engine(
             "postgresql+psycopg://", creator=lambda: psycopg.connect(login), pool_size=workers
         )
         self.callback(engine.dispose)

@@ -69,7 +69,8 @@ class _Buffer:
     def fail(self, error: Exception) -> None:
         """Record an exception of the app, unless the budget has caused it."""
         self._budget.spend(0)
-        _logger.error("%s raised an exception within a flow", self._request, exc_info=error)
+        # A handler may record the arguments, and the request itself has credentials.
+        _logger.error("%s raised an exception within a flow", str(self._request), exc_info=error)
         self.head = None
 
     def response(self) -> Response:

@@ -10,7 +10,7 @@ from urllib.parse import quote, urlsplit
 import httpx2
 
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
-from raytx.actors.runtime.web_services.envelope import Reference, WebRequest, WebResponse
+from raytx.actors.runtime.web_services.envelope import READS, Reference, WebRequest, WebResponse
 from raytx.orchestrator.errors import ErrorCode
 
 # Runs requests in one transaction, and returns the responses up to the first that is not 2xx.
@@ -105,7 +105,10 @@ class Web(httpx2.Client):
 
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         """Send one request, and raise `httpx2.HTTPStatusError` unless its response is 2xx."""
-        return _checked(super().send(request, **options))
+        response = super().send(request, **options)
+        # A redirect can turn a write into a read, whose success would hide the discarded write.
+        writes = [one for one in (*response.history, response) if one.request.method not in READS]
+        return _checked(writes[-1] if writes and request.method not in READS else response)
 
     def build_request(self, method: str, url: _Path, **options: Any) -> httpx2.Request:
         """Build a request as httpx2 does. It may have a list as its path, and use `earlier`."""

@@ -17,6 +17,7 @@ import msgspec
 from raytx.orchestrator.rpc.http_connections import CONNECT_S_MAX, Signer, proxy_for
 
 PATH: Final = "/_raytx/v1"
+READS: Final = ("GET", "HEAD")
 REPLY_BYTES_MAX: Final = 32 << 20
 # The middleware stops at the envelope's time limit, and needs a moment to say so.
 GRACE_MS: Final = 1_000
@@ -53,7 +54,7 @@ class WebRequest(msgspec.Struct, frozen=True):
 
     @property
     def writes(self) -> bool:
-        return self.method not in ("GET", "HEAD")
+        return self.method not in READS
 
     def describe(self) -> str:
         """Name the request without its query, which may contain credentials."""
