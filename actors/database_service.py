@@ -102,7 +102,7 @@ class DatabaseService(Service):
         *,
         purged: bool = False,  # noqa: ARG002 - for subclasses
     ) -> ServiceAudit:
-        """Check the tables, as in `Service.audit`. `rows` is always empty, and `purged` is true."""
+        """Check your tables for `raytx audit`. `rows` is always empty, and `purged` is true."""
         return ServiceAudit({}, [])
 
     def connection_options(self) -> Mapping[str, Any]:

@@ -23,7 +23,10 @@ INTRODUCTION: Final = """# Python API
 
 Import these names from `raytx`, unless the heading names `raytx.serve` or `raytx.testing`. An
 argument or attribute named `saga` stands for a flow or a [`Saga`](../how-to/older-styles.md).
-Python's `help` shows further remarks on each class, and the arguments of the advanced names."""
+Python's `help` shows further remarks on each class, and the arguments of the advanced names.
+
+*Plain data* means dictionaries and lists in place of models. The [glossary](glossary.md) explains
+the other terms, such as *shard*, *prepare*, *hold*, *ledger* and *parked*."""
 SECTIONS: Final = {
     "Clients": """connect Client Handle Outcome OutcomeKind AnswerHandle QueryHandle Waiting
         Snapshot Change Changes""",
@@ -61,15 +64,7 @@ RETURNED: Final = {
     "Explored",
 }
 # The members of these classes are listed even without a docstring.
-LISTED_IN_FULL: Final = {
-    "Handle",
-    "OutcomeKind",
-    "RollbackOrder",
-    "State",
-    "LedgerRow",
-    "TransactionSummary",
-    "Rule",
-}
+LISTED_IN_FULL: Final = {"Handle", "OutcomeKind", "RollbackOrder", "State", "LedgerRow", "Rule"}
 INHERITED: Final = ("done", "add_done_callback")
 # Members that only raytx itself calls.
 INTERNAL: Final = re.compile(
@@ -82,7 +77,7 @@ INTERNAL: Final = re.compile(
     re.VERBOSE,
 )
 # Public members that share their name with an internal one.
-NOT_INTERNAL: Final = {"State.add", "Change.saga", "TransactionSummary.saga"}
+NOT_INTERNAL: Final = {"State.add", "Change.saga"}
 
 
 def page() -> str:

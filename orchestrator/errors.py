@@ -38,7 +38,7 @@ class RaytxError(Exception):
 
 
 class DefiniteError(RaytxError):
-    """The request had no effect: nothing was logged and nothing is held."""
+    """The request had no effect: raytx has not stored it, and has reserved nothing for it."""
 
 
 class IndefiniteError(RaytxError):
@@ -301,7 +301,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         is_missing=True,
     ),
     ErrorCode.NOT_READY: CatalogueEntry(
-        "the shard is still recovering, or does not own this partition", "ask again", definite=False
+        "the shard is still recovering, or is not responsible for this transaction",
+        "ask again",
+        definite=False,
     ),
     ErrorCode.FENCED: CatalogueEntry(
         "a message came from a raytx process that was replaced",
@@ -321,12 +323,12 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "by hand if necessary, then run `raytx resolve ID STEP`",
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
-        "a request differs from the one that was already sent, and cannot replace it. The code is "
-        "not deterministic, the calls have been replaced too often, or the earlier steps of a "
-        "declared Saga with a caller ran again and read other values",
+        "a request differs from the one that was already sent, and cannot replace it. There are "
+        "three possible causes: the code is not deterministic, the calls have been replaced too "
+        "often, or the earlier steps of a submitted Saga ran again and read other values",
         "build requests only from the input and the results of steps. After serialization "
         "failures, lock the contended rows before the call, or leave generated ids out of its "
-        "request. Write a Saga whose results can change as a flow",
+        "request. If a Saga's results can change, rewrite it as a flow",
         parked_remedy="a request has changed since it was sent: fix any cause that the message "
         "names, and run `raytx retry ID`, which allows one more replacement",
     ),
@@ -351,7 +353,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.BUILDER_FAILED: CatalogueEntry(
-        "a request builder raised an exception or built more than 16 MiB",
+        "a Step's request builder (its `request` function) raised or built more than 16 MiB",
         "fix the request builder",
         parked_remedy="fix the saga's request builder and run `raytx reload`",
     ),
@@ -466,8 +468,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         is_missing=True,
     ),
     ErrorCode.EVENT_CONFLICT: CatalogueEntry(
-        "the flow has already accepted this event with a different body, or from another sender "
-        "than this `tx.signal`",
+        "the flow has already accepted this event with a different body; a `tx.signal` also gets "
+        "this error if another sender has sent the same body",
         "see `raytx show` for the accepted event; use `item` to send several events of one name",
         parked_remedy="the target already has this event and item: send the event with "
         "`raytx signal TARGET EVENT BODY --item NEW`, run `raytx resolve ID STEP`, and give each "

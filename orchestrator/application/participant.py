@@ -45,7 +45,8 @@ class LedgerRow(msgspec.Struct, frozen=True):
         transaction: the transaction's id.
         step: the step's name.
         operation: the name of the operation that the step calls.
-        state: one of ASKED, PREPARED, REFUSED, COMMITTED, ROLLED_BACK and DONE.
+        state: PREPARED, REFUSED, COMMITTED or ROLLED_BACK; ASKED if a provider's answer is still
+            missing; or DONE for a step that has run after the decision.
         request: the step's request.
         result: the stored result. It is plain data, except in fields that allow several types.
         code: the code of a refusal.

@@ -42,9 +42,7 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
     """A transaction written as a deterministic `async def` function that can loop, branch and wait.
 
     If the function returns, its successful steps commit. If the function raises `Abort`, the steps
-    are rolled back. The function does not run again after that. A flow also takes the `version`,
-    `deadline_ms`, `business_key`, `labels`, `rollback_order` and `example` arguments of a `Saga`.
-    The deadline applies until the flow's first wait.
+    are rolled back. The function does not run again after that.
 
     Args:
         name: lower-case letters, digits and _.
@@ -53,6 +51,12 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
         services: the services that its steps may use.
         events: the events that it may wait for.
         steps: fixed steps to perform after an abort; each must have `after_abort=True`.
+        version: starts at 1; a transaction keeps the version that it began with.
+        deadline_ms: the default time allowed until the decision or the first wait.
+        business_key: a function that returns a name for an input, for `raytx list --key`.
+        labels: a function that returns up to 8 searchable labels for an input.
+        rollback_order: whether steps are rolled back in parallel or in reverse order.
+        example: a function that returns the nth sample input, for `raytx test` and `raytx load`.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION; the message names the flow and says how to fix it.

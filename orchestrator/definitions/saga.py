@@ -208,7 +208,7 @@ class Step:
             )
 
     def renamed(self, name: str, **changes: Any) -> Step:
-        """Return a copy under the name of a replacement, which a user could not give to a step."""
+        """Return a copy with a name such as `charge.r1`, which raytx gives to a step it reruns."""
         step = copy(self)
         for field_name, value in {"name": name, **changes}.items():
             object.__setattr__(step, field_name, value)

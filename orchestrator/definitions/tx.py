@@ -377,7 +377,7 @@ class Tx:
     def wait(
         self, event: Event[BodyT], *, timeout: timedelta | None = None, item: str = ""
     ) -> Pending[BodyT]:
-        """Sleep until an event arrives. Earlier steps keep their holds meanwhile.
+        """Sleep until an event arrives. The changes of earlier steps stay reserved meanwhile.
 
         An event that was sent before the wait began is not lost. Each event satisfies one wait, so
         give each wait for the same kind of event its own `item`.
@@ -455,7 +455,7 @@ class Tx:
         return asked.track(self._run_receive(wait), site)
 
     def sleep(self, duration: timedelta) -> Pending[None]:
-        """Sleep for a while, counted from this call rather than from `now`.
+        """Sleep for a while, counted from this call rather than from `tx.now`.
 
         Args:
             duration: at most 400 days.

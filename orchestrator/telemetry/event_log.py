@@ -96,7 +96,7 @@ EVENTS: Final = {
         "resumed": "an operator has ended a pause",
         "pinned": "an operator has sent a flow's new transactions to one version",
         "unpinned": "an operator has ended a pin",
-        "loss_closed": "an operator has ended the doubt after a restore or failover",
+        "loss_closed": "an operator has run `raytx reconcile --close`",
         "breaker_opened": "a service is unresponsive, so transactions that need it are rejected",
         "rate_limit_ignored": "a service's `rate_limit` is a number instead of a `RateLimit`",
         "provider_breaker_opened": "a service's provider is unresponsive, so transactions that "
@@ -122,7 +122,7 @@ EVENTS: Final = {
     "INFO": {
         "votes_left": "the deployment is stopping, but a service's own database still has, or may "
         "have, a prepared transaction",
-        "draining": "a shard has started to drain",
+        "draining": "a shard rejects new transactions, because it is about to stop",
         "breaker_closed": "a service is responding again",
         "provider_breaker_closed": "a service's provider is responding again",
         "migrated": "a database from an older release, or a service's state, was migrated",
@@ -141,7 +141,7 @@ EVENTS: Final = {
     "DEBUG": {
         "step": "a service replied",
         "outcome": "an outcome was returned to a caller",
-        "restarted": "a lock conflict restarts a transaction's locking steps",
+        "restarted": "a transaction runs its steps again after a lock conflict",
         "retry": "a step is being retried",
         "attempt_timeout": "an attempt timed out",
     },

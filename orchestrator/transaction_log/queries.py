@@ -105,17 +105,21 @@ class TransactionQuery(msgspec.Struct, frozen=True):
 
     An empty string also matches everything in a search, but is an error in an operator's action.
 
-    - `state`: "preparing", "committing", "committed", "aborting" or "aborted", or "open" for all
-      that have not ended, including sleepers
-    - `code`, `service`: the code and service of the transaction's abort, or of a parked step
-    - `since_ms`, `until_ms`: inclusive bounds on the transaction's start, in Unix ms
-    - `after`: the last transaction of the previous page; only older ones match
-    - `limit`: the most transactions to return, 50 by default
-    - `saga`: the name of a flow
-    - `parked`, `sleeping`: True for only such transactions, or False to leave them out
-    - `business_key`: a business key
-    - `key`: a business key or an idempotency key
-    - `labels`: the values of labels by name, all of which a transaction must have
+    Attributes:
+        state: "preparing", "committing", "committed", "aborting" or "aborted"; or "open" for all
+            that have not ended, including sleeping flows.
+        saga: the name of a flow.
+        code: the code of an abort or of a parked step.
+        service: the service of an abort or of a parked step.
+        since_ms: the earliest start, in Unix ms, inclusive.
+        until_ms: the latest start, in Unix ms, inclusive.
+        after: the last transaction of the previous page; only older ones match.
+        limit: the most transactions to return, 50 by default.
+        parked: True for only parked transactions, or False to leave them out.
+        sleeping: the same for sleeping flows.
+        business_key: a business key.
+        key: a business key or an idempotency key.
+        labels: the values of labels by name, all of which a transaction must have.
     """
 
     state: str | None = None
@@ -136,10 +140,28 @@ class TransactionQuery(msgspec.Struct, frozen=True):
 class TransactionSummary(msgspec.Struct, frozen=True):
     """One transaction as lists show it; times are in Unix ms, and 0 means not yet.
 
-    `TransactionQuery` lists the values of `state`; a sleeping flow is "preparing". `code`,
-    `message`, `service`, `step` and `attempts` describe an abort. While a flow sleeps,
-    `deadline_ms` is when its wait ends; once it wakes, it gets a new deadline. `sleeping` is also
-    true for a "committing" transaction whose after-commit steps are queued on disk.
+    Attributes:
+        transaction: the transaction's id.
+        key: its idempotency key.
+        saga: the name of its flow.
+        version: the flow's version.
+        state: "preparing" (undecided or asleep), "committing", "committed", "aborting" or
+            "aborted".
+        business_key: the value of the flow's `business_key` function.
+        began_ms: when the transaction began.
+        deadline_ms: its deadline or, while it sleeps, the end of its wait.
+        decided_ms: when it was decided.
+        ended_ms: when it ended.
+        code: the code of an abort.
+        message: the message of an abort.
+        service: the service that caused an abort.
+        step: the step that caused an abort.
+        attempts: how often that step was tried.
+        parked: whether the transaction is parked.
+        parked_steps: its parked steps.
+        sleeping: whether the flow is waiting, or its after-commit steps are queued on disk.
+        wait: the wait of a sleeping flow.
+        labels: the transaction's labels.
     """
 
     transaction: str

@@ -133,8 +133,8 @@ class Operator:
         """Retry the waiting and parked steps of the selected transactions now.
 
         A query without a `state` selects open transactions. An empty filter, such as `key=""`, is
-        an error. After a restore or failover, retrying a sleeping flow tells raytx that no provider
-        charged or delivered anything for that flow in the period that was lost.
+        an error. Take care after a restore or failover: by retrying a sleeping flow, you confirm
+        that no provider charged or delivered anything for it in the period that was lost.
 
         Args:
             selection: a list of ids, or a query. No more transactions are selected than the query's

@@ -225,8 +225,8 @@ class Client:
             traceparent: the W3C Trace Context of the transaction's parent span. If tracing is on,
                 the default is OpenTelemetry's current span.
             wait_ms: how long the request may wait in this process while the deployment is
-                overloaded, up to 24 h. After that, the handle fails with E_OVERLOADED. Even with 0,
-                a request can queue behind a burst of other submits. Waiting requests stay in
+                overloaded, up to 24 h. After that, the handle fails with E_OVERLOADED. With 0, a
+                request still waits for its turn during a burst of submits. Waiting requests stay in
                 memory, and their number is not limited.
             at: when to run the first step, with a time zone and at most 400 days from now. The
                 transaction is stored at once, and sleeps until that time unless you cancel it.
@@ -234,9 +234,9 @@ class Client:
 
         Returns:
             A handle. Call `handle.outcome()`, or `await handle`. The handle fails at once with
-            E_OVERLOADED or E_UNAVAILABLE if the shard has just reported that it is full or that a
-            service is down, or if this client has too many unanswered requests. In these cases
-            nothing was sent. An earlier submit of the same key may still have started a
+            E_OVERLOADED or E_UNAVAILABLE if the deployment has just reported that it is full or
+            that a service is down, or if this client has too many unanswered requests. In these
+            cases nothing was sent. An earlier submit of the same key may still have started a
             transaction, so use `lookup` to check.
 
         Raises:
@@ -289,7 +289,7 @@ class Client:
         traceparent: str | None = None,
         timeout_s: float | None = None,
     ) -> AnswerHandle[str]:
-        """Start a transaction without a caller, as `Tx.start` does, which no outage can abort.
+        """Start a transaction that waits out any outage instead of aborting, as `Tx.start` does.
 
         The client keeps trying while the deployment is overloaded, paused or down.
 
@@ -518,7 +518,8 @@ class Client:
             name: the name of the query, without `query_`. Omit it if `service` is a handler.
             request: a model or plain data that fits the query's request model. By default the
                 request is empty.
-            timeout_s: how long to try, up to 24 h. By default, 30 s plus any state migration.
+            timeout_s: how long to try, up to 24 h. The default is 30 s, plus the time for which the
+                service is migrating its state.
 
         Returns:
             A handle. Call `handle.answer()`, or `await handle`. The handle may raise DefiniteError
@@ -541,13 +542,14 @@ class Client:
         """Run queries at several services, all at one position of the transaction log.
 
         The answers show each transaction completely or not at all. They include every transaction
-        whose outcome was reported before this call. The holds of undecided transactions are left
-        out. The effects of after-commit steps may be missing.
+        whose outcome was reported before this call. Changes that undecided transactions have
+        reserved are left out. The effects of after-commit steps may be missing.
 
         Args:
             queries: maps labels of your choice to `(handler, request)` or `(service, query,
                 request)`, as in `query`. The request may be left out.
-            timeout_s: how long to try, up to 24 h. By default, 30 s plus any state migration.
+            timeout_s: how long to try, up to 24 h. The default is 30 s, plus the time for which the
+                service is migrating its state.
 
         Returns:
             A handle for the answers by label. Await the handle, or call its `answer()`. If a query
@@ -768,8 +770,8 @@ class Client:
         `handle.outcome()`. After the close, pending handles raise E_UNREACHABLE.
 
         Closing the last client of an embedded deployment also waits until the services have applied
-        all commits and rollbacks, and the deployment has stopped. After a restart, the deployment
-        counts its earlier clients for up to 30 s, to let them reconnect.
+        all commits and rollbacks, and the deployment has stopped. A deployment that has just
+        restarted keeps running for up to 30 s, so that its earlier clients can reconnect.
 
         Args:
             timeout_s: how long to wait for the requests to be stored. By default, the client gives

@@ -82,7 +82,7 @@ class NotYet(NoResult):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """The identifiers that an `async def` handler receives instead of the state.
+    """The identifiers of one call to a provider, which an `async def` handler receives.
 
     Attributes:
         key: identifies the step, as `TRANSACTION-STEP`. It is the same in all of the step's calls.

@@ -16,7 +16,7 @@ AMOUNT_MAX: Final = 2**63 - 1
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """What one waiting flow has reserved of one key.
+    """One waiting flow's reservation of one state key.
 
     Attributes:
         key: the key in the service's state.

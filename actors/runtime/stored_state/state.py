@@ -137,7 +137,7 @@ class State(MutableMapping[str, Any]):
         self[key] = checked_quantity("add", key, self.get(key, 0)) + amount
 
     def held(self, key: str) -> int:
-        """Return the amount that waiting flows have reserved, or 1 if one has assigned to the key.
+        """Return how much of a quantity waiting flows have reserved; 1 if one has set the key.
 
         `state[key]` still includes that amount. The calling flow's own reservation is not counted.
         This call takes no lock. It returns 0 in a snapshot, and outside a `SerializableService`.

@@ -15,7 +15,7 @@ SHOWN_TEXT_MAX = 100
 
 
 class Rule(Enum):
-    """The requirements of the protocol for every service and flow."""
+    """The rules that the contract check of `raytx test` verifies for services and flows."""
 
     COVERED = "every operation has a sample request that is accepted"
     ANSWERS = "prepare and perform answer sample requests instead of raising"

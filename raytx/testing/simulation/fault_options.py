@@ -18,7 +18,7 @@ OVERTIME_MS = 60_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """One combination of load and faults.
+    """The load and the faults of one simulated run.
 
     Times are in ms of the simulated clock; probabilities are between 0 and 1.
 

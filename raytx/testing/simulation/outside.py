@@ -91,8 +91,9 @@ class ProviderBooks:
 def provider_books() -> ProviderBooks:
     """Return the books in which a fake provider records the current request's effect.
 
-    Outside a simulated run, and in an `ask_x` handler, the returned books are temporary and are not
-    checked.
+    The books are a record of reservations, captures and releases, which `raytx test` and `given`
+    compare with the outcomes. Outside those tests, and in an `ask_x` handler, the books are
+    temporary and are not checked.
     """
     return _opened.get(None) or ProviderBooks()
 

@@ -187,7 +187,8 @@ class Scenario:
     def lasting(self, duration: timedelta) -> Scenario:
         """Run the app's schedules and all started transactions for a simulated time, then stop.
 
-        Without this call, no schedule runs, and a chain of `tx.start` calls stops after three.
+        Without this call, no schedule runs, and transactions that start each other with `tx.start`
+        stop after three generations.
 
         Args:
             duration: the time from the start of the scenario. A transaction that still sleeps then
@@ -204,11 +205,11 @@ class Scenario:
             role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
             when: "before sending", "on receiving", "after handling", "before the write",
                 "between write and sync", "after the sync", "at a stage" or "at a wake".
-                "at a stage" is the moment when the log has stored a flow's next
-                compensating steps or its next wait. "at a wake" is the moment when the log has
-                stored the end of a wait.
+                "at a stage" is the moment when the log has stored a flow's next `prepare_` steps or
+                its next wait. "at a wake" is the moment when the log has stored the end of a wait.
             nth: which of the matching points to crash at, counted from 1.
-            what: if given, only points of this message match: "commands", "replies", "append", ...
+            what: if given, only the points that concern this kind of raytx's internal messages
+                match: "commands", "replies", "append", ...
             power: whether power fails too, so that unsynced data is lost.
 
         Raises:
@@ -225,8 +226,8 @@ class Scenario:
         Args:
             fault: "lose", "double", "swap" (later messages overtake this one) or "late" (the
                 message arrives after every timeout).
-            method: the kind of message: "exchange", "commands", "replies", "append", "answer",
-                "outcomes", "take", "load", "owner", "inquire".
+            method: the kind of message between raytx's processes: "exchange", "commands",
+                "replies", "append", "answer", "outcomes", "take", "load", "owner", "inquire".
             to: if given, only messages to this role match.
             nth: which of the matching messages has the fault, counted from 1.
 
@@ -321,9 +322,9 @@ class Scenario:
             status: "COMMITTED", "ABORTED" or "REJECTED".
             code: if given, the code with which the transaction must have aborted.
             states: the expected state of each named step: "COMMITTED", "ROLLED_BACK", "REFUSED",
-                "DONE", or "" if the step has no row. A refused locking step is "ROLLED_BACK" if its
-                transaction aborts at once. Give a numbered step of a flow as
-                `**{"book.2": "COMMITTED"}`.
+                "DONE", or "" if the step has no row. A refused `transact_` step is "ROLLED_BACK" if
+                its transaction aborts at once. Give a numbered step of a flow as `**{"book.2":
+                "COMMITTED"}`.
 
         Raises:
             AssertionError: the outcome differs. The message includes the trace.
@@ -470,7 +471,7 @@ class Ended:
 
 
 def given(app: App, *, shards: int = 1, now: datetime | None = None) -> Scenario:
-    """Begin a scenario: a deployment of the app after its opening transactions.
+    """Begin a test scenario: a simulated deployment that has run the app's `opening`.
 
     Args:
         app: the app to deploy.

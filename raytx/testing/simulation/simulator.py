@@ -265,7 +265,7 @@ def _submit_opening(cluster: SimulatedCluster, app: App) -> None:
 
 
 def tell(trace: Sequence[tuple[int, str, str]], lines_max: int = LINES_MAX) -> str:
-    """Format the last lines of a trace.
+    """Format the last lines of a simulated run's trace as text.
 
     Args:
         trace: the events in order, each as (simulated ms, description, process).
