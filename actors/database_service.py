@@ -56,13 +56,15 @@ class DatabaseService(Service):
         refusals: maps exception classes to refusal codes. Raising one refuses the step.
         transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". The default is
             the level of the engine, of Django's settings or of the database.
-        connections_max: how many flows may use the database at once. The service opens two more
-            connections for itself.
+        connections_max: how many flows may use the database at once; 16 by default. The service
+            opens two more connections for itself.
         workers: how many processes run the handlers, from 1 (the default) to 64. They share
             `connections_max`, and each has its own module variables. The in-process mode uses one.
         queries_max: how many queries may run at once, each on its own connection; 4 by default.
-        lock_timeout_ms: how long a statement may wait for a lock before its flow runs again.
-        statement_timeout_ms: how long a statement may run before its step is retried.
+        lock_timeout_ms: how long a statement may wait for a lock before its flow runs again;
+            2,000 by default.
+        statement_timeout_ms: how long a statement may run before its step is retried; 60,000 by
+            default.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION, naming the method or attribute that is wrong.

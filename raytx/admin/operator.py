@@ -388,7 +388,8 @@ class Operator:
         Args:
             schedule: the schedule's name.
             skip: whether to drop all ticks up to now, instead of applying the `missed` policy.
-            skip_tick: drop only this tick, at which the schedule is stuck; its key or UTC time.
+            skip_tick: the key or UTC time of the tick at which the schedule is stuck. Only that
+                tick is dropped.
             who: the operator's name, stored with the action.
             reason: stored with the action.
 

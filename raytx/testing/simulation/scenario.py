@@ -187,8 +187,8 @@ class Scenario:
     def lasting(self, duration: timedelta) -> Scenario:
         """Run the app's schedules and all started transactions for a simulated time, then stop.
 
-        Without this call, no schedule runs, and transactions that start each other with `tx.start`
-        stop after three generations.
+        Without this call, no schedule runs, and a series, in which each transaction starts the
+        next, stops after three calls of `tx.start`.
 
         Args:
             duration: the time from the start of the scenario. A transaction that still sleeps then
