@@ -53,7 +53,8 @@ class DatabaseService(Service):
         engine: the app's SQLAlchemy `Engine` or `AsyncEngine`, or a function that returns it.
             During a step, all sessions and connections of this engine join the step. No URL is
             needed then.
-        refusals: maps exception classes to refusal codes. Raising one refuses the step.
+        refusals: maps exception classes to refusal codes. If a handler raises such an exception,
+            the step is refused with that code.
         transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". The default is
             the level of the engine, of Django's settings or of the database.
         connections_max: how many flows may use the database at once; 16 by default. The service
@@ -188,8 +189,8 @@ class DjangoService(DatabaseService):
     after the flow has committed. Call `django.setup()` before the app's module imports any model.
 
     Attributes:
-        alias: a PostgreSQL database in Django's `DATABASES` setting. `url` or RAYTX_NAME_URL
-            overrides its address and login.
+        alias: the name of a PostgreSQL database in Django's `DATABASES` setting. If `url` or
+            RAYTX_NAME_URL is set, raytx connects with that URL instead.
     """
 
     uses_django = True

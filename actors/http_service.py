@@ -64,9 +64,7 @@ class HttpService(Service):
             service's name in capitals. If neither is set, requests are not signed. Separate two
             keys by a space while you rotate them.
         call_ms_max: how long a request may take, in ms; by default `Service.call_ms_max`. A request
-            must not take effect after this time has passed. Without this argument, raytx sends a
-            slow prepare a second time once half of its transaction's time has passed, and takes the
-            first answer.
+            must not take effect after this time has passed.
         transport: an httpx2 transport, such as a fake for tests or a transport with a client
             certificate. If a transport is given, the proxy in the environment variable RAYTX_PROXY
             is not used.

@@ -35,12 +35,11 @@ class RetryPolicy:
 
     Args:
         attempt_timeout_ms: how long to wait for a reply before retrying.
-        backoff_ms: the longest delay after the first transient answer; it doubles with every
-            attempt.
+        backoff_ms: the longest delay before the first retry; it doubles with every attempt.
         backoff_ms_max: the upper limit of the delay.
-        attempts_max: after this many attempts, a prepare fails, and a commit,
-            rollback or perform is parked and retried every `backoff_ms_max`. 0 means no limit,
-            although the deadline still limits a prepare.
+        attempts_max: the number of attempts after which a prepare fails. A commit, rollback or
+            after-commit step is parked instead, and retried every `backoff_ms_max`. 0 means no
+            limit, although the deadline still limits a prepare.
 
     Source of the jitter rule: M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog,
     2015 ("full jitter").

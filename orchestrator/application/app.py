@@ -47,8 +47,8 @@ class App(Copyable):
 
     Args:
         services: the services.
-        flows: the flows and declared sagas, possibly in several versions. The audit and the load
-            generator count transactions of the first one as orders.
+        flows: the `Flow` and `Saga` objects, possibly in several versions. The order counts of
+            `raytx audit` and `raytx load` cover only the first one.
         sagas: the earlier name of `flows`.
         opening: the transactions that create the seed data for the flows' examples, in order, as
             (flow name, input). `raytx.testing` and `raytx load --workload MODULE:FLOW` run them.

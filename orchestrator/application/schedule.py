@@ -23,7 +23,7 @@ _OVERLAPS = ("allow", "skip", "queue")
 
 @dataclass(frozen=True, eq=False)
 class Schedule:
-    """Starts one transaction at each tick of a cron expression, with the key `NAME/UTC-TIME`.
+    """Starts a transaction at each time (tick) that matches `cron`, with the key `NAME/UTC-TIME`.
 
     A tick for a fixed time of day runs exactly once, even when daylight saving begins or ends.
 

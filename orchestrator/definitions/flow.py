@@ -48,12 +48,15 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
         name: lower-case letters, digits and _.
         input: pydantic model of the input.
         run: `async def run(tx: Tx, input)`. Its return annotation is the type of `Outcome.value`.
-        services: the services that its steps may use.
-        events: the events that it may wait for.
-        steps: fixed steps to perform after an abort; each must have `after_abort=True`.
-        version: starts at 1; a transaction keeps the version that it began with.
-        deadline_ms: the default time allowed until the decision or the first wait.
-        business_key: a function that returns a name for an input, for `raytx list --key`.
+        services: the services that the flow's steps may use.
+        events: the events that the flow may wait for.
+        steps: `Step` objects to run after an abort; each must have `after_abort=True`.
+        version: the flow's version number, from 1. A transaction keeps the version that it began
+            with.
+        deadline_ms: how long a transaction may take to commit or reach its first wait, unless the
+            submit gives another time.
+        business_key: a function from the input to a string, such as the order number, by which
+            `raytx list --key` finds the transaction.
         labels: a function that returns up to 8 searchable labels for an input.
         rollback_order: whether steps are rolled back in parallel or in reverse order.
         example: a function that returns the nth sample input, for `raytx test` and `raytx load`.

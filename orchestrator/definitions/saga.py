@@ -140,7 +140,7 @@ class Step:
     """One step of a saga.
 
     Args:
-        name: unique in its saga.
+        name: the step's name, unique within its `Saga`.
         service: the service that runs it.
         operation: the service's operation; defaults to the step's name.
         request: a pure function that builds the request (plain data or a pydantic model) from a
@@ -148,10 +148,10 @@ class Step:
         after: names of the steps that must be prepared first; the request can use their results.
         compensation: the name of this step's rollback (release, refund, cancel). `App` requires it
             for a step that prepares, except at a `SerializableService`.
-        after_commit: the step has no prepare and is never undone; it is performed once COMMIT is
-            durable.
-        after_abort: the step has no prepare; it is performed once the rollbacks of an abort are
-            acknowledged or parked. Its request is built from the input and `Context.abort`.
+        after_commit: whether to call a `perform_` handler once the transaction has committed. Such
+            a step is never undone.
+        after_abort: whether to call a `perform_` handler after an abort, once all rollbacks are
+            done or parked. The step's request is built from the input and `Context.abort`.
         prepare_retry: how its prepare is retried.
         finish_retry: how its commit, rollback or perform is retried.
 
@@ -238,13 +238,13 @@ class Step:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Saga:
-    """The definition of a saga; a transaction keeps the version that it began with.
+    """A transaction whose steps are declared in advance, instead of written as a `Flow`.
 
     Args:
         name: lower-case letters, digits and _.
-        version: starts at 1; increase it when steps or requests change.
+        version: a number from 1; increase it when steps or requests change.
         input: pydantic model of the input.
-        steps: in any order; each one's `after` says which steps come before it.
+        steps: the `Step` objects, in any order. Their `after` arguments decide when they run.
         deadline_ms: default time allowed for the decision, 1 ms to 24 h; may be a `timedelta`.
         business_key: a function that extracts a string from the input. `raytx list --key` finds the
             transaction by that string.

@@ -199,7 +199,8 @@ class Tx:
         Args:
             handler: a service's `prepare_x` or `transact_x` method, or "service.operation".
             request: the handler's request.
-            name: defaults to the operation. Repeated names are numbered: `reserve`, `reserve.2`.
+            name: the step's name; by default, the operation's. Repeated names are numbered:
+                `reserve`, `reserve.2`.
             timeout: how long to wait for the service; by default, until the flow's deadline.
             prepare_retry: how the prepare is retried.
             finish_retry: how the commit or rollback is retried.
@@ -277,9 +278,8 @@ class Tx:
 
         The exception propagates, and the flow can catch it and continue. raytx rolls back the
         block's provider calls, frees its reservations, and drops its `start`, `signal` and
-        `after_commit` calls. An event that the block has received cannot be received again. Blocks
-        can be nested and can contain waits. In a `gather`, a block covers only its own branch. Do
-        not `yield` inside the block, except in a context manager.
+        `after_commit` calls. Blocks can be nested and can contain waits. In a `gather`, a block
+        covers only its own branch. Do not `yield` inside the block, except in a context manager.
         """
         return Attempt(self._asked.checked(), caller_site())
 
@@ -316,7 +316,7 @@ class Tx:
         Args:
             handler: a service's `perform_x` method, or "service.operation".
             request: the handler's request.
-            name: as for `step`.
+            name: the step's name, as in `step`.
             finish_retry: how the step is retried.
         """
         asked = self._asked.checked()
@@ -337,11 +337,11 @@ class Tx:
 
         Args:
             saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
-            input: the flow's input, as a model or plain data. The model of another version is
-                accepted if its fields fit.
-            key: the new transaction's key. If the key is in use with the same input, nothing new is
-                started. With another input, the step is parked with E_KEY_CONFLICT. If the key's
-                transaction was cancelled or has aborted, the step is parked with E_KEY_ABORTED.
+            input: the flow's input, as a model or plain data. It may be the input model of another
+                version of that flow, if the fields fit.
+            key: the new transaction's key. If the key is in use, nothing new starts. raytx also
+                parks this start if the key's transaction has another input (E_KEY_CONFLICT), or was
+                cancelled or aborted (E_KEY_ABORTED).
             at: when to run the first step, at most 400 days after `now`. Until then the new
                 transaction sleeps, and can be cancelled.
         """
@@ -356,15 +356,16 @@ class Tx:
     def signal(self, event: Event[Any], body: Any, *, key: str, item: str = "") -> None:
         """Send an event to another flow, exactly once, if and only if this transaction commits.
 
-        If that flow refuses the event, for example because the flow has ended, the step is parked.
+        If the other flow refuses the event, for example because it has ended, raytx parks the
+        signal for an operator.
 
         Args:
             event: an event of the other flow.
             body: the event's body, as a model or plain data.
             key: the key of the other flow.
-            item: distinguishes events with the same name. A flow accepts one event for each name
-                and item, so give each signal its own item, such as `tx.transaction`. A further
-                signal is parked with E_EVENT_CONFLICT, even if its body is equal.
+            item: a string that is unique to this signal, such as `tx.transaction`. A flow accepts
+                one event for each name and item. A second one is parked with E_EVENT_CONFLICT, even
+                if its body is equal.
         """
         asked = self._asked.checked()
         if not isinstance(event, Event):
@@ -384,8 +385,9 @@ class Tx:
 
         Args:
             event: one of the flow's `events`.
-            timeout: at most 400 days; by default, 90 days.
-            item: distinguishes events with the same name, such as one approval for each seller.
+            timeout: how long to wait, up to 400 days; by default, 90 days.
+            item: a string that tells events of one name apart, such as the approver's name. The
+                sender must pass the same item.
 
         Returns:
             An awaitable of the event's body.
@@ -437,8 +439,8 @@ class Tx:
 
         Args:
             events: some of the flow's `events`.
-            timeout: at most 400 days; by default, 90 days. With a timeout of zero, only an event
-                that has already arrived is taken.
+            timeout: how long to wait, up to 400 days; by default, 90 days. With zero, the call
+                takes only an event that has already arrived.
 
         Returns:
             An awaitable of the event, with its name, item and body.
@@ -458,7 +460,7 @@ class Tx:
         """Sleep for a while, counted from this call rather than from `tx.now`.
 
         Args:
-            duration: at most 400 days.
+            duration: how long to sleep, up to 400 days.
         """
         asked, site = self._asked.checked(), caller_site()
         wait = WaitFor(site, timeout_ms=asked.duration_ms(duration, "duration"))

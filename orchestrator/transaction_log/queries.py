@@ -113,11 +113,11 @@ class TransactionQuery(msgspec.Struct, frozen=True):
         service: the service of an abort or of a parked step.
         since_ms: the earliest start, in Unix ms, inclusive.
         until_ms: the latest start, in Unix ms, inclusive.
-        after: the last transaction of the previous page; only older ones match.
+        after: the id of the previous page's last transaction; only older ones match.
         limit: the most transactions to return, 50 by default.
         parked: True for only parked transactions, or False to leave them out.
-        sleeping: the same for sleeping flows.
-        business_key: a business key.
+        sleeping: True for only sleeping flows, or False to leave them out.
+        business_key: a value of the flow's `business_key` function.
         key: a business key or an idempotency key.
         labels: the values of labels by name, all of which a transaction must have.
     """

@@ -224,8 +224,8 @@ class Operator:
         Args:
             who: the operator's name, stored with the action.
             reason: stored with the action.
-            force: proceed although `raytx reconcile` still lists work. Parked work stays parked,
-                but unchecked sleeping flows and newly started transactions run as usual.
+            force: whether to proceed although `raytx reconcile` still lists work. Parked work stays
+                parked, but raytx no longer parks sleeping flows or new transactions.
 
         Returns:
             False if no restore or failover was waiting for this confirmation.
@@ -271,7 +271,8 @@ class Operator:
             compact: whether to rebuild every SQLite database afterwards, even if nothing matches,
                 so that no file keeps deleted content. Writes to a database wait while it is
                 rebuilt. On PostgreSQL, the planner's statistics are renewed instead.
-            progress: called with a description of the stage, the work done and the total.
+            progress: a function that is called with a description of the stage, the work done and
+                the total.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
@@ -429,7 +430,8 @@ class Operator:
         """Return the stored operator actions, the newest first.
 
         Args:
-            transaction: restricts the result to one transaction; "" selects pauses and resumes.
+            transaction: the id of the only transaction to list actions for, or "" for pauses and
+                resumes.
             limit: the maximum number of actions.
         """
         if transaction is not None:

@@ -220,8 +220,8 @@ class Client:
                 input identify the same transaction. By default a new key is generated. To retry the
                 submit, read that key from `handle.key`.
             deadline_ms: the time allowed to reach an outcome, 1 ms to 24 h, as milliseconds or a
-                `timedelta`. The default is the definition's. For a `Flow`, the deadline applies
-                only until the first wait.
+                `timedelta`. The default is the `deadline_ms` of the `Flow` or `Saga`. For a `Flow`,
+                the deadline applies only until the first wait.
             traceparent: the W3C Trace Context of the transaction's parent span. If tracing is on,
                 the default is OpenTelemetry's current span.
             wait_ms: how long the request may wait in this process while the deployment is
@@ -347,8 +347,10 @@ class Client:
         Args:
             key: the transaction's idempotency key.
             transaction: the transaction's id, as an alternative to `key`.
-            series: if the transaction has committed and started another of the same flow, such as
-                the next renewal, cancel that one instead, and so on. The key must then be known.
+            series: whether to cancel the latest transaction of a series, such as a subscription's
+                pending renewal. If the given transaction has committed and started another of the
+                same flow, raytx cancels that one instead, and so on. An unknown key is then an
+                error.
 
         Returns:
             A handle for the transaction's outcome, or with `series`, for the last transaction's.
@@ -384,19 +386,19 @@ class Client:
         The event may be sent before the flow waits for it.
 
         A flow accepts one event for each name and item, but resending the same body is safe. The
-        flow may abort or never read the event, so check its outcome to learn what happened.
+        flow may abort or never read the event, so check its outcome.
 
         Args:
             event: the `Event`, or its name.
             body: a model or plain data that fits the event's model.
             key: the transaction's idempotency key.
             transaction: the transaction's id, as an alternative to `key`.
-            item: distinguishes several events of one name, as in `Tx.wait`.
+            item: the `item` that the flow passes to `Tx.wait`, to tell events of one name apart.
             wait_ms: how long to retry while the transaction is unknown, up to 24 h, as
                 milliseconds or a `timedelta`.
             sender: the sender's name, which `raytx show` displays.
-            timeout_s: how long to try in addition to `wait_ms`. By default, the client tries until
-                it gets an answer.
+            timeout_s: how long to wait for an answer, in addition to `wait_ms`. By default, the
+                client tries until it gets an answer.
 
         Returns:
             A handle that returns the transaction's id once the event is stored. Await the handle,
@@ -426,8 +428,8 @@ class Client:
     ) -> AnswerHandle[list[TransactionSummary]]:
         """List the transactions that match a query, newest first, including sleeping flows.
 
-        The list includes every matching transaction that was accepted before this call. To get the
-        next page, repeat the query with `after` set to the id of the page's last transaction.
+        The list includes every matching transaction that was accepted before this call. For the
+        next page, set the query's `after`.
 
         Args:
             query: the filters and the page size. By default, the 50 newest transactions are listed.
@@ -454,7 +456,7 @@ class Client:
                 export, or "now" for the commits that follow this call. By default, the feed begins
                 with the oldest commit that has not expired.
             follow: whether to wait for new commits, and for a database that is unavailable.
-                Otherwise the iteration ends at the commit that was newest when it began.
+                With False, the iteration ends at the commit that was the newest at its start.
 
         Returns:
             An iterator of `Change`. It raises DefiniteError with E_POSITION_EXPIRED or
@@ -765,9 +767,9 @@ class Client:
     def close(self, timeout_s: float | None = None) -> None:
         """Wait until all submits, cancels and events are stored, and close the connection.
 
-        If a request was refused or is still unconfirmed, `close` logs that, so that the request is
-        not lost unnoticed. It skips requests whose result you have already asked for, as with
-        `handle.outcome()`. After the close, pending handles raise E_UNREACHABLE.
+        `close` logs each request that was refused or is still unconfirmed, except for requests
+        whose result you have already asked for, as with `handle.outcome()`. After the close,
+        pending handles raise E_UNREACHABLE.
 
         Closing the last client of an embedded deployment also waits until the services have applied
         all commits and rollbacks, and the deployment has stopped. A deployment that has just

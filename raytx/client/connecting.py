@@ -54,13 +54,13 @@ def connect(
     Args:
         data: the data directory, or a PostgreSQL URL.
         app: the app, or its import path (`package.module:attribute`); required on the first start.
-        settings: used only if this call starts the deployment. The default is the settings of the
-            last start, without simulated failures.
+        settings: the `Settings` to use if this call starts the deployment. The default is the
+            settings of the last start, without simulated failures.
         address: the Ray cluster on which to start the deployment; by default, a private local
             cluster.
-        in_process: run the deployment in this process, without Ray, until this process closes its
-            last client. `RAYTX_IN_PROCESS=1` makes this the default, provided that no `address` is
-            given and no deployment is running.
+        in_process: whether to run the deployment in this process, without Ray, until this process
+            closes its last client. `RAYTX_IN_PROCESS=1` makes this the default, provided that no
+            `address` is given and no deployment is running.
         start: whether to start the deployment if none is running. With False, the call only joins
             a deployment, and `settings`, `address` and `in_process` must be omitted.
 

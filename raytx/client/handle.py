@@ -174,7 +174,7 @@ class Waiting:
         item: the item that was passed to `Tx.wait`.
         since: when the wait began, in UTC.
         until: when the wait times out, or when the timer is due.
-        events: the names of all events that end the wait. `Tx.receive` may give several.
+        events: the names of all events that can end the wait; several only with `Tx.receive`.
     """
 
     transaction: str
@@ -253,7 +253,7 @@ class Pending(Generic[T]):
         )
 
     def done(self) -> bool:
-        """Return whether there is a value or an error."""
+        """Return whether the handle has received its value or an error."""
         if self._demand is not None:
             self._ask()
         return self._done
@@ -442,7 +442,7 @@ class Handle(Pending[Outcome[ValueT]]):
 
     @property
     def last_wait(self) -> Waiting | None:
-        """The last wait that the handle has seen, or None once the handle is done.
+        """The flow's latest known wait, or None once the handle is done.
 
         The wait may already be over.
         """

@@ -103,10 +103,11 @@ class ServiceBench:
         return self._run(transaction, operation, request, "DONE")
 
     def hold(self, transaction: str) -> None:
-        """Let a transaction wait, as a flow does after its steps at a `SerializableService`.
+        """Simulate a flow that waits after its steps at a `SerializableService`.
 
-        Its locks are released, but its changes stay reserved: others are refused with E_HELD, and
-        see them in `state.held`. The transaction can still prepare, commit and roll back.
+        The transaction's locks are released, but its changes stay reserved: other transactions are
+        refused with E_HELD, and see the reservations in `state.held`. The transaction can still
+        prepare, commit and roll back.
 
         Raises:
             KeyError: the transaction has prepared no `transact_` operation since it last waited.

@@ -62,9 +62,9 @@ class NotYet(NoResult):
     """A handler's reply that it cannot decide yet. Nothing is written, and the step is retried.
 
     Args:
-        reason: shown to operators while the step waits.
-        retry_after_ms: the minimum delay, up to an hour; by default the step's `RetryPolicy`
-            decides.
+        reason: a text that operators see while the step waits.
+        retry_after_ms: the minimum delay before the retry, up to an hour; by default the step's
+            `RetryPolicy` decides.
 
     Raises:
         ValueError: the delay is not a non-negative integer.
@@ -86,8 +86,8 @@ class Call:
 
     Attributes:
         key: identifies the step, as `TRANSACTION-STEP`. It is the same in all of the step's calls.
-            If a schedule or `tx.start` began the transaction, the first part is a stable value
-            instead of the id, so that the key survives a restore or failover.
+            If a schedule or `tx.start` began the transaction, TRANSACTION is not the id, but a
+            value that stays the same after a restore or failover.
         request_key: the idempotency key to send to the provider. Prepare, commit, rollback and
             perform each have their own key, which stays the same across retries. Only a rollback
             whose `result` is None gets a new key each time, because the provider must execute it

@@ -50,7 +50,8 @@ class TooLittle(Exception):  # noqa: N818 - `except TooLittle` reads as the reas
     def value(self) -> int:
         """The quantity, including the part that other flows hold.
 
-        Using this attribute reads the key, so the step waits for running takes and adds.
+        Using this attribute counts as a read of the key, so the step waits for other transactions
+        that are changing the quantity.
         """
         if self._lock is not None:
             self._lock()

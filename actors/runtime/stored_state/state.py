@@ -80,10 +80,9 @@ class State(MutableMapping[str, Any]):
 
         Args:
             prefix: the text that the keys start with; by default, all keys are returned.
-            after: return only the keys that follow this one in the order of the scan. Pass a
-                page's last key to get the next page.
+            after: the key after which the scan begins, such as the last key of the previous page.
             limit: the maximum number of items; by default, there is no limit.
-            reverse: begin with the highest key, and run backwards.
+            reverse: whether to scan backwards, from the highest key.
 
         Raises:
             TypeError, ValueError: an argument is invalid. The message names the argument.
@@ -137,10 +136,11 @@ class State(MutableMapping[str, Any]):
         self[key] = checked_quantity("add", key, self.get(key, 0)) + amount
 
     def held(self, key: str) -> int:
-        """Return how much of a quantity waiting flows have reserved; 1 if one has set the key.
+        """Return how much of a quantity is reserved by waiting flows.
 
-        `state[key]` still includes that amount. The calling flow's own reservation is not counted.
-        This call takes no lock. It returns 0 in a snapshot, and outside a `SerializableService`.
+        The result is 1 if a waiting flow has assigned to the key. `state[key]` still includes a
+        reserved amount. The calling flow's own reservation is not counted. This call takes no lock.
+        It returns 0 in a snapshot, and outside a `SerializableService`.
         """
         checked_key(key)
         return 0

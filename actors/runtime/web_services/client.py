@@ -85,7 +85,8 @@ class Web(httpx2.Client):
     def send_all(self, requests: Iterable[httpx2.Request]) -> list[httpx2.Response]:
         """Run requests from `build_request` in order, in one transaction.
 
-        Each sees the writes of those before it, and may refer to their responses with `earlier`.
+        Each request sees the writes of the earlier ones, and may refer to their responses with
+        `earlier`.
 
         Raises:
             httpx2.HTTPStatusError: a response was not 2xx. The later requests have not run, and
@@ -111,7 +112,7 @@ class Web(httpx2.Client):
         return _checked(writes[-1] if writes and request.method not in READS else response)
 
     def build_request(self, method: str, url: _Path, **options: Any) -> httpx2.Request:
-        """Build a request as httpx2 does. It may have a list as its path, and use `earlier`."""
+        """Build a request as httpx2 does, but also accept a list as the path, and `earlier`."""
         references: list[Reference] = []
         if not isinstance(url, str | httpx2.URL):
             url = _joined(url, references)

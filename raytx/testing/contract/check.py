@@ -82,9 +82,7 @@ def check_app(
 ) -> list[ContractReport]:
     """Check an app's flows and services, using the requests that its examples produce.
 
-    Each check begins with the state that the app's `opening` creates. To reach a flow's fallbacks,
-    the check runs it several times: it refuses each step in turn, and lets each wait receive each
-    sample event or time out.
+    Each check begins with the state that the app's `opening` creates.
 
     Args:
         app: the app to check; its flows need an `example`.

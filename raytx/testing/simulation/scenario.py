@@ -87,7 +87,7 @@ class SentEvent:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """A scenario. Each method returns an extended scenario, and `run` or `expect` runs it."""
+    """A simulated test, begun by `given`. Chain its methods, and end with `run` or `expect`."""
 
     app: App
     submissions: tuple[Submission, ...] = ()
@@ -157,8 +157,8 @@ class Scenario:
         Args:
             event: one of the flow's `events`, or its name.
             body: the event's body, as a model or plain data.
-            key: the key of the transaction, which a flow or schedule may have started; by default,
-                the one that was submitted last.
+            key: the key of the receiving transaction; by default, of the last one submitted. It may
+                also be one that a flow or schedule starts.
             item: the item that the flow passes to `tx.wait`, or gets from `tx.receive`.
             after: the time from the start of the wait to the event. The delay may exceed the wait's
                 timeout.
@@ -202,14 +202,15 @@ class Scenario:
         """Crash a process the n-th time that it reaches the point `when`, and restart it.
 
         Args:
-            role: "log", "shard-0", or a service's name. At a stage or wake, "*" crashes them all.
+            role: "log", "shard-0", or a service's name. If `when` is "at a stage" or "at a wake",
+                "*" crashes every process.
             when: "before sending", "on receiving", "after handling", "before the write",
                 "between write and sync", "after the sync", "at a stage" or "at a wake".
                 "at a stage" is the moment when the log has stored a flow's next `prepare_` steps or
                 its next wait. "at a wake" is the moment when the log has stored the end of a wait.
             nth: which of the matching points to crash at, counted from 1.
-            what: if given, only the points that concern this kind of raytx's internal messages
-                match: "commands", "replies", "append", ...
+            what: a kind of internal message, such as "commands", "replies" or "append". If given,
+                only the points that handle such a message count.
             power: whether power fails too, so that unsynced data is lost.
 
         Raises:
@@ -228,7 +229,7 @@ class Scenario:
                 message arrives after every timeout).
             method: the kind of message between raytx's processes: "exchange", "commands",
                 "replies", "append", "answer", "outcomes", "take", "load", "owner", "inquire".
-            to: if given, only messages to this role match.
+            to: "log", "shard-0" or a service's name. If given, only messages to that process count.
             nth: which of the matching messages has the fault, counted from 1.
 
         Raises:
@@ -322,9 +323,9 @@ class Scenario:
             status: "COMMITTED", "ABORTED" or "REJECTED".
             code: if given, the code with which the transaction must have aborted.
             states: the expected state of each named step: "COMMITTED", "ROLLED_BACK", "REFUSED",
-                "DONE", or "" if the step has no row. A refused `transact_` step is "ROLLED_BACK" if
-                its transaction aborts at once. Give a numbered step of a flow as `**{"book.2":
-                "COMMITTED"}`.
+                "DONE", or "" if its service has no record of it. A refused `transact_` step is
+                "ROLLED_BACK" if its transaction aborts at once. Give a numbered step of a flow as
+                `**{"book.2": "COMMITTED"}`.
 
         Raises:
             AssertionError: the outcome differs. The message includes the trace.
