@@ -1,6 +1,10 @@
 """`HttpService`: a remote service, written in any language, that raytx calls over HTTP.
 
 docs/how-to/http-service.md describes the requests and the answers.
+
+A model is sent in its JSON form, with its fields' aliases as names. A response that cannot be read,
+such as JSON with a repeated member or with a number that cannot be kept exactly, leaves the
+request's effect unknown, so the request is retried. So is a request that gets a redirect.
 """
 
 from __future__ import annotations

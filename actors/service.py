@@ -1,4 +1,10 @@
-"""`Service` and `SerializableService`: plain classes with methods for each operation."""
+"""`Service` and `SerializableService`: plain classes with methods for each operation.
+
+An operation with an `ask_x` has a synchronous `rollback_x`, which cannot undo the call. A refused
+step gets no rollback at all, so `prepare_x` should refuse only if the call has reserved nothing,
+and local checks belong in an earlier step. If the transaction aborts while `ask_x` runs, raytx
+completes or repeats the call, and then runs `prepare_x` and `rollback_x`.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass

@@ -33,6 +33,7 @@ from raytx.orchestrator.errors import config_error, invalid_input
 from raytx.orchestrator.storage.engines import place_at
 from raytx.testing.run_all import CheckPlan, find_sagas
 
+# The length of a run that has no --orders, no duration and no --trace.
 ORDERS_DEFAULT: Final = 10_000
 # The seed data of a timed closed loop is sized for this rate, which exceeds any deployment's
 # throughput.

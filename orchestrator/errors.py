@@ -38,7 +38,11 @@ class RaytxError(Exception):
 
 
 class DefiniteError(RaytxError):
-    """The request had no effect: raytx has not stored it, and has reserved nothing for it."""
+    """The request had no effect: raytx has not stored it, and has reserved nothing for it.
+
+    This does not always mean that the transaction has aborted. E_TOO_LATE, E_VIOLATION and
+    E_BUILDER_FAILED can also occur for a committed one, so read the outcome to be sure.
+    """
 
 
 class IndefiniteError(RaytxError):

@@ -1,4 +1,7 @@
-"""A service's tracing spans. Each lasts from a message's arrival until its effect is durable."""
+"""A service's tracing spans. Each lasts from a message's arrival until its effect is durable.
+
+If a step waits for a lock, the attribute `raytx.lock.holder` names the transaction that has it.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

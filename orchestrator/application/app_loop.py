@@ -7,6 +7,9 @@ running loop is run a second time, with the app loop marked as running.
 
 The app loop is current only during that import and in the constructors of services. The program
 must never get it from asyncio as a loop of its own, because raytx runs it in another thread.
+
+Code that needs the second run cannot also call `asyncio.run`, which fails while a loop is running.
+A synchronous handler must not run the app loop itself.
 """
 
 from __future__ import annotations

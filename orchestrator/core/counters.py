@@ -63,7 +63,9 @@ BOUNDS_OF_COMMITS_MS = (
 # The maximum number of codes counted per saga. Services choose their own refusal codes, and each
 # code creates a time series.
 CODES_MAX = 64
+# Further codes are counted under this one.
 OTHER = "OTHER"
+# The number of each saga's latest decisions that are kept for `failing_sagas`.
 RECENT_MAX = 100
 
 

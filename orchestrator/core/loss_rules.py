@@ -4,6 +4,9 @@ raytx assumes nothing about the lost run, which may have taken another path, got
 waited for other times. All that counts is `Evidence`: the surviving log, the receipts in the
 services' own databases, and what an operator has found at the providers. `PERMITTED` maps it to
 actions. Work that needs any other action is parked, and a request for one is refused.
+
+A caller's cancel that is not permitted waits for the outcome of a parked transaction, and is
+refused for a sleeping one.
 """
 
 from collections.abc import Collection, Mapping

@@ -3,6 +3,9 @@
 Those databases are not restored with the log. An order that looks undecided, asleep or new may
 therefore have committed there, and must then never be reported as aborted. A receipt also proves
 the decision of its execution, so a check commits that execution's votes in the other databases.
+
+While a database is unavailable, an operator's action that needs its answer is refused with
+E_UNAVAILABLE.
 """
 
 from __future__ import annotations

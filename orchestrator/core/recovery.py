@@ -13,6 +13,9 @@ external systems have not; for example, a payment may have been captured. A tran
 external steps is therefore parked, as is a tick or a child that the log begins a second time. An
 operator's retry prepares it again with a new deadline, within the `loss_rules`. After a restore,
 the steps that follow an earlier decision are parked too, since providers forget idempotency keys.
+
+The delay of `at=` does not count towards the deadline. When it ends, a `Saga` gets its usual
+deadline, and a flow gets 24 hours.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Runs the request builders of a saga, within the time limit."""
+"""Runs the request builders of a saga, within the time limit.
+
+Unlike `Outcome.results`, the results in a builder's context keep a `datetime` with a UTC offset as
+a `datetime`.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,9 @@ because the saga may have been edited or removed since.
 A *delayed* saga sleeps in the log like a flow, and is an ordinary saga from its wake on. Ledger
 rows expire by the age of their transaction, which includes the delay. Its COMMIT therefore stores
 the results too, unless they are too large.
+
+With `RollbackOrder.REVERSED`, a step's rollback waits for those of the steps that depend on it. It
+does not wait for one that is parked.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Handles the replies to prepares, and their absence: passes votes on, retries, or gives up."""
+"""Handles the replies to prepares, and their absence: passes votes on, retries, or gives up.
+
+A transaction without a caller outlasts its deadline, but is parked after a day of `NotYet`. If its
+saga sets `deadline_ms`, a step that is still polling aborts it at that deadline instead.
+"""
 
 from __future__ import annotations
 

@@ -80,7 +80,11 @@ class FaultSettings(_Strict):
 
 
 class Settings(_Strict):
-    """The settings of a deployment; times in milliseconds."""
+    """The settings of a deployment; times in milliseconds.
+
+    This is a pydantic model, so an invalid value raises `ValidationError` instead of a
+    `RaytxError`.
+    """
 
     shards: int = Field(
         default=1, ge=1, le=64, description="number of shards; can change at every start"

@@ -1,4 +1,8 @@
-"""The listening side of socket connections: serves an actor's methods to authenticated peers."""
+"""The listening side of socket connections: serves an actor's methods to authenticated peers.
+
+Each server makes a new random token of 32 bytes, which peers present in their handshake. Traffic is
+not encrypted, and `RAY_USE_TLS` covers only Ray's own connections.
+"""
 
 from __future__ import annotations
 

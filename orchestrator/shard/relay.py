@@ -2,6 +2,8 @@
 
 The requests come from `Tx.start`, `Tx.signal` and schedules. To its parent's shard, the relay looks
 like the service `OWN_SERVICE`. To the owner of the key, the relay looks like a client.
+
+A signal whose receiver does not exist is retried, and is parked if the receiver never begins.
 """
 
 from __future__ import annotations

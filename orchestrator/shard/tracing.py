@@ -8,6 +8,11 @@ dropped from memory, and its spans are rebuilt from its records when the flow wa
 
 A started transaction has its own trace, which links to the parent's step, because a series would
 otherwise form one endless trace.
+
+A transaction's span records the events `decided`, `recovered`, `restarted`, `slept` and `woken`. A
+step's span records `retry`, `waiting`, `wait over`, `parked`, `unparked` and `resolved`, and has
+`raytx.built_in` if raytx has added the step. `raytx.events_not_kept` counts the events beyond the
+limit. An attempt's `raytx.status` is the name of the reply's `Status`, or `UNANSWERED`.
 """
 
 from __future__ import annotations

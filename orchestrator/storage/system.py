@@ -2,6 +2,8 @@
 
 A deployment on Ray needs Linux and its /proc. The in-process mode, the tests of an app and the
 commands that read data use only POSIX and the fallbacks in this module.
+
+On macOS, a sync uses `F_FULLFSYNC`, which is durable but much slower than `fsync`.
 """
 
 import ctypes

@@ -6,6 +6,8 @@ in the actor and in the agent.
 
 Counters are incremented by the change since the last export, because Ray's agent keeps a counter's
 total when an actor restarts.
+
+Ray keeps reporting a dead actor's gauges for about 20 s.
 """
 
 from __future__ import annotations

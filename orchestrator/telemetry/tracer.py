@@ -1,4 +1,8 @@
-"""Writes OpenTelemetry spans, using the provider that the `tracing` setting creates."""
+"""Writes OpenTelemetry spans, using the provider that the `tracing` setting creates.
+
+Spans end on the actor's own thread, so a `SimpleSpanProcessor` blocks the actor while it exports.
+Use a `BatchSpanProcessor` in production.
+"""
 
 from __future__ import annotations
 

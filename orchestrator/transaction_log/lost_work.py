@@ -12,6 +12,9 @@ flow, its descendants stay in doubt until a saga recurs, which is one period of 
 
 An upgrade must not revive an old loss. Such an *inherited* loss keeps the rule of release 0.3.0,
 which assumes that the lost run had the same delays, so that each series leaves the doubt by itself.
+
+A loss is compared with the times in the log's records, so the clocks of the database server and of
+raytx's machines must agree. Finish a recovery before `raytx copy` moves the data.
 """
 
 from contextlib import closing

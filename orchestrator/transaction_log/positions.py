@@ -6,6 +6,8 @@ This needs no detection of the loss, so it also covers data that was copied by o
 
 A restored log knows nothing of the branches that began after its backup. A name therefore also says
 when and where its branch began, which shows how much of the log the branch had.
+
+A position stays valid after any number of restarts, and after `raytx copy`.
 """
 
 import re

@@ -1,8 +1,11 @@
 """Find transactions in the log by state, saga, code, service, key, label and time, page by page.
 
-A query never reads all transactions. If possible, the candidates come from the index of open
+A query avoids reading the whole log. If possible, the candidates come from the index of open
 transactions, the index of parked transactions, the index of keys, or the index of labels. Otherwise
 they come from the buckets of the time index (`TimeIndex`) that have all of the query's terms.
+
+Two filters can be slow together: if each matches many transactions but few match both, every
+bucket may have both terms, and must then be searched.
 """
 
 from __future__ import annotations

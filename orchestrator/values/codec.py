@@ -7,6 +7,9 @@ match. If no notes make them match, the value is refused.
 The plain form is msgpack with models as maps by field name. Callers and operators see it, and
 fingerprints are computed from it, so it must never change between releases. Only the code that
 builds a model reads the notes: types, class names, the output of serializers and the unset fields.
+
+A validator that changes its value at every run, such as one that adds tax, needs a serializer that
+undoes the change. If a model accepts only its serializers' output, that output is its plain form.
 """
 
 import sys

@@ -1,4 +1,7 @@
-"""Converts stored values to JSON data for an export, without changing any number."""
+"""Converts stored values to JSON data for an export, without changing any number.
+
+NaN and the infinities become strings, because JSON has no form for them.
+"""
 
 import base64
 import json

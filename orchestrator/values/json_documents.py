@@ -4,6 +4,9 @@ A file of any length, in any Unicode encoding, is parsed one document at a time.
 JSON standard leaves undefined (a repeated member, NaN) is an error that names the line and member.
 A parsed document keeps the exact digits of its numbers in special objects, so convert the document
 with `read_model` or `exact_input`.
+
+Bytes are written in base64, unless the model sets `ser_json_bytes`. The document of a `RootModel`
+is its root value.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Describes how a model writes its fields as JSON, so that a later release can notice a change.
 
 Values are stored as plain data, and get their JSON form from the reader's model. A
-deployment therefore remembers the styles that its earlier releases had.
+deployment therefore remembers the styles that its earlier releases had, for the last 100 deploys
+that changed one.
 """
 
 import dis

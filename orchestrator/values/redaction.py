@@ -1,4 +1,8 @@
-"""Removes secrets from data and text that people see: logs, the console, the command line."""
+"""Removes secrets from data and text that people see: logs, the console, the command line.
+
+In text, a card number is a run of 13 to 19 digits, which may be written in groups. The input that a
+pydantic `ValidationError` quotes is removed too.
+"""
 
 import re
 from typing import Any

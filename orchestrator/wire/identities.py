@@ -5,6 +5,9 @@ failover makes it begin again, so its identity is derived from its origin instea
 like an id, and begins with a time before which the work cannot have run.
 
 These functions must never change, or repeated work would get other keys after an upgrade.
+
+A tick's origin is the deployment, the schedule's name and the tick's time. A child's origin is its
+parent's identity, and the flow and key that were passed to `tx.start`.
 """
 
 import hashlib

@@ -3,6 +3,9 @@
 The format is defined in https://www.w3.org/TR/trace-context/ section 3.2. Span ids are derived from
 the ids of the transaction and its steps. All processes therefore name the same parent spans,
 including a shard that recovers a transaction and a service that never saw the shard's spans.
+
+A caller's `traceparent` is stored even if tracing is off, and a key that is submitted again stays
+in its first trace. `tracestate` is not propagated.
 """
 
 from __future__ import annotations

@@ -8,6 +8,8 @@ checked.
 It reads the log, the ledgers, and the log again. The second read is newer than every ledger, so a
 row that it does not explain is a real violation and not a race. The first read bounds how far a
 ledger may lag. Open transactions are left out of the totals.
+
+The report lists every loss of commits, even a closed one, but a loss alone does not fail the audit.
 """
 
 from array import array

@@ -1,4 +1,8 @@
-"""Names the process that limits a deployment's throughput, and the setting that helps."""
+"""Names the process that limits a deployment's throughput, and the setting that helps.
+
+A process counts as the limit once it uses 70% of a core. The machine is judged by all of its cores,
+so a container's CPU quota goes unnoticed.
+"""
 
 from collections.abc import Sequence
 from typing import Final, NamedTuple

@@ -1,4 +1,9 @@
-"""Finds the sagas whose recent transactions abort for technical reasons."""
+"""Finds the sagas whose recent transactions abort for technical reasons.
+
+A transaction is recent if it is among the last 100 of its saga that a shard has decided since it
+started, and was decided in the last 15 minutes. An abort is not technical if it has one of the
+app's own codes, or E_CANCELLED, E_TOO_LITTLE, E_HELD or E_WAIT_TIMEOUT.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence

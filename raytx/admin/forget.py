@@ -1,4 +1,7 @@
-"""The operator's side of an erasure: sends it to the log, and waits until it is complete."""
+"""The operator's side of an erasure: sends it to the log, and waits until it is complete.
+
+A webhook that is sent after an erasure lacks the transaction's results too.
+"""
 
 import re
 import time

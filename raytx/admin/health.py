@@ -1,6 +1,9 @@
 """Detects problems in a deployment and recommends what to do about them.
 
 `observe` reads the deployment's state, and `advise` applies one pure rule per problem.
+
+A counted loss of commits makes the deployment unhealthy for a day, and is then a warning until an
+operator closes it. A loss that is only possible is a warning from the start.
 """
 
 import os

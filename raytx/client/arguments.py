@@ -99,7 +99,10 @@ def encoded_event(event: Event[Any] | str, body: Any) -> tuple[str, bytes]:
 
 
 def encoded_data(what: str, data: Any, bytes_max: int) -> bytes:
-    """Encode data without validating it, because the receiver validates it."""
+    """Encode data without validating it, because the receiver validates it.
+
+    None is sent as `{}`, and arrives as None unless the declared type accepts an empty dictionary.
+    """
     try:
         payload = fresh_context().run(encode_data, {} if data is None else as_python(data))
     except ValueError as error:

@@ -1,4 +1,8 @@
-"""The change feed: every committed transaction, in the order of the log."""
+"""The change feed: every committed transaction, in the order of the log.
+
+A feed that does not follow waits about 10 s for a service that has yet to apply a `Saga`'s commit.
+It then ends early, with a warning.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """Access control for the console: host names, sessions, the access token and CSRF tokens.
 
 `Guard` checks every request before a page sees it, and adds security headers to every response.
+
+A login lasts 12 hours, or until the console is restarted.
 """
 
 import hmac

@@ -7,6 +7,9 @@ of the project is symlinked, so code that locates files through `__file__` still
 
 On a cluster, the copy is a whole folder, or is empty if the nodes have the code installed. Other
 machines get the copy from the database.
+
+A copy of a whole folder omits hidden files, virtual environments and data directories, so every
+node needs the app's dependencies installed.
 """
 
 import fcntl

@@ -1,4 +1,8 @@
-"""Opens the databases of a deployment's `DatabaseService`s, whether or not it is running."""
+"""Opens the databases of a deployment's `DatabaseService`s, whether or not it is running.
+
+The check that a backup's original is no longer connected can miss a deployment that is frozen, or
+that runs release 0.3.0.
+"""
 
 # ruff: noqa: PLC0415 - psycopg is an extra
 

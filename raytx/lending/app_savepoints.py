@@ -4,6 +4,8 @@ An ORM believes that each of its connections has a transaction of its own. Here 
 stack of savepoints, and a rollback to a savepoint undoes everything above it. Each savepoint
 therefore holds the statements of only one borrower. A rollback that would undo another borrower's
 writes fails the handler instead.
+
+A borrower that has called a volatile function counts as a writer, because a query may write there.
 """
 
 import itertools

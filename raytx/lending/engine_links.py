@@ -1,4 +1,8 @@
-"""Connections that the app's own SQLAlchemy engine opens and sets up, but that raytx keeps."""
+"""Connections that the app's own SQLAlchemy engine opens and sets up, but that raytx keeps.
+
+The engine's listeners, isolation level and JSON serializer apply to them, but they do not count
+against its pool. Outside a step, the engine behaves as before.
+"""
 
 # ruff: noqa: SLF001 - SQLAlchemy and asyncpg have no public names for these
 

@@ -3,6 +3,10 @@
 Asking the server after every step would be slow, and PostgreSQL does not list custom settings such
 as `app.tenant` at all. The words in the app's statements and in its schema therefore decide what to
 ask for. The answers always come from the server.
+
+A custom setting that an engine's `creator` has made is therefore kept only if a stored function,
+policy, default or view reads it. An advisory lock lasts until the decision, since the rows that it
+protects are not committed until then, unless a single statement both takes and releases it.
 """
 
 import re

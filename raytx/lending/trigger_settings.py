@@ -3,6 +3,11 @@
 PostgreSQL fires deferred triggers in the order of their writes, and cannot fire only some of them.
 Where the settings may change, raytx therefore inserts a mark into a table of its own. That table's
 deferred trigger switches the settings for the triggers behind it. No mark is ever committed.
+
+The table is created for a service's first flow, so the role needs `CREATE` until one has run. It is
+unlogged, so a publication `FOR ALL TABLES` leaves it out. If the role can neither create nor use
+it, a flow that has written under different settings commits only if its triggers write nothing, and
+pass under all of those settings.
 """
 
 # ruff: noqa: S608 - the statements contain only numbers, quoted literals and quoted names

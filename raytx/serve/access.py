@@ -1,4 +1,8 @@
-"""Access to the HTTP API: bearer tokens, allowed hosts and origins, and the path prefix."""
+"""Access to the HTTP API: bearer tokens, allowed hosts and origins, and the path prefix.
+
+A proxy may forward requests with or without the prefix. But if the API's own paths begin with the
+prefix too, as with `/v1`, the proxy must forward the full path, such as `/v1/v1/changes`.
+"""
 
 import hmac
 import re

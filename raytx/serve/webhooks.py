@@ -5,6 +5,9 @@ Outcomes are read from the transaction log, so no outcome is lost when this proc
 
 Every limit applies per saga, so a hung receiver or an unavailable service delays no other saga. A
 saga with too many undelivered outcomes falls behind in the log and catches up later.
+
+A 429 or 503 with `Retry-After` pauses the deliveries to its URL. A key that was cancelled before
+its submit gets no webhook.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ SENDING_MAX: Final = 32
 # The maximum number of records that one pass over the log reads.
 READ_MAX: Final = 10_000
 ANSWER_S_MAX: Final = 15
+# A failed delivery is retried at intervals that grow from 1 s to a minute.
 RETRY: Final = RetryPolicy(backoff_ms=1_000, backoff_ms_max=60_000)
 # The log must be polled, because another process writes it.
 POLL_S: Final = 0.2

@@ -1,4 +1,8 @@
-"""Runs the contract check, crash sweep and schedules of `raytx test`, and formats the results."""
+"""Runs the contract check, crash sweep and schedules of `raytx test`, and formats the results.
+
+If an app has a `SqlService` as well as a `DatabaseService`, the tables of the former come from the
+file `raytx.sql` in the `--schema` folder.
+"""
 
 from __future__ import annotations
 

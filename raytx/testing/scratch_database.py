@@ -3,6 +3,10 @@
 A scratch schema would not be enough, because a handler could still reach a real table through a
 qualified name. Each test case runs in one database transaction that is rolled back afterwards.
 Within that transaction, savepoints stand in for the service's own transactions.
+
+The schema file must be plain SQL, without psql commands, `COPY` or `CREATE ROLE`. The contract
+check compares the tables' contents between runs. It skips the values that a column's default
+generates, such as serials and times, and the foreign keys that refer to them.
 """
 
 # ruff: noqa: S608 - statements contain only names that the server has quoted

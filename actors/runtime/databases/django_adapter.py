@@ -1,4 +1,10 @@
-"""Lends a step's connection to Django, which then behaves as it does inside `atomic()`."""
+"""Lends a step's connection to Django, which then behaves as it does inside `atomic()`.
+
+The app's backend, such as that of GeoDjango or django-tenants, runs its usual connection setup for
+each step. An `on_commit` callback that raises stops the later callbacks of its block, unless it is
+`robust`. A query cache that is invalidated at the end of an `atomic()` block can be refilled with
+old rows before the flow commits, so the app should invalidate it in a callback too.
+"""
 
 import traceback
 from collections import OrderedDict, defaultdict

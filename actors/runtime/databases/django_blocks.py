@@ -1,4 +1,8 @@
-"""Gives the app's outermost `atomic()` blocks the meaning of transactions within a step."""
+"""Gives the app's outermost `atomic()` blocks the meaning of transactions within a step.
+
+Such a block may be `durable`, and its `SET LOCAL` ends with it. Its end checks the deferred foreign
+keys, unless it has `savepoint=False`.
+"""
 
 from collections.abc import Callable
 from functools import partial

@@ -3,6 +3,11 @@
 Surveys, interrupts, receipt checks, queries and repeated commits stay in the service's process. To
 the core, a lost worker looks like a lost connection: the sweeper ends its sessions and finds its
 votes.
+
+A transaction goes to the worker with the fewest open ones, and all of its steps run there. A worker
+that cannot reach the database gets no work. If a worker is lost after a seal, the service's process
+finishes the vote, and the `on_commit` callbacks run when the worker is back, unless its process has
+died.
 """
 
 from __future__ import annotations

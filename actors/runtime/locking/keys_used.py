@@ -423,7 +423,10 @@ def carried_form(lock: LockRow) -> bytes:
 
 
 def check_hold_size(steps: Iterable[LockRow], lock: LockRow) -> None:
-    """Raise `RefusedRequest` if a step would make the hold of these earlier steps too large."""
+    """Raise `RefusedRequest` if a step would make the hold of these earlier steps too large.
+
+    This is not checked in a flow's first part, before the flow holds anything.
+    """
     size = sum(_held_bytes(row) for row in (*steps, lock) if row.row.operation not in BUILT_IN)
     if size > HOLD_BYTES_MAX:
         raise RefusedRequest(

@@ -280,6 +280,8 @@ class AsyncCalls:
         """Repeat a prepare's call after half of the time that its transaction had left.
 
         The first call goes on, because it may only be slow.
+
+        The last attempt that `attempts_max` allows gets no second call.
         """
 
         def start() -> None:

@@ -1,4 +1,9 @@
-"""The checks and the error of `State.take` and `State.add`, and the items of `State.holds`."""
+"""The checks and the error of `State.take` and `State.add`, and the items of `State.holds`.
+
+An amount outside 0 to 2**63 - 1, or a floor that is neither an `int` nor None, fails its step at
+once with E_INVALID_INPUT. A step with an `ask_x` is retried instead, so that its call is not
+forgotten.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -3,6 +3,10 @@
 An audit hook intercepts Python's sockets. Compiled drivers open their own sockets, so the
 PostgreSQL drivers are guarded at their Python entry points. The hook and the guards cannot be
 removed, but they do nothing outside this module's `with` blocks.
+
+The guards miss sockets and psycopg2 connections that were already open, psycopg's low-level `pq`
+module, and other compiled clients, such as mysqlclient, pyodbc, grpcio and confluent-kafka. Threads
+are covered only if an `async def` handler has started them, and an `audit` method is not covered.
 """
 
 import sys

@@ -4,6 +4,11 @@ A savepoint is always open, so a handler costs only one round trip (`keep` or `u
 own statements. Both methods reset the session, so the app's code sees the settings of its role and
 nothing that an earlier handler has set. The app's code can neither commit nor write outside the
 transaction.
+
+The reset covers settings, the role, temporary tables, cursors, `LISTEN`, prepared statements and
+session advisory locks. It discards the values that the session has cached from sequences, so those
+are skipped. Initially deferred constraints fire when the handler returns. An initially immediate
+one that was created in the same batch is checked only then too.
 """
 
 from collections.abc import Callable, Iterator

@@ -2,6 +2,10 @@ r"""Connections to a deployment's database, and the encoding of values.
 
 PostgreSQL's text type cannot hold the character \0, which a key or a message may contain. \0 is
 therefore stored as \1\1, and \1 as \1\2. This encoding preserves the sort order.
+
+raytx's sessions turn `synchronous_commit` on, unless it is `remote_apply`, so that a confirmed
+commit is durable. They also disable `idle_session_timeout` and `transaction_timeout`. raytx needs
+neither an extension nor a superuser.
 """
 
 import os

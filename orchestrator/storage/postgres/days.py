@@ -5,6 +5,8 @@ day's partitions creates them, without waiting for readers. An expired day's par
 If a few rows must stay, such as those of a parked transaction, they are copied into smaller
 replacement partitions. If many rows must stay, such as those of sleeping flows, the partitions are
 kept and the expired rows are deleted instead.
+
+A partition is not dropped while an audit or a dump is reading it.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables

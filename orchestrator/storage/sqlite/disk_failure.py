@@ -39,6 +39,8 @@ _NO_INDEX: Final = frozenset(
 # Enough for the database to grow by a whole write-ahead log (16 MiB), plus a margin.
 RESERVED_BYTES: Final = 24 << 20
 REFILL_EVERY_MS: Final = 1_000
+# A quota or `ulimit -f` counts as a full disk. Raising `ulimit -f` takes a restart of the
+# deployment.
 _NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _TRIED_BYTES: Final = 1 << 18
 

@@ -16,6 +16,10 @@ A service may become serializable, or cease to be, only while it has no open ste
 
 The code that ran last is never checked, so that code can always be started again. The check is
 read-only. The `check_process` module runs it.
+
+The check misses a request builder that is not deterministic, and a node whose installation differs
+from the supervisor's. Rule 4 is not applied to an installed app, whose previous code is gone, nor
+to a request that depends on an unfinished step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""Starts the actors of an in-process deployment, connects them, and replaces those that end."""
+"""Starts the actors of an in-process deployment, connects them, and replaces those that end.
+
+An error that would end an actor's process on Ray never ends the program: the actor is reopened from
+its database. The threads and tasks that its handlers have started go on. If the actor cannot be
+reopened, or code is stuck for `stuck_after_ms`, the deployment stops, and callers get E_UNREACHABLE
+with the reason.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,9 @@ For PostgreSQL on a joined cluster, see `cluster`.
 
 A supervisor of an earlier release re-executes this module, so the module's name and options must
 not change.
+
+If its data directory is deleted, the supervisor stops the deployment within seconds. Releases up to
+0.3.0 and the in-process mode do not, so their processes must be ended by hand before a restore.
 """
 
 from __future__ import annotations

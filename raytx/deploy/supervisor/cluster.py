@@ -5,6 +5,9 @@ gateway, and either adopts the existing Ray actors or begins a new run. Other su
 The actors outlive their supervisor, and only `raytx down` stops the deployment.
 
 Ray terminates a driver that loses its GCS, so the work is done in a restartable child process.
+
+Starting another supervisor deploys no code. But if a supervisor takes over with an installed app
+whose flows or steps differ from the running ones, as in a rolling update, it restarts all actors.
 """
 
 import argparse

@@ -1,6 +1,8 @@
 """Checks the nodes of a Ray cluster, creates actors on them, and asks how the actors are doing.
 
 Only this file sets actor options.
+
+The setting `store_resource` places every actor other than a shard, including a service's workers.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ Deployments and clients in one process share the connection. The last of them to
 connection, but only if raytx opened it. A private head listens on loopback and on free ports, and
 keeps its token, sockets and logs readable by this user only. It writes no "current cluster" file,
 because that file would redirect other programs to the private head.
+
+A private head gets a new random token of 32 bytes at every start.
 """
 
 import fcntl
@@ -55,6 +57,7 @@ from raytx.orchestrator.telemetry.prometheus import TARGETS, agents_of, scrape, 
 from raytx.orchestrator.wire.runs import of_start
 
 PROBE_S_MAX = 10.0
+# After this many failed starts in a row, the error names the cause and Ray's logs are kept.
 STARTS_MAX = 3
 # Ray's default port. If it is taken, the next free port is used.
 DASHBOARD_PORT = 8265

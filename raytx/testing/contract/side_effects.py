@@ -1,4 +1,7 @@
-"""Detects side effects of handlers: changed attributes, and use of the clock or randomness."""
+"""Detects side effects of handlers: changed attributes, and use of the clock or randomness.
+
+A compiled library that reads the clock or draws random numbers by itself goes unnoticed.
+"""
 
 from __future__ import annotations
 

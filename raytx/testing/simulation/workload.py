@@ -175,7 +175,11 @@ def flows_of(app: App) -> list[Flow]:
 
 
 def is_commuting(service: Participant) -> bool:
-    """Whether a compensating service declares that its steps give the same state in any order."""
+    """Whether a compensating service declares that its steps give the same state in any order.
+
+    Its results and answers must not depend on that order either, and no query may show the effect
+    of a `perform_` handler. Only then are its snapshots compared with the serial replay.
+    """
     return getattr(service, "commutes", False) is True
 
 
