@@ -329,7 +329,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.FINGERPRINT: CatalogueEntry(
         "a request differs from the one that was already sent, and cannot replace it. There are "
         "three possible causes: the code is not deterministic, the calls have been replaced too "
-        "often, or the earlier steps of a submitted Saga ran again and read other values",
+        "often, or a Saga with a caller has rerun its earlier steps and read other values",
         "build requests only from the input and the results of steps. After serialization "
         "failures, lock the contended rows before the call, or leave generated ids out of its "
         "request. If a Saga's results can change, rewrite it as a flow",
@@ -341,9 +341,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "step is parked",
         "run `raytx audit`, and investigate",
         parked_remedy="log and ledger contradict each other: stop the deployment, run `raytx "
-        "audit`, "
-        "and find out which database was changed. For a seal, enter the lost changes by hand, and "
-        "resolve the step",
+        "audit`, and find out which database was changed. If the step is `(seal SERVICE)`, enter "
+        "the lost changes in that service's database by hand, and resolve the step",
     ),
     ErrorCode.UNREACHABLE: CatalogueEntry(
         "the deployment cannot be reached",
