@@ -189,8 +189,8 @@ class DjangoService(DatabaseService):
     after the flow has committed. Call `django.setup()` before the app's module imports any model.
 
     Attributes:
-        alias: the name of a PostgreSQL database in Django's `DATABASES` setting. If `url` or
-            RAYTX_NAME_URL is set, raytx connects with that URL instead.
+        alias: the name of a PostgreSQL database in Django's `DATABASES` setting. If the service
+            has a URL, as any `DatabaseService` can, raytx connects with that instead.
     """
 
     uses_django = True

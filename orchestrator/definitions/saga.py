@@ -106,7 +106,7 @@ class AbortReason(msgspec.Struct, frozen=True):
 
 
 class Context(msgspec.Struct, Generic[InputT], frozen=True):
-    """The argument of a request builder. The builder must be a pure function of this context.
+    """The argument of a `Step`'s `request` function, which must be a pure function of it.
 
     Write `Context[Order]` to give `input` its type.
 

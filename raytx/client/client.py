@@ -771,9 +771,9 @@ class Client:
         whose result you have already asked for, as with `handle.outcome()`. After the close,
         pending handles raise E_UNREACHABLE.
 
-        Closing the last client of an embedded deployment also waits until the services have applied
-        all commits and rollbacks, and the deployment has stopped. A deployment that has just
-        restarted keeps running for up to 30 s, so that its earlier clients can reconnect.
+        A deployment that `connect` has started stops with its last client. That client waits for
+        the services to apply all commits and rollbacks, and then for the stop. A deployment that
+        has just restarted keeps running for up to 30 s, so that its earlier clients can reconnect.
 
         Args:
             timeout_s: how long to wait for the requests to be stored. By default, the client gives

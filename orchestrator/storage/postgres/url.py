@@ -82,6 +82,7 @@ def is_url(data: Path | str) -> bool:
 
 
 def has_password(data: str) -> bool:
+    """Libpq's other secret parameters, such as `sslpassword`, count as passwords too."""
     return is_url(data) and bool(split_url(data)[1])
 
 
