@@ -94,7 +94,7 @@ class Steps(ExitStack):
         return self.service.found
 
     def seal(self) -> jobs.Failure | None:
-        return self._lane.do(jobs.Seal(jobs.Receipt(self._id, self._id, 1, 1, b""), None))
+        return self._lane.do(jobs.Seal(jobs.Receipt(self._id, self._id, 1, 1, b"\x80"), None))
 
     def commit(self) -> list[str]:
         assert self.seal() is None

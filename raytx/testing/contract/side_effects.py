@@ -65,6 +65,7 @@ _TIMERS = frozenset(
 _RUNTIME = (
     "raytx.orchestrator.",
     "raytx.admin.",
+    "raytx.lending.",
     "raytx.client.",
     "raytx.deploy.",
     "raytx.actors.runtime.",
