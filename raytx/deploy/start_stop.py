@@ -92,13 +92,7 @@ def bring_up(
     if foreground:
         foreground.adopt(supervisor)
     if not _await_serving(supervisor, pipe, progress):
-        status, why = supervisor.wait(), "" if foreground else _end_of_log(place)
-        # Ray ends every connected process when its raylet fails.
-        if (left := place.record()) and left.temp_dir and place.running() is None:
-            why += keep_logs(Path(left.temp_dir), place.path)
-        raise unreachable_error(
-            f"the supervisor exited with code {status} before it began serving{why}"
-        )
+        raise unreachable_error(_early_exit(supervisor, place, quotes_log=not foreground))
     record = place.running()
     if record is None:
         raise unreachable_error(f"the deployment on {place.data} stopped right after it started")
@@ -241,6 +235,15 @@ def _await_serving(supervisor: Child, pipe: BinaryIO, progress: Callable[[str], 
         supervisor.kill()
         supervisor.wait()
         raise
+
+
+def _early_exit(supervisor: Child, place: Place, *, quotes_log: bool) -> str:
+    """Wait for a supervisor that has failed to start, keep Ray's logs, and describe the failure."""
+    status, why = supervisor.wait(), _end_of_log(place) if quotes_log else ""
+    # Ray ends every connected process when its raylet fails.
+    if (left := place.record()) and left.temp_dir and place.running() is None:
+        why += keep_logs(Path(left.temp_dir), place.path)
+    return f"the supervisor exited with code {status} before it began serving{why}"
 
 
 def _end_of_log(place: Place) -> str:

@@ -14,7 +14,7 @@ SECRET = f"whsec_{base64.b64encode(KEY).decode()}"
 _numbers = count(1)
 
 
-def request(target="/work", method="POST", body=b"", **more) -> dict:
+def request(target="/jobs", method="POST", body=b"", **more) -> dict:
     encoded = base64.b64encode(body).decode()
     return {"method": method, "target": target, "headers": [], "body": encoded, **more}
 

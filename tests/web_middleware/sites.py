@@ -67,11 +67,11 @@ class Site(ExitStack):
 
     def attempt(self, work, **fields) -> dict:
         self.works = [work]
-        return self.raytx.send(request("/work/0"), **fields)
+        return self.raytx.send(request("/jobs/0"), **fields)
 
     def plainly(self, work) -> list[str]:
         self.works = [work]
-        assert self.http.post("/work/0").is_success
+        assert self.http.post("/jobs/0").is_success
         self.works = []
         return self.take_notes()
 
@@ -80,7 +80,7 @@ class Site(ExitStack):
         if self.works:
             self.raytx.finish("ROLLBACK")
         self.works.append(work)
-        self.raytx.prepare(*(request(f"/work/{at}", "GET") for at in range(len(self.works))))
+        self.raytx.prepare(*(request(f"/jobs/{at}", "GET") for at in range(len(self.works))))
         return self.found
 
     def commit(self) -> list[str]:
@@ -106,7 +106,7 @@ class Site(ExitStack):
 
     def _flask(self):
         app = flask.Flask("shop")
-        app.add_url_rule("/work/<int:at>", "work", self._work, methods=["GET", "POST"])
+        app.add_url_rule("/jobs/<int:at>", "work", self._work, methods=["GET", "POST"])
         return app
 
     def _fastapi(self):
@@ -114,7 +114,7 @@ class Site(ExitStack):
             return await greenlet_spawn(self._work, at)
 
         app, endpoint = fastapi.FastAPI(), work if self.engine.dialect.is_async else self._work
-        app.add_api_route("/work/{at}", endpoint, methods=["GET", "POST"])
+        app.add_api_route("/jobs/{at}", endpoint, methods=["GET", "POST"])
         return app
 
     def _django(self):
@@ -161,8 +161,8 @@ def assert_work_joins(site: Site, work, expected: list[str]) -> None:
     for end, rows in ((site.take_notes, expected), (site.commit, expected), (site.abort, [])):
         site.works = [work]
         if end == site.take_notes:
-            assert site.http.post("/work/0").is_success
+            assert site.http.post("/jobs/0").is_success
         else:
-            site.raytx.prepare(request("/work/0"))
+            site.raytx.prepare(request("/jobs/0"))
             assert site.raytx.notes() == []
         assert end() == rows

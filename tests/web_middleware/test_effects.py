@@ -156,7 +156,7 @@ def test_after_commit_runs_once_after_a_commit_and_at_once_outside_a_flow(site_o
 def test_a_callback_does_not_run_when_another_transaction_commits_its_receipt(site_of):
     site, calls = site_of("flask psycopg"), []
     site.works = [lambda _: after_commit(lambda: calls.append("undone"))]
-    envelope = site.raytx.envelope(request("/work/0", "GET"))
+    envelope = site.raytx.envelope(request("/jobs/0", "GET"))
     site.raytx.claimed(envelope)
     with site.join._participant._decisions._asking:
         site.raytx.finish("ROLLBACK")
@@ -256,7 +256,7 @@ def test_the_log_record_of_an_exception_has_no_credentials(site_of, stack, caplo
     """Error trackers and JSON formatters send a record's arguments too."""
     site = site_of(stack)
     site.app.testing, site.works = True, [lambda _: 1 / 0]
-    site.raytx.send(request("/work/0?key=t0ps3cret", headers=[["authorization", "t0ps3cret"]]))
+    site.raytx.send(request("/jobs/0?key=t0ps3cret", headers=[["authorization", "t0ps3cret"]]))
     (record,) = (one for one in caplog.records if one.name == "raytx_web")
-    assert "POST /work/0 raised" in record.getMessage()
+    assert "POST /jobs/0 raised" in record.getMessage()
     assert "t0ps3cret" not in repr(vars(record))

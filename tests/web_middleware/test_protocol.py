@@ -42,7 +42,7 @@ def test_a_write_is_prepared_under_raytxs_role_together_with_its_receipt(site_of
 def test_late_and_repeated_copies_change_nothing(site_of, stack):
     site, names = site_of(stack), iter("abcd")
     site.works, raytx = [lambda _: site.execute(note(next(names)))], site.raytx
-    envelope = raytx.envelope(request("/work/0"), lock_timeout_ms=50)
+    envelope = raytx.envelope(request("/jobs/0"), lock_timeout_ms=50)
     assert raytx.post(envelope)["outcome"] == "unclaimed"
     assert [raytx.claimed(envelope)["outcome"] for _ in range(2)] == ["prepared", "conflict"]
     raytx.finish("COMMIT")
@@ -54,7 +54,7 @@ def test_late_and_repeated_copies_change_nothing(site_of, stack):
 def test_a_message_that_is_no_signed_envelope_runs_nothing(site_of, stack):
     site = site_of(stack, bytes_max=1_000)
     site.works = [lambda _: site.execute(note("a"))]
-    good = json.dumps(site.raytx.envelope(request("/work/0"))).encode()
+    good = json.dumps(site.raytx.envelope(request("/jobs/0"))).encode()
     for method, body, headers, status in (
         ("POST", good, {}, 401),
         ("POST", good, signed(good, KEY + b"!"), 401),
@@ -137,7 +137,7 @@ def test_later_requests_see_earlier_rows_and_responses(site_of):
 def test_a_read_keeps_nothing_and_a_write_must_use_the_database(site_of, stack):
     site = site_of(stack)
     assert site.attempt(lambda _: site.execute(note("a")), prepare=None)["outcome"] == "rolled_back"
-    assert_refused(site, site.attempt(lambda _: None), "POST /work/0 has succeeded without using")
+    assert_refused(site, site.attempt(lambda _: None), "POST /jobs/0 has succeeded without using")
 
 
 @pytest.mark.parametrize("stack", STACKS)

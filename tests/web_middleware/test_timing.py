@@ -107,7 +107,7 @@ def test_an_envelope_whose_task_is_cancelled_still_ends_its_transaction(site_of,
         await asyncio.wait([task])
 
     site, task = site_of(stack), None
-    site.works, envelope = [work], site.raytx.envelope(request("/work/0"))
+    site.works, envelope = [work], site.raytx.envelope(request("/jobs/0"))
     body = json.dumps(envelope).encode()
     site.raytx.own.execute("SELECT pg_advisory_lock(%s)", [envelope["claim"]])
     asyncio.run_coroutine_threadsafe(serve(), site.loop).result()
