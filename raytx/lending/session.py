@@ -71,9 +71,14 @@ class LentSession:
     def enter(self, position: int) -> None:
         """Set the savepoint of a step. That of the first attempt exists from the beginning."""
         if self._steps or position:
-            timing = declared_timing(self.link) if self._mentions.sets_constraints else ""
+            is_timing_changed = self._mentions.sets_constraints
             if self.deferrables.has_triggers and self._steps:
-                self._mark(self._mentions.settings_of(self.link), ends_step=True)
+                settings = self._mentions.settings_of(self.link)
+                if self.triggers.fire_early(settings):
+                    is_timing_changed = True
+                else:
+                    self._mark(settings, ends_step=True)
+            timing = declared_timing(self.link) if is_timing_changed else ""
             self._release(
                 f"{self._reset()}; {self._app_settings}; {timing}; {FORBID_COMMIT}; "
                 f"SAVEPOINT raytx_{position}"

@@ -8,6 +8,9 @@ The table is created for a service's first flow, so the role needs `CREATE` unti
 unlogged, so a publication `FOR ALL TABLES` leaves it out. If the role can neither create nor use
 it, a flow that has written under different settings commits only if its triggers write nothing, and
 pass under all of those settings.
+
+Release 0.4.0 fired a step's triggers at the end of that step if it had changed a setting. They then
+miss the rows of later steps. A flow that would otherwise fail still runs that way, with a warning.
 """
 
 # ruff: noqa: S608 - the statements contain only numbers, quoted literals and quoted names
@@ -42,6 +45,7 @@ _READ_ONLY_TRANSACTION: Final = "25006"
 _OWN_ROLE: Final = "SELECT pg_catalog.set_config('role', NULL, true)"
 _FOR_MARKS: Final = ("enable_seqscan", "role")
 _CHECK_ALL: Final = "SET CONSTRAINTS ALL IMMEDIATE"
+_FIRE: Final = f"SAVEPOINT raytx_check; {_CHECK_ALL}; RELEASE raytx_check"
 _TRY: Final = "SAVEPOINT raytx_check; SET LOCAL transaction_read_only = on"
 _TAKE_BACK: Final = "ROLLBACK TO raytx_check; RELEASE raytx_check"
 _MAY_BE_PENDING: Final = """
@@ -103,10 +107,24 @@ class TriggerSettings:
         self._marks: list[_Mark] = []
         # The positions of the steps that have fired triggers themselves.
         self.firing: set[int] = set()
+        # Whether some triggers could not get their own settings, so that `fires_early` may help.
+        self.are_mixed = self.fires_early = False
 
     @property
     def has_marks(self) -> bool:
         return bool(self._marks)
+
+    def fire_early(self, settings: Settings) -> bool:
+        """Fire the triggers of a step that ends, if `fires_early` says so and they all pass."""
+        if not self.fires_early or self._marks or without_own(settings) == self._usual:
+            return False
+        try:
+            self._link.rows(_FIRE)
+        except DatabaseError:
+            # A later step may still satisfy the trigger.
+            self._link.rows(_TAKE_BACK)
+            return False
+        return True
 
     def mark(self, position: int, settings: Settings, *, ends_step: bool) -> None:
         """Give these settings to the triggers of the writes since the previous mark."""
@@ -142,6 +160,7 @@ class TriggerSettings:
         others = sorted({name for view in views for name in difference(view, last)})
         query = _MAY_BE_PENDING.format(names=", ".join(map(literal, sorted(names))))
         rows = self._link.rows(query) if others else []
+        self.are_mixed |= bool(rows)
         return _OTHER_SETTINGS.format(rows[0][0], ", ".join(others)) if rows else ""
 
     def checks(self, settings: Settings, reset: str) -> str:
@@ -201,6 +220,7 @@ class TriggerSettings:
         trials = list(dict.fromkeys(statement_for(view, is_local=True) for view in used))
         if len(trials) == 1:
             return trials[0], names
+        self.are_mixed = True
         # Triggers that write nothing, and pass under all of the settings, pass under their own.
         tried = (f"{_TRY}; {trial}; {_CHECK_ALL}; {_TAKE_BACK}" for trial in trials)
         return "; ".join([*tried, trials[0]]), names

@@ -75,13 +75,15 @@ class Steps(ExitStack):
         super().__init__()
         self.service, self.shared = service, Shared(service, uuid4().hex, service.bound)
         self._lane, self._numbers, self._position = PostgresLane(self.shared), count(1), 0
+        self._reruns = False
         self.callback(self._lane.close)
         self._do(jobs.Survey())
         self.other = self.enter_context(psycopg.connect(url, autocommit=True))
 
     def attempt(self, work) -> jobs.Answer | jobs.Failure:
         if not self._position:
-            self._id = make_id(next(self._numbers), 0, 0, 0)
+            self._id = self._id if self._reruns else make_id(next(self._numbers), 0, 0, 0)
+            self._reruns = False
             self._do(jobs.Begin(1, self._id))
         self.service.work, step = work, (self._id, "work", Kind.PREPARE, 1, 1, "work")
         command = Command(*step, encode_plain(0), position=self._position)
@@ -102,6 +104,12 @@ class Steps(ExitStack):
 
     def abort(self) -> list[str]:
         return self._finish(rollbacks=(1,))
+
+    def rerun(self, conflict: jobs.Failure) -> None:
+        """Roll back after a conflict, so that the next steps are those of the same flow."""
+        assert conflict.cause is jobs.FailureCause.CONFLICT, conflict
+        assert self.abort() == []
+        self._reruns = True
 
     def take_notes(self) -> list[str]:
         return sorted(name for (name,) in self.other.execute("DELETE FROM notes RETURNING name"))

@@ -243,3 +243,22 @@ def test_the_planned_look_up_is_renewed_and_survives_a_handler(rig, monkeypatch,
     outcomes = [rig.run(order) for _ in range(4)]
     assert [one.code for one in outcomes] == [""] * 4
     assert len({one.value for one in outcomes}) == 1
+
+
+def test_a_flow_runs_again_if_a_step_fires_the_triggers_of_another_tenant(rig):
+    async def order(tx):
+        for tenant, last in (("a", "SELECT 1"), ("b", "SET CONSTRAINTS note IMMEDIATE")):
+            write = [f"SET LOCAL my.tenant = {tenant}", "INSERT INTO bookings DEFAULT VALUES"]
+            await tx.step("east.run", [*write, last, "SELECT 'done'"])
+
+    sql(
+        rig.urls[0],
+        """CREATE TABLE bookings (); CREATE TABLE tenants (name text);
+        CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+            INSERT INTO tenants VALUES (current_setting('my.tenant')); RETURN NULL;
+        END $$;
+        CREATE CONSTRAINT TRIGGER note AFTER INSERT ON bookings INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION note()""",
+    )
+    assert rig.run(order).committed
+    assert sql(rig.urls[0], "SELECT string_agg(name, '' ORDER BY name) FROM tenants") == "ab"

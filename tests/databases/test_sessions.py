@@ -127,19 +127,47 @@ def test_marks_cause_no_conflict_between_flows(url, steps_of):
         steps.abort()
 
 
-def test_a_role_that_cannot_create_the_marks_commits_no_wrong_rows(url, steps_of):
+@pytest.fixture
+def unmarked(url, steps_of):
+    """Steps whose role cannot create the table of marks."""
     role = f"role_{uuid4().hex}"
     steps_of(Plain(url))
-    sql(url, f"{TOTALS}; CREATE ROLE {role} LOGIN; GRANT USAGE ON SCHEMA public TO {role}")
+    sql(url, f"{TOTALS}; {LEDGER}; CREATE ROLE {role} LOGIN")
+    sql(url, f"GRANT USAGE ON SCHEMA public TO {role}")
     sql(url, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
-    book(steps := steps_of(Plain(make_conninfo(url, user=role))), "ax ax4")
-    assert steps.commit() == ["x a 4"]
-    book(steps, "ax by")
-    assert "need the table raytx_marks" in steps.seal().message
-    assert steps.abort() == []
+    return steps_of(Plain(make_conninfo(url, user=role)))
+
+
+def test_without_marks_triggers_wait_for_the_seal_if_they_can(url, unmarked):
+    book(unmarked, "ax ax4")
+    assert unmarked.commit() == ["x a 4"]
     sql(url, f"CREATE OR REPLACE FUNCTION total() RETURNS trigger {EMPTY_BODY}")
-    book(steps, "ax by")
-    assert steps.commit() == []
+    book(unmarked, "ax by")
+    assert (unmarked.commit(), unmarked.shared.warnings) == ([], [])
+
+
+def test_without_marks_a_flow_with_two_tenants_commits_as_in_release_0_4(unmarked):
+    book(unmarked, "ax by by5")
+    unmarked.rerun(unmarked.seal())
+    book(unmarked, "ax cz by")
+    assert unmarked.commit() == ["x a", "y b", "z c"]
+    assert "need the table raytx_marks" in unmarked.shared.warnings[0]
+    # Other flows are not affected.
+    book(unmarked, "ax ax4")
+    assert unmarked.commit() == ["x a 4"]
+
+
+def test_without_marks_no_trigger_writes_under_the_wrong_tenant(unmarked):
+    def seal():
+        for booking in [("a", 1), ("b", 0), ("a", -1)]:
+            insert = f"INSERT INTO ledger VALUES {booking}"
+            unmarked.run(running(f"SET LOCAL my.tenant = {booking[0]}", insert))
+        return unmarked.seal()
+
+    unmarked.rerun(seal())
+    failure = seal()
+    assert failure.cause is FailureCause.MISFIT
+    assert "need the table raytx_marks" in failure.message
 
 
 @pytest.mark.parametrize("key", ["-5000000000", "-1, 2"])

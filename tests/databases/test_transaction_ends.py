@@ -113,7 +113,13 @@ def test_no_other_way_of_firing_gives_triggers_the_tenant_of_a_later_step(url, s
     sql(url, f"{COPIES}; CREATE FUNCTION fire() RETURNS void AS {body}")
     steps = steps_of(service_on(new_engine(url, "psycopg")))
     steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
-    assert_refused(steps.attempt(lambda db: run(db, TENANT("Y"), check)), "this step's my.tenant")
+    steps.rerun(steps.attempt(lambda db: run(db, TENANT("Y"), check)))
+    assert "this step's my.tenant" in steps.shared.warnings[0]
+    steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
+    steps.run(lambda db: run(db, TENANT("Y"), ORDER("b"), check))
+    assert steps.commit() == ["aX", "bY"]
+
+    steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
     steps.run(lambda db: run(db, TENANT("Y"), "SET CONSTRAINTS notes_parent_fkey IMMEDIATE"))
     assert steps.commit() == ["aX"]
 

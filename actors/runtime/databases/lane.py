@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import deque
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from dataclasses import dataclass, field
@@ -31,6 +32,7 @@ from raytx.lending.app_errors import UnsupportedCodeError
 from raytx.lending.constraints import Deferrables
 from raytx.lending.driver_errors import chain_of, database_error, is_permanent, unwrapped
 from raytx.lending.escapes import EscapedWriteError
+from raytx.lending.session import LentSession
 from raytx.orchestrator.app_code.user_code import (
     app_line,
     describe_failure,
@@ -49,6 +51,11 @@ from raytx.orchestrator.wire.messages import Command
 T = TypeVar("T")
 
 WARNINGS_MAX: Final = 20
+FIRING_EARLY_MAX: Final = 1_000
+_FIRES_EARLY: Final = (
+    "some flows run their deferred triggers after each step, where the triggers miss the rows of "
+    "later steps. The reason: {}"
+)
 _UNPREPARABLE: Final = (
     ". A prepared transaction cannot use NOTIFY, LISTEN or temporary tables, not even in a "
     "trigger: move that work into a tx.after_commit step"
@@ -125,6 +132,8 @@ class Shared:
     # The votes that have committed, and whose callbacks are running.
     calling_back: set[Vote] = field(default_factory=set)
     warnings: list[str] = field(default_factory=list)
+    # The identities of the latest flows whose deferred triggers cannot wait for the seal.
+    firing_early: deque[str] = field(default_factory=lambda: deque(maxlen=FIRING_EARLY_MAX))
 
     def __post_init__(self) -> None:
         self.connector, self.lock = Connector(self.service), threading.Lock()
@@ -169,6 +178,7 @@ class PostgresLane:
         self._shared, self._service, self._is_common = shared, shared.service, is_common
         self._session: LaneSession | None = None
         self._is_open = self._is_handling = False
+        self._identity = ""
 
     @property
     def runs_app_code(self) -> bool:
@@ -180,7 +190,7 @@ class PostgresLane:
 
     def do(self, job: jobs.Job) -> Any:
         try:
-            return self._do(job)
+            return self._or_rerun(self._do(job))
         except _UnreachableError as error:
             return Failure(FailureCause.UNREACHABLE, ErrorCode.UNAVAILABLE, clipped(str(error)))
         except (app.TransactionMisusedError, InvalidSavepointSpecification) as error:
@@ -236,6 +246,22 @@ class PostgresLane:
             return self._call_back(job.votes)
         return self._connected(lambda session: self._do_alone(session, job))
 
+    def _or_rerun(self, result: T) -> T | Failure:
+        """Let a flow run again if it may succeed once its deferred triggers fire early."""
+        if not (isinstance(result, Failure) and isinstance(self._session, LentSession)):
+            return result
+        triggers = self._session.triggers
+        if (
+            result.cause is not FailureCause.MISFIT
+            or triggers.fires_early
+            or not triggers.are_mixed
+        ):
+            return result
+        with self._shared.lock:
+            self._shared.firing_early.append(self._identity)
+        self._shared.warn(_FIRES_EARLY.format(result.message))
+        return Failure(FailureCause.CONFLICT, "", result.message)
+
     def _do_alone(self, session: LaneSession, job: jobs.Job) -> Any:
         """Run a job that needs no open transaction, and so can be repeated on a new connection."""
         connection, service = session.connection, self._service
@@ -244,7 +270,14 @@ class PostgresLane:
                 self._is_open, session.deferrables = True, self._shared.deferrables
                 timeouts = app.Timeouts(service.lock_timeout_ms, service.statement_timeout_ms)
                 isolation = isolation_of(service) or service.isolation_level()
-                return session.begin(ticket, identity, timeouts, isolation)
+                began, self._identity = (
+                    session.begin(ticket, identity, timeouts, isolation),
+                    identity,
+                )
+                if isinstance(session, LentSession):
+                    with self._shared.lock:
+                        session.triggers.fires_early = identity in self._shared.firing_early
+                return began
             case jobs.Survey():
                 if not (votes_max := connection.votes_max()):
                     raise _UnreachableError(without_votes(service.name, service.connections_max))
