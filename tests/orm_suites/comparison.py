@@ -19,6 +19,7 @@ class Result:
         code: the code with which the flow has aborted, or "".
         message: the message of that abort.
         has_joined: whether the test has used the step's connection.
+        warning: what the service has warned of during the test, or "".
     """
 
     error: str
@@ -27,6 +28,7 @@ class Result:
     code: str = ""
     message: str = ""
     has_joined: bool = True
+    warning: str = ""
 
 
 class Kind(StrEnum):
@@ -35,6 +37,8 @@ class Kind(StrEnum):
     REFUSED = "refused"
     # The test's own exception has failed the step. The manual must describe the cause.
     BY_DESIGN = "by design"
+    # The rows differ, and raytx has warned of a write that earlier releases allowed.
+    WARNED = "warned"
     SILENT = "silent"
     # The step was retried or timed out, or the test does not even pass in the plain run.
     UNCLEAR = "unclear"
@@ -42,12 +46,13 @@ class Kind(StrEnum):
 
 
 def kind_of(plain: Result, step: Result) -> Kind:
+    wrong = Kind.WARNED if step.warning else Kind.SILENT
     if not step.code:
         if bool(plain.error) != bool(step.error) or plain.after != step.after:
-            return Kind.SILENT
+            return wrong
         return Kind.EQUAL if step.has_joined else Kind.LEFT_OUT
     if step.after != step.before:
-        return Kind.SILENT
+        return wrong
     if plain.error:
         return Kind.UNCLEAR
     kinds = {"E_SERVICE_DEFINITION": Kind.REFUSED, "TEST_RAISED": Kind.BY_DESIGN}
@@ -74,8 +79,9 @@ def expected_groups() -> list[dict]:
 def _is_expected(kind: Kind, step: Result, group: dict | None) -> bool:
     if group is None:
         return kind in (Kind.EQUAL, Kind.LEFT_OUT)
-    may_be_listed = kind in (Kind.REFUSED, Kind.BY_DESIGN)
-    return may_be_listed and kind == group["kind"] and group["message"] in step.message
+    may_be_listed = kind in (Kind.REFUSED, Kind.BY_DESIGN, Kind.WARNED)
+    message = step.warning if kind is Kind.WARNED else step.message
+    return may_be_listed and kind == group["kind"] and group["message"] in message
 
 
 def _details(plain: Result, step: Result) -> str:

@@ -20,8 +20,8 @@ from raytx import DjangoService, Refused
 
 # In this app, `setUp` opens the transactions that the tests are about.
 SETS_UP_IN_STEP = "transactions."
-# These tests write in threads of their own, whose writes the manual says commit outside the step.
-WITH_THREADS = ("test_creation_in_transaction", "test_updates_in_transaction")
+# The thread of this test waits for a row that the step has locked, until the flow's deadline.
+BLOCKS_ITSELF = "test_updates_in_transaction"
 recorder = Recorder(SkipTest, passes_through=TransactionManagementError)
 
 
@@ -64,8 +64,8 @@ def call_test(test, method):
             test.tearDown = lambda: None
             method()
 
-    if test.id().endswith(WITH_THREADS):
-        raise SkipTest("it writes in a thread")
+    if test.id().endswith(BLOCKS_ITSELF):
+        raise SkipTest("its thread waits for the step")
     # The handler runs in another thread than `setUp`.
     for value in vars(test).values():
         if isinstance(value, BaseDatabaseWrapper):

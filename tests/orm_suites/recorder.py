@@ -8,12 +8,14 @@ import traceback
 from contextlib import ExitStack
 from dataclasses import asdict
 from pathlib import Path
+from unittest.mock import patch
 
 import psycopg
 from pydantic import BaseModel
 
 from orm_suites.comparison import Result
 from raytx import App, Flow, Refused, Tx, connect
+from raytx.actors.runtime.databases.lane import Shared
 
 URL = os.environ["ORM_SUITE_URL"]
 RESULTS = Path(os.environ["ORM_SUITE_RESULTS"])
@@ -47,7 +49,7 @@ class Recorder:
         self._skip, self._passes_through = skip, passes_through
         self._stack, self._count = ExitStack(), 0
         self._body = self._raised = None
-        self.has_joined = False
+        self.has_joined, self._warnings = False, []
 
     def start(self, service):
         self._db = self._stack.enter_context(psycopg.connect(URL, autocommit=True))
@@ -58,6 +60,8 @@ class Recorder:
             await tx.step(service.transact_run, turn.number)
 
         if IS_IN_STEP:
+            # The service itself would report each warning only once.
+            self._stack.enter_context(patch.object(Shared, "warn", self._warnings.append))
             self._flow = Flow(name="test", input=Turn, run=run, services=[service])
             app = App(services=[service], sagas=[self._flow])
             data = RESULTS.with_name("data")
@@ -69,6 +73,7 @@ class Recorder:
     def record(self, test, body):
         self._body, self._raised, self.has_joined = body, None, False
         self._count += 1
+        self._warnings.clear()
         before, code, message = self._tables(), "", ""
         if IS_IN_STEP:
             code, message = self._run_flow()
@@ -76,7 +81,8 @@ class Recorder:
             self._call()
         if code == "E_SERVICE_DEFINITION" or not isinstance(self._raised, self._skip):
             error = _describe(self._raised) if self._raised else ""
-            result = Result(error, before, self._tables(), code, message, self.has_joined)
+            warning = "\n".join(self._warnings)
+            result = Result(error, before, self._tables(), code, message, self.has_joined, warning)
             with RESULTS.open("a", encoding="utf-8") as file:
                 print(json.dumps([test, asdict(result)]), file=file)
         # A test that stops early would otherwise shift the ids of all later tests.

@@ -13,7 +13,7 @@ def problems(step, listed_as=None, plain=PLAIN):
     return problems_of({"one": plain}, {"one": step}, groups)
 
 
-@pytest.mark.parametrize("listed_as", [None, "refused", "by design", "silent"])
+@pytest.mark.parametrize("listed_as", [None, "refused", "by design", "warned", "silent"])
 @pytest.mark.parametrize(
     "step",
     [
@@ -33,3 +33,10 @@ def test_only_an_equal_result_or_a_listed_difference_passes():
     assert problems(REFUSED)
     assert problems(REFUSED, "by design")
     assert problems(PLAIN, "refused")
+
+
+def test_a_difference_with_a_warning_must_be_listed():
+    warned = replace(REFUSED, after=PLAIN.after, warning="await the task")
+    assert problems(warned, "warned") == []
+    assert problems(warned)
+    assert problems(replace(warned, warning="something else"), "warned")
