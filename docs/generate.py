@@ -60,6 +60,16 @@ CODES_BY_READER: Final = {
         NOT_RESOLVABLE STILL_OPEN VIOLATION EXPIRED TRACE_ROW""",
     "Codes that raytx handles itself": "FENCED NOT_READY LATE_PREPARE SUSPECT ABANDONED",
 }
+# The page that gives the background of an error code.
+GUIDES: Final = {
+    "POSITION_EXPIRED": "how-to/follow-changes.md#start-from-an-export",
+    "POSITION_LOST": "how-to/follow-changes.md#start-from-an-export",
+    "UNAUTHORIZED": "how-to/serve-http.md#control-access",
+    "FINGERPRINT": "explanation/isolation.md#reruns",
+    "BUILDER_FAILED": "how-to/older-styles.md#declare-a-saga",
+    "STORE_REFUSED": "how-to/recover.md",
+    "FAILOVER": "how-to/recover.md",
+}
 ADVANCED_SETTINGS: Final = ("repeats_", "breaker_")
 _REMARK: Final = re.compile(r"; exit \d.*|\. The deployment need not be running")
 _MARKED: Final = r"(<!-- generated: {name} -->\n).*?(<!-- end: {name} -->)"
@@ -166,6 +176,7 @@ def errors_table() -> str:
         for name in names.split():
             entry = CATALOGUE[ErrorCode(f"E_{name}")]
             text += f"\n### E_{name}\n\n{_sentence(entry.meaning)} {_sentence(entry.remedy)}"
+            text += f" See the [guide](../{GUIDES[name]})." if name in GUIDES else ""
             text += "\n" if entry.definite else " This error is **indefinite**.\n"
     return text
 

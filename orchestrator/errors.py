@@ -195,8 +195,8 @@ _NEW_KEY = "then submit with a new key"
 
 CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.INVALID_INPUT: CatalogueEntry(
-        "the input or a request does not match its model",
-        "correct the field that the message names, and send the request again",
+        "a flow's input, a step's request or another argument is invalid",
+        "correct the field that the message names",
         aborted_remedy=f"correct the field that the message names, {_NEW_KEY}",
         parked_remedy="deploy code whose models accept the stored data, then run `raytx retry ID`",
     ),
@@ -214,9 +214,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "add to the quantity, or catch `TooLittle` in the handler to refuse with your own code",
     ),
     ErrorCode.HELD: CatalogueEntry(
-        "a step needs a key that a waiting flow has changed and still holds",
-        "try again when that flow has ended; if the key is a count, use `state.take` and "
-        "`state.add`",
+        "a step needs a state key that a waiting flow has changed and still holds",
+        "wait until that flow has ended. If the value is a count, avoid the conflict with "
+        "`state.take` and `state.add`",
     ),
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
         "the deployed app has no flow with this name or version",
@@ -234,7 +234,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         field="key",
     ),
     ErrorCode.OVERLOADED: CatalogueEntry(
-        "too many transactions are open or waiting for one service, so this submit started nothing",
+        "the deployment is full, or one service has too long a queue, so this submit started "
+        "nothing",
         "wait `retry_after_ms`, then retry with the same key",
         aborted_remedy=f"wait until the load has fallen, {_NEW_KEY}",
         parked_remedy="find the slow service with `raytx top`; the step is retried automatically",
@@ -245,13 +246,15 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.UNAVAILABLE: CatalogueEntry(
         "a service, its provider or PostgreSQL is unavailable",
-        "wait `retry_after_ms`, then retry with the same key; `raytx status` shows the cause",
+        "if the submit was refused, wait `retry_after_ms`, then retry with the same key. An "
+        "outcome with this code is a final abort. `raytx status` shows the cause",
         aborted_remedy=f"fix the cause that `raytx status` shows, {_NEW_KEY}",
         parked_remedy="fix the cause that `raytx status` shows; the step is retried automatically",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
-        "one of these time limits was exceeded: the transaction's deadline, a step's timeout, "
-        "60 s for keeping locks, or one day for a step that answers `NotYet` after the decision",
+        "the transaction aborted because it exceeded its deadline, a step's timeout, or 60 s of "
+        "keeping locks. After the decision, this code instead marks a step that is parked because "
+        "it has been polling for a day",
         "find the slow step with `raytx show`",
         aborted_remedy="submit with a new key, and consider a longer `deadline_ms`",
         parked_remedy="`raytx show ID` says what the step is waiting for; it is retried "
@@ -268,8 +271,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "`raytx retry ID`",
     ),
     ErrorCode.SERVICE_ERROR: CatalogueEntry(
-        "a service's code raised an exception or its provider failed, and its writes were "
-        "discarded. Steps are retried, but queries are not",
+        "a handler raised an exception, or its provider failed, so the handler's writes were "
+        "discarded. A query fails with this code at once, and a step only after retries",
         "check the provider or fix the line that the message names",
         aborted_remedy=f"check the provider or fix the line that the message names, {_NEW_KEY}",
         parked_remedy="check the provider that the message names, or fix the line that it names "
@@ -283,16 +286,16 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "log, deploy a fix, then run `raytx retry ID`",
     ),
     ErrorCode.SUSPECT: CatalogueEntry(
-        "the transaction may be crashing its shard, so raytx runs it apart from other suspects",
-        "wait until it continues or is quarantined",
+        "a shard keeps crashing, so raytx runs the transactions that may be the cause one at a "
+        "time",
+        "wait: this transaction either continues or gets E_QUARANTINED",
         parked_remedy="its shard died while running it, so it is now retried in isolation: wait",
         definite=False,
     ),
     ErrorCode.FAILOVER: CatalogueEntry(
-        "a failover or restore lost commits, so this work may already have called an external "
-        "system or been cancelled. raytx has therefore parked it. The work may be an undecided "
-        "transaction, a repeated tick of a schedule, or an unfinished step after a decision",
-        "wait for an operator's decision",
+        "raytx has parked a transaction, step or scheduled run, because a failover or restore may "
+        "have lost its latest progress. It may already have called a provider or been cancelled",
+        "an operator must run `raytx reconcile`, and follow its advice",
         parked_remedy="it may have been served or cancelled before a failover or restore: run "
         "`raytx reconcile`, which names the right command for each item. A cancel can void a "
         "captured payment",
@@ -305,8 +308,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         is_missing=True,
     ),
     ErrorCode.NOT_READY: CatalogueEntry(
-        "the shard is still recovering, or is not responsible for this transaction",
-        "ask again",
+        "a request reached a shard that is still recovering, or is not responsible for the "
+        "transaction",
+        "the client resends the request by itself",
         definite=False,
     ),
     ErrorCode.FENCED: CatalogueEntry(
@@ -315,7 +319,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.LATE_PREPARE: CatalogueEntry(
-        "a step reached its service after its own rollback, so it was not run",
+        "a delayed step reached its service after raytx had already rolled that step back, so it "
+        "was not run",
         "no action is needed",
     ),
     ErrorCode.EXPIRED: CatalogueEntry(
@@ -327,19 +332,18 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "by hand if necessary, then run `raytx resolve ID STEP`",
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
-        "a request differs from the one that was already sent, and cannot replace it. There are "
-        "three possible causes: the code is not deterministic, the calls have been replaced too "
-        "often, or a Saga with a caller has rerun its earlier steps and read other values",
-        "build requests only from the input and the results of steps. After serialization "
-        "failures, lock the contended rows before the call, or leave generated ids out of its "
-        "request. If a Saga's results can change, rewrite it as a flow",
+        "a step ran again with a different request than before, and raytx could not roll the "
+        "first one back and send the new one",
+        "build requests only from the input and the results of steps. If conflicts in your "
+        "database keep changing a request to a provider, lock the rows before the call, or leave "
+        "generated ids out. If you use the older `Saga` class, rewrite it as a flow",
         parked_remedy="a request has changed since it was sent: fix any cause that the message "
         "names, and run `raytx retry ID`, which allows one more replacement",
     ),
     ErrorCode.VIOLATION: CatalogueEntry(
-        "a message contradicts the service's record of the step, so nothing was changed and the "
-        "step is parked",
-        "run `raytx audit`, and investigate",
+        "the transaction log and a service disagree about a step, for example on whether it has "
+        "committed, so the step is parked",
+        "run `raytx audit`, and find out which database was replaced or edited",
         parked_remedy="log and ledger contradict each other: stop the deployment, run `raytx "
         "audit`, and find out which database was changed. If the step is `(seal SERVICE)`, enter "
         "the lost changes in that service's database by hand, and resolve the step",
@@ -351,21 +355,23 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         definite=False,
     ),
     ErrorCode.PENDING: CatalogueEntry(
-        "the wait timed out, and the transaction continues",
-        "wait again on the handle, or ask by id or key",
+        "the client's wait for the outcome timed out, and the transaction continues",
+        "wait again on the handle, or look the transaction up by id or key, as with "
+        "`client.lookup`",
         definite=False,
     ),
     ErrorCode.BUILDER_FAILED: CatalogueEntry(
-        "a Step's request builder (its `request` function) raised or built more than 16 MiB",
-        "fix the request builder",
+        "in the older `Saga` class, a step's `request` function raised or built more than 16 MiB",
+        "fix that function",
         parked_remedy="fix the saga's request builder and run `raytx reload`",
     ),
     ErrorCode.SAGA_DEFINITION: CatalogueEntry(
         "a flow's definition is invalid", "fix the step that the message names"
     ),
     ErrorCode.SERVICE_DEFINITION: CatalogueEntry(
-        "a service's definition is invalid, or a request to a WebService cannot join its flow",
-        "fix the method, annotation or request that the message names",
+        "a service's definition is invalid, or a step broke a rule for databases or web services, "
+        "such as writing to a web service twice",
+        "fix the code that the message names",
     ),
     ErrorCode.CONFIG: CatalogueEntry(
         "a setting or option is invalid, the app cannot be imported, a different app is running, "
@@ -381,9 +387,10 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "use that deployment, or stop it first (`raytx down`, or end the program that started it)",
     ),
     ErrorCode.STORE_REFUSED: CatalogueEntry(
-        "a database is missing, damaged, outdated or incomplete",
-        "restore the newest copy of the whole data directory, never a part of it. For the "
-        "database of a DatabaseService, see `raytx settle --accept-loss`",
+        "a database is missing, damaged, incomplete or an older copy",
+        "restore the newest backup of all of raytx's data, never a part of it. If a service's own "
+        "database has lost commits, repair its rows, then run `raytx settle --accept-loss "
+        "SERVICE`",
     ),
     ErrorCode.DISK_FULL: CatalogueEntry(
         "a disk is full, so new transactions are rejected while open ones finish",
@@ -403,13 +410,15 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.POSITION_EXPIRED: CatalogueEntry(
         "the consumer of the change feed is too far behind: commits that it has not read are older "
         "than the retention period",
-        "rebuild the consumer's data from `raytx export`, and continue at the export's position",
+        "rebuild the consumer's data from `raytx export`, and continue after the export's "
+        "`changes_after`",
         field="after",
     ),
     ErrorCode.POSITION_LOST: CatalogueEntry(
-        "a failover, restore or power cut has lost commits that the change feed had delivered",
-        "undo the changes after the position that the message names and continue there, or "
-        "rebuild the consumer's data from `raytx export`",
+        "raytx has lost commits that the change feed had already delivered, for example in a "
+        "failover or restore",
+        "rebuild the consumer's data from `raytx export`. Or undo, in the consumer, the changes "
+        "after the position that the message names, and continue there",
         field="after",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
@@ -417,19 +426,21 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "use `raytx cancel` if the transaction is undecided; otherwise wait or use `raytx retry`",
     ),
     ErrorCode.TOO_LATE: CatalogueEntry(
-        "the request came too late, because the transaction has already been decided or has ended; "
-        "an event is also too late if the flow has timed out and stopped waiting for it",
-        "see `raytx show` for its outcome",
+        "a cancel or an event came after the transaction was decided, or an event came after the "
+        "flow's wait for it had timed out",
+        "see `raytx show` for the transaction's outcome",
         parked_remedy=_REFUSED_SEND,
     ),
     ErrorCode.STILL_OPEN: CatalogueEntry(
-        "`raytx forget` found an unfinished transaction, or `raytx reconcile --close` found "
-        "work that you have not checked since the restore or failover",
-        "let that work end or cancel it, and run the command again",
+        "`raytx forget` found an unfinished transaction, or `raytx reconcile --close` found that "
+        "a recovery is incomplete",
+        "let the transaction end, or follow the advice of `raytx reconcile`; then run the command "
+        "again",
     ),
     ErrorCode.UNAUTHORIZED: CatalogueEntry(
-        "an HTTP request has no valid token, or comes from another website",
-        "send `Authorization: Bearer TOKEN` with the token of `raytx serve`",
+        "an HTTP request has no valid token, or a browser sent it from another site's page",
+        "send the request from a server, with `Authorization: Bearer TOKEN` and a token that "
+        "`raytx serve` accepts",
     ),
     ErrorCode.FORBIDDEN: CatalogueEntry(
         "the token of an HTTP request lacks the right that the request needs",
@@ -443,7 +454,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.REPLAY: CatalogueEntry(
         "on replay, a flow asked for steps that differ from those in the log",
-        "make the function deterministic, or restore it and deploy the change as a new version",
+        "make the function deterministic. If you have edited it, put the old code back, and "
+        "deploy your edit as a new version",
         parked_remedy="the flow's function no longer matches its logged steps: restore it and run "
         "`raytx reload`, or `raytx cancel ID`; its holds stay until then",
     ),
@@ -453,10 +465,10 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         aborted_remedy="submit with a new key, if the work should still happen",
     ),
     ErrorCode.SCHEDULE_HELD: CatalogueEntry(
-        "a schedule has stopped because the clock may be wrong. The schedule has missed more than "
-        "1,000 ticks, is over 27 days late, or is ahead of the clock",
-        "check the machine's clock, then run `raytx catch-up NAME`, or add `--skip` to drop the "
-        "missed ticks",
+        "a schedule has stopped because the clock may be wrong: it has missed more than 1,000 "
+        "ticks, is over 27 days late, or has already passed a time that is now in the future",
+        "check the machine's clock, then run `raytx catch-up NAME` to start the missed ticks, or "
+        "add `--skip` to drop them",
     ),
     ErrorCode.ABANDONED: CatalogueEntry(
         "a flow stopped waiting for this step, because another step of the same `gather` had "
@@ -471,23 +483,25 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         is_missing=True,
     ),
     ErrorCode.EVENT_CONFLICT: CatalogueEntry(
-        "the flow has already accepted this event with a different body; a `tx.signal` also gets "
-        "this error if another sender has sent the same body",
+        "the flow has already accepted an event with this name and `item`, but with a different "
+        "body or from another transaction's `tx.signal`",
         "see `raytx show` for the accepted event; use `item` to send several events of one name",
         parked_remedy="the target already has this event and item: send the event with "
         "`raytx signal TARGET EVENT BODY --item NEW`, run `raytx resolve ID STEP`, and give each "
         "`tx.signal` its own `item`",
     ),
     ErrorCode.RESULTS_MISSING: CatalogueEntry(
-        "a transaction's results or value cannot be read: it aborted, they were erased or purged, "
-        "or the value does not fit this version of the flow",
+        "the steps' results or the flow's return value are unavailable. The transaction has "
+        "aborted, has expired or was erased with `raytx forget`, or its value does not fit the "
+        "flow's current return type",
         "check `outcome.committed`, which is final, and query the services for their state",
         is_missing=True,
     ),
     ErrorCode.KEY_ABORTED: CatalogueEntry(
         "a `tx.start` or `client.start` started nothing, because its key belongs to a transaction "
         "that was cancelled or aborted",
-        "see `raytx show` for that transaction",
+        "see `raytx show` for the reason; if the work should still run, start it under an unused "
+        "key",
         parked_remedy="the child's key has aborted, so nothing was started: if the child should "
         "still run, submit it with a key of its own; then run `raytx resolve ID STEP`",
     ),

@@ -54,10 +54,10 @@ _add_sink = partial(logger.add, backtrace=False, diagnose=False)
 # from this table.
 EVENTS: Final = {
     "CRITICAL": {
-        "unknown_to_log": "a service holds a step that the log does not know; stop the "
-        "deployment and investigate",
-        "fenced_by_foreign_epoch": "a service has seen an epoch that the log never issued; stop "
-        "the deployment and investigate",
+        "unknown_to_log": "a service has a prepared step that the log does not know; stop the "
+        "deployment, and check whether the log is an old copy or another deployment's",
+        "fenced_by_foreign_epoch": "a service has seen a higher epoch than the log has issued; "
+        "stop the deployment, and check the log as for `unknown_to_log`",
         "history_cut": "PostgreSQL lost confirmed commits in a failover or restore",
         "stuck": "a process made no progress for `stuck_after_ms`, and restarts",
         "crashed": "a shard or the log restarts after an unexpected exception",
@@ -68,27 +68,28 @@ EVENTS: Final = {
         "tick_failed": "a schedule cannot start its tick; only a warning if the cause is temporary",
         "quarantined": "a step or query keeps crashing or hanging its service, so it is refused",
         "violation": "a message contradicts the ledger",
-        "refused": "an actor cannot serve because its database was refused",
+        "refused": "an actor cannot start serving; `code` and `message` say why",
         "store_refused": "a database is missing, damaged or an older copy",
         "store_unavailable": "a database is temporarily unavailable",
         "disk_full": "new transactions are rejected until the disk has space",
-        "builder_failed": "a request builder raised an exception",
+        "builder_failed": "the `request` function of a `Saga`'s step raised an exception",
         "handler_failed": "a service's code raised an exception",
         "database_warning": "the code or the settings of a DatabaseService have a fault, such as a "
         "write that an abort would not undo",
         "unknown_step": "a shard received a reply for an unknown step",
         "call_failed": "an actor's method raised an exception",
-        "connection_broken": "an answer could not be read",
-        "tracing_failed": "a process stopped tracing because its provider or exporter failed",
+        "connection_broken": "one raytx process could not read another's reply",
+        "tracing_failed": "a process stopped tracing because OpenTelemetry raised an exception",
         "client_failed": "a client failed internally; its callers get `E_UNREACHABLE`",
         "actor_moved": "an actor moved to a node that can reach the database",
-        "actor_replaced": "the supervisor replaced an actor that Ray did not restart",
-        "head_lost": "Ray lost its GCS, its raylet or its sockets, so the deployment restarts",
+        "actor_replaced": "raytx replaced an actor that Ray did not restart",
+        "head_lost": "Ray's own processes or sockets are gone, so the deployment restarts",
         "start_failed": "a deployment did not start",
         "fatal": "a process exits because of a disk or database error",
     },
     "WARNING": {
-        "worker_lost": "a worker does not answer its service, so its open transactions run again",
+        "worker_lost": "one of a service's `workers` processes does not answer, so its open "
+        "transactions run again",
         "restarting": "the deployment starts again after a crash",
         "change_lost": "in the in-process mode, a handler changed a value without storing it",
         "restored": "the deployment has started from a backup",
@@ -101,7 +102,8 @@ EVENTS: Final = {
         "rate_limit_ignored": "a service's `rate_limit` is a number instead of a `RateLimit`",
         "provider_breaker_opened": "a service's provider is unresponsive, so transactions that "
         "need it abort",
-        "no_quarantine": "a service cannot create the file in which it notes the running handler",
+        "no_quarantine": "a service cannot create a file that it needs to quarantine steps that "
+        "crash it",
         "service_lost": "a call to a service failed",
         "in_doubt": "prepared steps have had no decision for `in_doubt_after_ms`",
         "owner_unreachable": "a service cannot reach a shard to ask for a decision",
@@ -112,20 +114,20 @@ EVENTS: Final = {
         "purge_failed": "old rows could not be deleted",
         "metrics_failed": "metrics could not be sent to Ray; logged once",
         "checkpoint_held": "a long-running reader is making a write-ahead log grow",
-        "exposed": "Ray is reachable without a token, the data has been copied elsewhere, or an "
-        "upgrade changes how a service uses its `engine`",
-        "indirect": "calls to an actor temporarily go through Ray",
+        "exposed": "a warning from the deployment's start, such as that Ray is reachable without "
+        "a token; see `message`",
+        "indirect": "calls to an actor temporarily go through Ray instead of a direct connection",
         "not_listening": "an actor temporarily accepts no connections",
         "connection_refused": "an invalid connection was closed; logged for the 1st, 10th, "
         "100th, ... per reason",
     },
     "INFO": {
-        "votes_left": "the deployment is stopping, but a service's own database still has, or may "
-        "have, a prepared transaction",
+        "votes_left": "the deployment is stopping, and rows in a service's own database may stay "
+        "locked until the next start or `raytx settle`",
         "draining": "a shard rejects new transactions, because it is about to stop",
         "breaker_closed": "a service is responding again",
         "provider_breaker_closed": "a service's provider is responding again",
-        "migrated": "a database from an older release, or a service's state, was migrated",
+        "migrated": "data from an older version of raytx, or a service's state, was migrated",
         "migrating": "the progress of a state migration",
         "erased": "an erasure by `raytx forget` is complete",
         "erasure_blocked": "an erasure has to wait, and says for what",
@@ -135,7 +137,7 @@ EVENTS: Final = {
         "recovered": "a shard has recovered its open transactions",
         "partitions_taken": "a shard owns partitions under a new epoch",
         "aborted": "a transaction was aborted",
-        "web_requests": "a step has sent requests to a WebService; the timeline shows them",
+        "web_requests": "a step has sent requests to a WebService; `raytx show` lists them",
         "stopped": "a deployment has stopped",
     },
     "DEBUG": {

@@ -53,10 +53,16 @@ _SHARD = (
     _counter("rejected", "Submits rejected before they started", "code"),
     _gauge("open", "Open transactions in a shard"),
     _histogram("decide_ms", "Time from acceptance to the durable decision", "saga", "outcome"),
-    _histogram("end_ms", "Time from the decision to the last acknowledgement", "saga", "outcome"),
+    _histogram(
+        "end_ms",
+        "Time from the decision until every service has confirmed its steps",
+        "saga",
+        "outcome",
+    ),
     _histogram(
         "step_ms",
-        "Time from a step's first attempt to its reply; phase is prepare or finish",
+        "Time from a step's first try to its reply; phase is prepare before the decision, and "
+        "finish after it",
         "service",
         "step",
         "phase",
@@ -64,17 +70,27 @@ _SHARD = (
     _counter(
         "retries", "Replies that cause a retry: NotYet, or a transient error", "service", "code"
     ),
-    _counter("timeouts", "Attempts that timed out, other than after a NotYet reply", "service"),
+    _counter(
+        "timeouts", "Tries of a step that timed out, other than after a NotYet reply", "service"
+    ),
     _counter("parkings", "Steps that were parked", "service", "code"),
     _counter("fenced", "Messages rejected because their shard has been replaced"),
     _counter("service_lost", "Service outages seen by a shard", "service"),
     _gauge("breaker", "Circuit breaker of a service: 0 closed, 1 half open, 2 open", "service"),
-    _gauge("waiting", "Steps waiting for a service's reply", "service"),
+    _gauge("waiting", "Steps for which a shard awaits a service's reply", "service"),
     _counter("lock_waits", "Steps that had to wait for a lock", "service"),
-    _counter("lock_restarts", "Times that a transaction ran its steps again for a lock", "saga"),
+    _counter(
+        "lock_restarts",
+        "Times that a transaction gave up its locks and ran its steps again",
+        "saga",
+    ),
     _counter("chained", "Commits that depended on a commit that was not durable yet"),
     _counter("wakes", "Flows that woke from a wait"),
-    _gauge("outstanding", "Queued or unanswered messages to a service", "service"),
+    _gauge(
+        "outstanding",
+        "Messages to a service that a shard has queued, or sent without an answer yet",
+        "service",
+    ),
     _gauge("append_queue", "Records waiting for a shard's next append"),
     _histogram("append_records", "Records per append"),
     _histogram("append_ms", "Time until an append is durable, including retries"),
@@ -84,8 +100,8 @@ _SHARD = (
 _LOG = (
     _counter("log_appends", "Appends stored"),
     _counter("log_records", "Records stored"),
-    _histogram("log_commit_records", "Records per commit"),
-    _gauge("log_queue", "Appends and jobs waiting for the log's next commit"),
+    _histogram("log_commit_records", "Records per database commit of the log"),
+    _gauge("log_queue", "Writes waiting for the log's next database commit"),
     _gauge("log_open", "Open transactions in the log, without sleeping flows"),
     _gauge("sleeping", "Flows that wait for an event or a timer", "saga"),
     _gauge(
@@ -114,16 +130,22 @@ _SERVICE = (
     _counter("answers", "Replies sent by a service", "service", "message", "status"),
     _histogram("batch_messages", "Messages per database transaction", "service"),
     _histogram("batch_ms", "Duration of a batch, including handlers and commit", "service"),
-    _gauge("pending", "Messages waiting for a service's next batch", "service"),
-    _gauge("held", "Prepared steps without a decision, except those counted in holds", "service"),
+    _gauge("pending", "Messages that a service has received but not yet handled", "service"),
+    _gauge(
+        "held",
+        "Prepared steps without a decision; the gauge `holds` counts long-term reservations "
+        "separately",
+        "service",
+    ),
     _gauge("in_doubt", "Prepared steps whose decision is overdue", "service"),
-    _counter("inquiries", "Requests for overdue decisions", "service"),
+    _counter("inquiries", "Times that a service asked a shard for an overdue decision", "service"),
     _gauge(
         "database_votes", "Prepared transactions in a service's own database", "service", "database"
     ),
     _gauge(
         "database_vote_age_ms",
-        "Age of the oldest prepared transaction in that database; after 10 s, a label has its id",
+        "Age of the oldest prepared transaction in that database; after 10 s, the label "
+        "`transaction` names it",
         "service",
         "database",
         "transaction",
@@ -137,7 +159,7 @@ _SERVICE = (
     _histogram("lock_wait_ms", "Time that a step waited for locks", "service"),
     _counter(
         "lock_reruns",
-        "Reruns of a transaction's steps because the pending writes that they used were dropped",
+        "Reruns within a service, because uncommitted writes that a step had read were undone",
         "service",
     ),
     _counter("wounds", "Requests that a younger transaction release its locks", "service"),
@@ -148,7 +170,7 @@ _STORED = (
 )
 _EVERY = (
     _gauge("serving", "1 while an actor is serving, else 0"),
-    _gauge("epoch", "A shard's highest partition epoch, or a database's owner epoch"),
+    _gauge("epoch", "The actor's current epoch; for a shard, the highest among its partitions"),
     _gauge("restarts", "Restarts of an actor since the deployment started"),
     _counter("connections_refused", "Connections closed because of invalid input", "reason"),
 )
