@@ -252,9 +252,9 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         parked_remedy="fix the cause that `raytx status` shows; the step is retried automatically",
     ),
     ErrorCode.TIMEOUT: CatalogueEntry(
-        "the transaction aborted because it exceeded its deadline, a step's timeout, or 60 s of "
-        "keeping locks. After the decision, this code instead marks a step that is parked because "
-        "it has been polling for a day",
+        "a step exceeded its timeout, or the transaction aborted because it passed its deadline "
+        "or kept locks for 60 s. After the decision, this code instead marks a step that is "
+        "parked because it has been polling for a day",
         "find the slow step with `raytx show`",
         aborted_remedy="submit with a new key, and consider a longer `deadline_ms`",
         parked_remedy="`raytx show ID` says what the step is waiting for; it is retried "
@@ -288,13 +288,13 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ErrorCode.SUSPECT: CatalogueEntry(
         "a shard keeps crashing, so raytx runs the transactions that may be the cause one at a "
         "time",
-        "wait: this transaction either continues or gets E_QUARANTINED",
+        "wait until this transaction continues or gets `E_QUARANTINED`",
         parked_remedy="its shard died while running it, so it is now retried in isolation: wait",
         definite=False,
     ),
     ErrorCode.FAILOVER: CatalogueEntry(
-        "raytx has parked a transaction, step or scheduled run, because a failover or restore may "
-        "have lost its latest progress. It may already have called a provider or been cancelled",
+        "a transaction, step or scheduled run is parked, because a failover or restore may have "
+        "lost its latest progress. It may already have called a provider or been cancelled",
         "an operator must run `raytx reconcile`, and follow its advice",
         parked_remedy="it may have been served or cancelled before a failover or restore: run "
         "`raytx reconcile`, which names the right command for each item. A cancel can void a "
@@ -333,7 +333,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
     ),
     ErrorCode.FINGERPRINT: CatalogueEntry(
         "a step ran again with a different request than before, and raytx could not roll the "
-        "first one back and send the new one",
+        "first request back and send the new one",
         "build requests only from the input and the results of steps. If conflicts in your "
         "database keep changing a request to a provider, lock the rows before the call, or leave "
         "generated ids out. If you use the older `Saga` class, rewrite it as a flow",
@@ -415,8 +415,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         field="after",
     ),
     ErrorCode.POSITION_LOST: CatalogueEntry(
-        "raytx has lost commits that the change feed had already delivered, for example in a "
-        "failover or restore",
+        "commits that the change feed had already delivered were lost, for example in a failover "
+        "or restore",
         "rebuild the consumer's data from `raytx export`. Or undo, in the consumer, the changes "
         "after the position that the message names, and continue there",
         field="after",
