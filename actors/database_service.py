@@ -43,27 +43,29 @@ class DatabaseService(Service):
 
     `query_x(db, request)` and `audit` get a read-only transaction.
 
+    Each worker process has its own module variables. The in-process mode ignores `workers`.
+
     Args:
         url: if given, replaces the class attribute `url`.
 
     Attributes:
-        url: the database's URL, or a function that returns it. A function is called for each new
-            connection. The default is the environment variable RAYTX_NAME_URL, where NAME is the
-            service's name in capitals.
+        url: the database's URL, or a function that returns it. raytx calls that function for each
+            new connection. The default is the environment variable RAYTX_NAME_URL, where NAME is
+            the service's name in capitals.
         engine: the app's SQLAlchemy `Engine` or `AsyncEngine`, or a function that returns it.
             During a step, all sessions and connections of this engine join the step. No URL is
             needed then.
         refusals: maps exception classes to refusal codes. If a handler raises such an exception,
             the step is refused with that code.
-        transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". The default is
-            the level of the engine, of Django's settings or of the database.
+        transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". By default,
+            raytx keeps the level that you have configured in SQLAlchemy, Django or PostgreSQL.
         connections_max: how many flows may use the database at once; 16 by default. The service
             opens two more connections for itself.
         workers: how many processes run the handlers, from 1 (the default) to 64. They share
-            `connections_max`, and each has its own module variables. The in-process mode uses one.
+            `connections_max`.
         queries_max: how many queries may run at once, each on its own connection; 4 by default.
-        lock_timeout_ms: how long a statement may wait for a lock before its flow runs again;
-            2,000 by default.
+        lock_timeout_ms: how long a statement may wait for a lock; 2,000 by default. raytx then
+            rolls back the flow's database transaction, and runs its steps again.
         statement_timeout_ms: how long a statement may run before its step is retried; 60,000 by
             default.
 
@@ -188,9 +190,11 @@ class DjangoService(DatabaseService):
     `transaction.atomic()`, and refuses every other alias. `transaction.on_commit` callbacks run
     after the flow has committed. Call `django.setup()` before the app's module imports any model.
 
+    If the service has a URL (its `url`, or RAYTX_NAME_URL), raytx connects to that URL instead of
+    the alias's database.
+
     Attributes:
-        alias: the name of a PostgreSQL database in Django's `DATABASES` setting. If the service
-            has a URL, as any `DatabaseService` can, raytx connects with that instead.
+        alias: the name of a PostgreSQL database in Django's `DATABASES` setting.
     """
 
     uses_django = True

@@ -55,23 +55,25 @@ class JsonObject(RootModel[dict[str, Any]]):
 class HttpService(Service):
     """A remote service, written in any language; each message is a POST to its URL.
 
+    If `transport` is given, the proxy in the environment variable RAYTX_PROXY is not used.
+
     Args:
         name: the service's name.
         url: an http or https URL. If it contains a user and password, they are sent as Basic
             authentication.
-        operations: the operations that the service prepares, commits and rolls back. Give a list of
-            names to exchange plain JSON objects, or map each name to its (request, result) models.
+        operations: the operations that the service prepares, commits and rolls back. Map each
+            operation's name to its (request, result) models. If you give only a list of names,
+            requests and results are plain JSON objects.
         after_commit: the operations that the service performs after the commit, in the same form as
             `operations`.
         secret: the key that signs the requests: `whsec_` followed by at least 24 random bytes in
             base64. The default is the environment variable RAYTX_NAME_SECRET, where NAME is the
             service's name in capitals. If neither is set, requests are not signed. Separate two
             keys by a space while you rotate them.
-        call_ms_max: how long a request may take, in ms; by default `Service.call_ms_max`. A request
-            must not take effect after this time has passed.
-        transport: an httpx2 transport, such as a fake for tests or a transport with a client
-            certificate. If a transport is given, the proxy in the environment variable RAYTX_PROXY
-            is not used.
+        call_ms_max: how long a request may take; 60,000 by default. The remote service must make
+            sure that a request has no effect after this time.
+        transport: a transport for the HTTP library httpx2, such as a fake for tests or one with a
+            client certificate.
         rate_limit: how many requests the service accepts, as in `RateLimit(calls_per_s=20)`.
 
     Raises:

@@ -153,9 +153,9 @@ class Service:
     def check_settings(self) -> None:
         """Check that the service has the settings it needs, such as environment variables.
 
-        raytx calls this method when a deployment starts, before anything is created, and again in
-        the service's process. Commands that only read the data work without the settings. A
-        subclass may override this method.
+        A subclass may override this method. raytx calls it first when a deployment starts, and
+        again in the service's process. A command that only reads the stored data does not need the
+        settings.
 
         Raises:
             DefiniteError: E_CONFIG if a setting is missing. The message says what to set.
@@ -171,15 +171,18 @@ class Service:
         """Check the state against the ledger, for `raytx audit`; a subclass may override this.
 
         Args:
-            state: all keys and values of one snapshot.
-            rows: the ledger rows of the same snapshot, in id order. They can be iterated only once,
-                and there may be millions.
-            purged: whether rows have been deleted after the retention period, or erased by
-                `raytx forget`. If so, the remaining rows may add up to less than the state, but
-                never to more. Prepared rows are never purged.
+            state: the service's keys and values at one moment.
+            rows: a `LedgerRow` for each step up to that moment. They can be iterated only once, and
+                there may be millions.
+            purged: whether some rows have expired or been erased. If so, the remaining rows may not
+                explain all of the state.
 
         Returns:
             Totals by name, and human-readable violations. By default both are empty.
+
+        Note:
+            The rows come in the order of their transaction ids. Rows are purged after the retention
+            period or by `raytx forget`, but never while they are prepared.
         """
         return ServiceAudit({}, [])
 

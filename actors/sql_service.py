@@ -18,7 +18,7 @@ SUBTRANSACTIONS_MAX: Final = 64
 
 
 class SqlService(Service):
-    """Base class of services whose state is in the app's own tables in the deployment's database.
+    """Base class of services that keep their tables in raytx's own PostgreSQL database.
 
     A `SqlService` has the same methods as a `Service`, but the methods receive a psycopg connection
     instead of the state. A handler runs in a savepoint of the database transaction that writes the

@@ -48,16 +48,18 @@ class WebService(DatabaseService):
         secret: if given, replaces the class attribute `secret`.
 
     Attributes:
-        base_url: the app's URL, or a function that returns it. The default is the environment
+        base_url: the web app's URL, or a function that returns it. The default is the environment
             variable RAYTX_NAME_BASE_URL, where NAME is the service's name in capitals.
-        secret: the secret of the app's middleware, or a function that returns it. The default is
-            RAYTX_NAME_SECRET. Separate two secrets by a space while you rotate them.
-        url: raytx's own login to the app's database, which needs no rights on the app's tables.
-            The default is RAYTX_NAME_URL.
+        secret: the secret of the web app's middleware, or a function that returns it. While you
+            rotate the secret, give both values, separated by a space. The default is the variable
+            RAYTX_NAME_SECRET.
+        url: the PostgreSQL URL of the web app's database. The user in this URL needs no rights on
+            the web app's tables. The default is the variable RAYTX_NAME_URL.
         refusals: maps statuses from 400 to 499, or exception classes, to refusal codes.
-        connections_max: how many flows may use the app at once; 16 by default.
+        connections_max: how many flows may use the web app at once; 16 by default.
         workers: how many of raytx's processes run the handlers, as for a `DatabaseService`.
-        lock_timeout_ms: how long the app may wait for a lock before the flow runs again.
+        lock_timeout_ms: how long the web app may wait for a lock before raytx runs the flow's steps
+            again; 2,000 by default.
         statement_timeout_ms: how long a request or a `send_all` may take; 10 s by default.
 
     Raises:

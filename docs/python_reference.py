@@ -23,27 +23,31 @@ INTRODUCTION: Final = """# Python API
 
 Import these names from `raytx`, unless the heading names `raytx.serve` or `raytx.testing`. An
 argument or attribute named `saga` stands for a flow or a [`Saga`](../how-to/older-styles.md).
-Python's `help` shows further remarks on each class, and the arguments of the advanced names.
+
+This page leaves out rare cases, and gives only a summary of names that few programs need. Python's
+`help` has the full text, as in `help(raytx.Client.submit)`. It also lists the errors for invalid
+arguments, whose messages say what to change.
 
 *Plain data* means dictionaries and lists in place of models. The [glossary](glossary.md) explains
 the other terms, such as *shard*, *prepare*, *hold*, *ledger* and *parked*."""
+ADVANCED_INTRODUCTION: Final = "Python's `help` shows the arguments and attributes of these names."
 SECTIONS: Final = {
     "Clients": """connect Client Handle Outcome OutcomeKind AnswerHandle QueryHandle Waiting
         Snapshot Change Changes""",
     "Flows": "Flow Tx Event ReceivedEvent Abort StepError StepFailed WaitTimeout RetryPolicy",
     "Services": """SerializableService State Refused TooLittle Hold DatabaseService DjangoService
         WebService Web Service Call NotYet RateLimit RateLimited
-        HttpService backward_compatible LedgerRow ServiceAudit""",
+        HttpService backward_compatible ServiceAudit""",
     "Apps": "App Schedule Settings",
     "Errors": """RaytxError DefiniteError RefusedForNowError OverloadedError IndefiniteError
         MissingResultsError ErrorCode""",
     "Testing": """testing.given testing.Scenario testing.Ended testing.ServiceBench
-        testing.SqlServiceBench testing.provider_books testing.check_app testing.check_service
-        testing.ContractReport testing.Finding testing.Rule""",
+        testing.SqlServiceBench testing.provider_books testing.check_app""",
     "HTTP API": "serve.create_app serve.Token serve.ray_serve_app serve.error_response",
     "Operators": "Operator TransactionQuery TransactionSummary",
     "Older styles": "Saga Step Context AbortReason RollbackOrder SqlService",
-    "Advanced": """InvariantViolation FaultSettings testing.Workload testing.sweep
+    "Advanced": """InvariantViolation FaultSettings LedgerRow testing.check_service
+        testing.ContractReport testing.Finding testing.Rule testing.Workload testing.sweep
         testing.SweepReport testing.explore testing.Explored testing.Simulator testing.Options
         testing.tell""",
 }
@@ -60,11 +64,26 @@ RETURNED: Final = {
     "Tx",
     "Scenario",
     "Ended",
-    "SweepReport",
-    "Explored",
+    "Web",
+    "ReceivedEvent",
+    "StepError",
+    "WaitTimeout",
+    "TooLittle",
+    "Hold",
+    "MissingResultsError",
+}
+# Few programs call these methods, so the page shows only their signature and summary.
+SUMMARIZED: Final = {
+    "Operator.catch_up",
+    "Operator.close_loss",
+    "Operator.select",
+    "Saga.labels_of",
+    "Scenario.message",
+    "Service.check_settings",
+    "WebService.endpoint",
 }
 # The members of these classes are listed even without a docstring.
-LISTED_IN_FULL: Final = {"Handle", "OutcomeKind", "RollbackOrder", "State", "LedgerRow", "Rule"}
+LISTED_IN_FULL: Final = {"Handle", "OutcomeKind", "RollbackOrder", "State"}
 INHERITED: Final = ("done", "add_done_callback")
 # Members that only raytx itself calls.
 INTERNAL: Final = re.compile(
@@ -78,6 +97,10 @@ INTERNAL: Final = re.compile(
 )
 # Public members that share their name with an internal one.
 NOT_INTERNAL: Final = {"State.add", "Change.saga"}
+# The entries of "Raises:" that only report an invalid argument.
+INVALID_ARGUMENT: Final = re.compile(
+    r"(TypeError, )?ValueError`|DefiniteError`: E_(INVALID_|UNKNOWN_|SERVICE_DEFINITION)"
+)
 
 
 def page() -> str:
@@ -89,7 +112,7 @@ def page() -> str:
     )
     parts = [INTRODUCTION]
     for title, names in SECTIONS.items():
-        parts.append(f"## {title}")
+        parts += [f"## {title}", ADVANCED_INTRODUCTION if title == "Advanced" else ""]
         for name in names.split():
             entry = _summary if title == "Advanced" else _entry
             parts += [f"### raytx.{name}", *entry(package[name])]
@@ -130,9 +153,10 @@ def _entry(public: Any) -> Iterator[str]:
             yield "**Further attributes:**" if is_second else "**Attributes:**"
             yield "\n".join(attributes)
         for method in (one for one in members if one.is_function):
-            yield f"#### {public.name}.{method.name}"
+            path = f"{public.name}.{method.name}"
+            yield f"#### {path}"
             yield _signature(method.name, method)
-            yield from _description(method)
+            yield from _summary(method) if path in SUMMARIZED else _description(method)
 
 
 def _is_shown(owner: Any, member: Any) -> bool:
@@ -180,28 +204,36 @@ def _description(documented: Any) -> Iterator[str]:
                 yield from _summary(documented) if section is sections[0] else ()
             case "text":
                 yield section.value
+            case "admonition":
+                # A "Note:" section has the rare cases, which only `help` shows.
+                pass
             case "returns" | "yields":
                 # The parser would take any words before a colon for a type, and drop them.
                 text = documented.docstring.value.partition(f"{kind.capitalize()}:\n")[2]
                 yield f"**{kind.capitalize()}:** " + textwrap.dedent(text.partition("\n\n")[0])
-            case "parameters" | "attributes" | "raises":
+            case "parameters" | "attributes":
                 yield f"**{kind.capitalize()}:**"
-                yield "\n".join(
-                    _bullet(
-                        str(one.annotation).strip("()") if kind == "raises" else one.name,
-                        one.description,
-                    )
-                    for one in section.value
-                )
+                yield "\n".join(_bullet(one.name, one.description) for one in section.value)
+            case "raises":
+                # A class raises only for an invalid argument or definition.
+                yield from () if documented.is_class else _errors(section.value)
             case _:
                 raise ValueError(f"{documented.path}: cannot render a docstring's {kind} section")
+
+
+def _errors(raised: list[Any]) -> Iterator[str]:
+    bullets = [_bullet(str(one.annotation).strip("()"), one.description) for one in raised]
+    if shown := [one for one in bullets if not INVALID_ARGUMENT.match(one.removeprefix("- `"))]:
+        yield "**Raises:**"
+        yield "\n".join(shown)
 
 
 def _attribute(attribute: Any) -> str:
     name = _typed(attribute)
     if isinstance(attribute.value, str) and not attribute.annotation:
         name += f" = {attribute.value}"
-    return _bullet(name, attribute.docstring.value if attribute.docstring else "")
+    text = attribute.docstring.value if attribute.docstring else ""
+    return _bullet(name, text.partition("\n\nRaises:")[0])
 
 
 def _typed(named: Any) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import re
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +26,12 @@ SPELLINGS: Final = {
 
 class PublicSignatures(griffe.Extension):
     """Replaces internal constants and type aliases with their values, and applies `SPELLINGS`."""
+
+    def on_module_instance(self, *, node: Any, **_: Any) -> None:
+        # Griffe cannot read a function that stands in for a failed import of the same name.
+        for statement in node.body:
+            if isinstance(statement, ast.Try):
+                statement.handlers = []
 
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
         for function in _public_functions(pkg):

@@ -33,13 +33,16 @@ PROVIDER_IS_DOWN = "; the provider is unavailable"
 class RetryPolicy:
     """How one step is retried: exponential backoff with a cap and full jitter.
 
+    Even without a limit on its attempts, a prepare fails at the transaction's deadline.
+
     Args:
         attempt_timeout_ms: how long to wait for a reply before retrying.
-        backoff_ms: the longest delay before the first retry; it doubles with every attempt.
-        backoff_ms_max: the upper limit of the delay.
-        attempts_max: the number of attempts after which a prepare fails. A commit, rollback or
-            after-commit step is parked instead, and retried every `backoff_ms_max`. 0 means no
-            limit, although the deadline still limits a prepare.
+        backoff_ms: raytx waits for a random time of up to this length before the first retry. The
+            length doubles with each further retry.
+        backoff_ms_max: the length at which the doubling stops.
+        attempts_max: how often to try; 0 means no limit. After the last attempt, a prepare fails. A
+            commit, rollback or after-commit step must not fail, so raytx parks it for an operator,
+            and keeps retrying it every `backoff_ms_max`.
 
     Source of the jitter rule: M. Brooker, "Exponential Backoff And Jitter", AWS Architecture Blog,
     2015 ("full jitter").

@@ -45,10 +45,12 @@ from raytx.orchestrator.values.class_names import MAIN, SCRIPT_NAMES, note_app_m
 class App(Copyable):
     """Services and flows that are deployed together.
 
+    When `raytx audit` and `raytx load` count committed and aborted transactions, they count only
+    those of the first flow in `flows`.
+
     Args:
         services: the services.
-        flows: the `Flow` and `Saga` objects, possibly in several versions. The order counts of
-            `raytx audit` and `raytx load` cover only the first one.
+        flows: the `Flow` and `Saga` objects, possibly in several versions.
         sagas: the earlier name of `flows`.
         opening: the transactions that create the seed data for the flows' examples, in order, as
             (flow name, input). `raytx.testing` and `raytx load --workload MODULE:FLOW` run them.

@@ -39,7 +39,7 @@ class Payloads(msgspec.Struct, frozen=True):
 
 
 class LedgerRow(msgspec.Struct, frozen=True):
-    """A service's record of one step, as the audit and `raytx show` read it.
+    """One step as `audit` reads it, with its `operation`, `request`, `result` and `state`.
 
     Attributes:
         transaction: the transaction's id.

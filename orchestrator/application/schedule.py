@@ -27,17 +27,19 @@ class Schedule:
 
     A tick for a fixed time of day runs exactly once, even when daylight saving begins or ends.
 
+    `missed` applies to the ticks in the queue too.
+
     Args:
         name: lower-case letters, digits and _.
         saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
         cron: five fields: minute, hour, day of month, month and day of week.
-        input: a function that builds the flow's input from the tick's time, given in `zone`.
+        input: a function that builds the flow's input from the tick's time, which is a `datetime`
+            in `zone`.
         zone: an IANA time zone, such as "Europe/London".
-        missed: which of the ticks that passed during an outage or a pause to start afterwards:
-            "all" (oldest first), only the "last", or "none".
-        overlap: what to do with a tick while the previous tick's transaction is open: "allow" it
-            to start, "skip" it, or "queue" it until that transaction has ended. `missed` applies to
-            the ticks in the queue too.
+        missed: what to do with ticks that were missed during an outage or a pause: start "all" of
+            them (oldest first), only the "last", or "none".
+        overlap: what to do with a tick while the previous tick's transaction is open: "allow" it to
+            start, "skip" it, or "queue" it until that transaction has ended.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION, naming the schedule and the argument.

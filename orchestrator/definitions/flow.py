@@ -50,14 +50,16 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
         run: `async def run(tx: Tx, input)`. Its return annotation is the type of `Outcome.value`.
         services: the services that the flow's steps may use.
         events: the events that the flow may wait for.
-        steps: `Step` objects to run after an abort; each must have `after_abort=True`.
+        steps: steps to run after an abort, such as sending an apology. Declare each as a `Step`
+            with `after_abort=True`; the flow's other steps use `tx.step`.
         version: the flow's version number, from 1. A transaction keeps the version that it began
             with.
         deadline_ms: how long a transaction may take to commit or reach its first wait, unless the
             submit gives another time.
         business_key: a function from the input to a string, such as the order number, by which
             `raytx list --key` finds the transaction.
-        labels: a function that returns up to 8 searchable labels for an input.
+        labels: a function from the input to at most 8 labels, such as `{"customer": order.email}`.
+            `Client.transactions` finds transactions by their labels.
         rollback_order: whether steps are rolled back in parallel or in reverse order.
         example: a function that returns the nth sample input, for `raytx test` and `raytx load`.
 

@@ -146,8 +146,8 @@ class Step:
         request: a pure function that builds the request (plain data or a pydantic model) from a
             `Context`.
         after: names of the steps that must be prepared first; the request can use their results.
-        compensation: the name of this step's rollback (release, refund, cancel). `App` requires it
-            for a step that prepares, except at a `SerializableService`.
+        compensation: a word of your choice that describes the rollback, such as "refund". It is
+            required if the operation has a `rollback_` handler.
         after_commit: whether to call a `perform_` handler once the transaction has committed. Such
             a step is never undone.
         after_abort: whether to call a `perform_` handler after an abort, once all rollbacks are
@@ -208,7 +208,7 @@ class Step:
             )
 
     def renamed(self, name: str, **changes: Any) -> Step:
-        """Return a copy with a name such as `charge.r1`, which raytx gives to a step it reruns."""
+        """Return a copy under another name; raytx uses this internally when it reruns a step."""
         step = copy(self)
         for field_name, value in {"name": name, **changes}.items():
             object.__setattr__(step, field_name, value)
@@ -240,22 +240,24 @@ class Step:
 class Saga:
     """A transaction whose steps are declared in advance, instead of written as a `Flow`.
 
+    A label's value has at most 256 characters, and None leaves the label out.
+
+    The samples from `example` must all differ, and any data that they need must be seeded by
+    `App.opening`. They also show users what an input looks like.
+
     Args:
         name: lower-case letters, digits and _.
         version: a number from 1; increase it when steps or requests change.
         input: pydantic model of the input.
         steps: the `Step` objects, in any order. Their `after` arguments decide when they run.
         deadline_ms: default time allowed for the decision, 1 ms to 24 h; may be a `timedelta`.
-        business_key: a function that extracts a string from the input. `raytx list --key` finds the
-            transaction by that string.
-        labels: a pure function that returns up to 8 labels for an input, such as
-            `{"customer": order.email}`. A value has at most 256 characters, and None leaves the
-            label out. `Client.transactions` and `raytx forget` find transactions by their labels.
+        business_key: as for a `Flow`.
+        labels: a pure function that returns up to 8 labels for an input, such as `{"customer":
+            order.email}`. `Client.transactions` and `raytx forget` find transactions by their
+            labels.
         rollback_order: parallel, or the reverse of the order of the prepares.
         example: a function that returns the nth sample input (from 0), as plain data or the model.
-            The samples must all differ, and any data that they need must be seeded by
-            `App.opening`. `raytx test` and `raytx load` submit the samples, which also show users
-            what an input looks like.
+            `raytx test` and `raytx load` submit the samples.
 
     Raises:
         DefiniteError: E_SAGA_DEFINITION, naming the saga and the step.

@@ -108,7 +108,7 @@ class WaitTimeout(Abort):
     """An event did not arrive in time. If uncaught, this error aborts the flow.
 
     Attributes:
-        event: the event's name; after `Tx.receive`, the name of the first event.
+        event: the event's name. For `Tx.receive`, this is the name of the call's first argument.
         item: as given to `Tx.wait`.
     """
 
@@ -140,7 +140,10 @@ class Tx:
 
     @property
     def now(self) -> datetime:
-        """When the transaction began or, after a wait, when it woke up; in UTC."""
+        """When the transaction began or, after a wait, when it woke up; in UTC.
+
+        A start that was delayed with `at` counts as a wait.
+        """
         return EPOCH + self._asked.now_ms * MS
 
     @property
@@ -197,13 +200,14 @@ class Tx:
         """Run a step, which commits if the flow returns and rolls back if the flow aborts.
 
         Args:
-            handler: a service's `prepare_x` or `transact_x` method, or "service.operation".
+            handler: a service's method whose name begins with `transact_` or `prepare_`, such as
+                `wallets.transact_debit`, or a string such as "wallets.debit".
             request: the handler's request.
             name: the step's name; by default, the operation's. Repeated names are numbered:
                 `reserve`, `reserve.2`.
             timeout: how long to wait for the service; by default, until the flow's deadline.
-            prepare_retry: how the prepare is retried.
-            finish_retry: how the commit or rollback is retried.
+            prepare_retry: how the call of `handler` is retried.
+            finish_retry: how the step's commit or rollback is retried.
 
         Returns:
             An awaitable of the handler's result.
@@ -248,7 +252,7 @@ class Tx:
         """Run steps, or coroutines that await steps, in parallel.
 
         Branches advance in lockstep: no branch sends its next step until the current steps of all
-        branches have been answered. Each branch has its own context variables and decimal context.
+        branches have been answered.
 
         If a branch raises, `gather` raises the same exception, and the steps of all branches are
         undone. The flow can catch the exception and continue.
@@ -259,6 +263,9 @@ class Tx:
 
         Returns:
             An awaitable of the branches' results, in the order of the arguments.
+
+        Note:
+            Each branch has its own context variables and decimal context.
         """
         asked, site = self._asked.checked(), caller_site()
         for branch in branches:
@@ -276,10 +283,13 @@ class Tx:
     def attempt(self) -> AbstractAsyncContextManager[None, None]:
         """Return an `async with` block whose steps are undone if it raises.
 
-        The exception propagates, and the flow can catch it and continue. raytx rolls back the
-        block's provider calls, frees its reservations, and drops its `start`, `signal` and
-        `after_commit` calls. Blocks can be nested and can contain waits. In a `gather`, a block
-        covers only its own branch. Do not `yield` inside the block, except in a context manager.
+        raytx also drops the failed block's calls of `start`, `signal` and `after_commit`. The flow
+        can catch the exception outside the block, and continue. Blocks can be nested and can
+        contain waits.
+
+        Note:
+            In a `gather`, a block covers only its own branch. Do not `yield` inside the block,
+            except in a function that is decorated with `asynccontextmanager`.
         """
         return Attempt(self._asked.checked(), caller_site())
 
@@ -314,7 +324,7 @@ class Tx:
         """Perform a step once the transaction has committed, such as sending an email.
 
         Args:
-            handler: a service's `perform_x` method, or "service.operation".
+            handler: a service's method whose name begins with `perform_`, or a string as in `step`.
             request: the handler's request.
             name: the step's name, as in `step`.
             finish_retry: how the step is retried.
@@ -337,13 +347,19 @@ class Tx:
 
         Args:
             saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
-            input: the flow's input, as a model or plain data. It may be the input model of another
-                version of that flow, if the fields fit.
-            key: the new transaction's key. If the key is in use, nothing new starts. raytx also
-                parks this start if the key's transaction has another input (E_KEY_CONFLICT), or was
-                cancelled or aborted (E_KEY_ABORTED).
+            input: the flow's input, as a model or plain data.
+            key: the new transaction's idempotency key. If a transaction already has this key,
+                nothing new starts.
             at: when to run the first step, at most 400 days after `now`. Until then the new
                 transaction sleeps, and can be cancelled.
+
+        Note:
+            `input` may be an instance of another version's input model, if its fields are valid for
+            the newest version.
+
+            If the key belongs to a transaction with another input (E_KEY_CONFLICT), or to one that
+            was cancelled or aborted (E_KEY_ABORTED), raytx parks the start for an operator. This
+            transaction stays committed.
         """
         asked = self._asked.checked()
         child, key = asked.newest(saga), asked.other_key(key)
@@ -363,9 +379,9 @@ class Tx:
             event: an event of the other flow.
             body: the event's body, as a model or plain data.
             key: the key of the other flow.
-            item: a string that is unique to this signal, such as `tx.transaction`. A flow accepts
-                one event for each name and item. A second one is parked with E_EVENT_CONFLICT, even
-                if its body is equal.
+            item: a string that tells events of one name apart. The other flow must pass the same
+                item to `wait`, or use `receive`, which takes any item. A flow refuses a second
+                event with the same name and item, even if the body is equal.
         """
         asked = self._asked.checked()
         if not isinstance(event, Event):

@@ -113,10 +113,11 @@ class TransactionQuery(msgspec.Struct, frozen=True):
             that have not ended, including sleeping flows.
         saga: the name of a flow.
         code: the code of an abort or of a parked step.
-        service: the service of an abort or of a parked step.
-        since_ms: the earliest start, in Unix ms, inclusive.
-        until_ms: the latest start, in Unix ms, inclusive.
-        after: the id of the previous page's last transaction; only older ones match.
+        service: the service that caused an abort, or that has a parked step.
+        since_ms: the earliest `began_ms` of a `TransactionSummary`, in Unix ms, inclusive.
+        until_ms: the latest `began_ms`, inclusive.
+        after: the id of the previous page's last transaction, to get the next page. The newest
+            transactions come first.
         limit: the most transactions to return, 50 by default.
         parked: True for only parked transactions, or False to leave them out.
         sleeping: True for only sleeping flows, or False to leave them out.
@@ -153,8 +154,8 @@ class TransactionSummary(msgspec.Struct, frozen=True):
         business_key: the value of the flow's `business_key` function.
         began_ms: when the transaction began.
         deadline_ms: its deadline or, while it sleeps, the end of its wait.
-        decided_ms: when it was decided.
-        ended_ms: when it ended.
+        decided_ms: when raytx decided to commit or abort it.
+        ended_ms: when its last step was finished.
         code: the code of an abort.
         message: the message of an abort.
         service: the service that caused an abort.
@@ -162,7 +163,8 @@ class TransactionSummary(msgspec.Struct, frozen=True):
         attempts: how often that step was tried.
         parked: whether the transaction is parked.
         parked_steps: its parked steps.
-        sleeping: whether the flow is waiting, or its after-commit steps are queued on disk.
+        sleeping: whether the flow waits for an event or a timer. It is also true for a committed
+            transaction whose after-commit steps wait in a backlog.
         wait: the wait of a sleeping flow.
         labels: the transaction's labels.
     """

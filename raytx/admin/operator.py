@@ -132,9 +132,8 @@ class Operator:
     ) -> list[ActionResult]:
         """Retry the waiting and parked steps of the selected transactions now.
 
-        A query without a `state` selects open transactions. An empty filter, such as `key=""`, is
-        an error. Take care after a restore or failover: by retrying a sleeping flow, you confirm
-        that no provider charged or delivered anything for it in the period that was lost.
+        After a restore or failover, follow the guide "Recover from lost data". Always pass `served`
+        for an undecided transaction then, or its flow may charge a customer twice.
 
         Args:
             selection: a list of ids, or a query. No more transactions are selected than the query's
@@ -142,16 +141,26 @@ class Operator:
             who: the operator's name, stored with the action.
             reason: stored with the action.
             dry_run: return the selected transactions without changing them.
-            served: after a restore or failover, the names of all steps for which a provider has
-                captured or delivered something. The transaction then commits with these steps, or
-                is parked again. An empty list means none, so the transaction may also abort.
+            served: the names of all steps for which a provider has already captured or delivered
+                something, or `[]` if there are none. This is `--served` or `--not-served` of `raytx
+                retry`.
 
         Returns:
             One result per transaction, with `transaction`, `saga`, `state` (before the action),
-            `done` ("done", "refused", "unknown" or "dry_run"), `code` and `message`.
+            `code`, `message` and `done`. `done` is "done", "refused", "dry_run", or "unknown" if no
+            answer arrived in time. It is safe to repeat the action then.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+
+        Note:
+            A query without a `state` selects open transactions. An empty filter, such as `key=""`,
+            is an error.
+
+            After a restore or failover, retrying a sleeping flow without `served` confirms that no
+            provider charged or delivered anything for it in the period that was lost. With the
+            names of steps in `served`, the transaction commits with these steps, or is parked
+            again. With an empty list, it may commit or abort.
         """
         if (problem := check_served(served)) is not None:
             raise invalid_input(problem, "served")
@@ -176,10 +185,13 @@ class Operator:
     ) -> list[ActionResult]:
         """Abort transactions that are not decided yet.
 
-        A query without a `state` selects undecided transactions, but spares sleeping flows unless
-        it has `sleeping=True` or a key. See `retry` for the arguments, results and errors.
+        A query skips sleeping flows, unless it sets `sleeping=True`, `key` or `business_key`. See
+        `retry` for the arguments, results and errors.
 
         With `series`, cancel a committed transaction's successor instead; see `Client.cancel`.
+
+        Note:
+            A query without a `state` selects undecided transactions.
         """
         cancel = partial(self._act, ActKind.CANCEL, who=who, reason=reason, dry_run=dry_run)
         results = cancel(with_defaults(selection, "preparing"))
@@ -190,12 +202,9 @@ class Operator:
     ) -> ActionResult:
         """Mark a parked step as done, after it was committed or rolled back by hand.
 
-        Omit `step` to abort a whole transaction that is parked with E_FAILOVER. Providers then get
-        no rollback, so a payment stands. If the transaction has already committed in the database
-        of a `DatabaseService`, it ends as committed instead, without results.
-
-        A resolved step counts as committed if its transaction committed, and otherwise as rolled
-        back. See `retry` for the result.
+        After a restore or failover, omit `step` to abort a whole transaction that raytx has parked
+        (E_FAILOVER). raytx then sends no rollbacks to providers, so the customer stays charged, and
+        you must fulfil or refund the purchase yourself.
 
         Args:
             transaction: an id, an id prefix or a key.
@@ -205,6 +214,13 @@ class Operator:
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
+
+        Note:
+            If you omit `step`, and the transaction has already committed in the database of a
+            `DatabaseService`, it ends as committed instead, without results.
+
+        See `retry` for the result. A resolved step counts as committed if its transaction
+        committed, and otherwise as rolled back.
         """
         _check_author(who, reason)
         _check_text("transaction", transaction)
@@ -216,10 +232,12 @@ class Operator:
         return self._act(ActKind.RESOLVE, [transaction], who, reason, step=name)[0]
 
     def close_loss(self, *, who: str, reason: str = "", force: bool = False) -> bool:
-        """Declare that you have dealt with all the work that a restore or failover has lost.
+        """End the recovery from a restore or failover, as `raytx reconcile --close` does.
 
-        raytx then stops parking transactions that might repeat the lost work. Each
-        `DatabaseService` also lets its records of that work (its receipts) expire as usual.
+        After a restore or failover, raytx parks the transactions that might repeat a lost call to a
+        provider. Call this method when you have dealt with all that `raytx reconcile` lists. raytx
+        then parks no more of them. Each `DatabaseService` also lets its records of that work (its
+        receipts) expire as usual.
 
         Args:
             who: the operator's name, stored with the action.
@@ -231,7 +249,7 @@ class Operator:
             False if no restore or failover was waiting for this confirmation.
 
         Raises:
-            DefiniteError: E_STILL_OPEN if work is still in doubt, or E_INVALID_INPUT.
+            DefiniteError: E_STILL_OPEN if `raytx reconcile` still lists work, or E_INVALID_INPUT.
             IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call it again.
         """
         _check_author(who, reason)
@@ -268,16 +286,20 @@ class Operator:
             who: the operator's name, stored with the action.
             reason: stored with the action, so it must not contain personal data.
             dry_run: return the selected transactions without changing them.
-            compact: whether to rebuild every SQLite database afterwards, even if nothing matches,
-                so that no file keeps deleted content. Writes to a database wait while it is
-                rebuilt. On PostgreSQL, the planner's statistics are renewed instead.
+            compact: whether to rebuild the SQLite files in the data directory afterwards, so that
+                they keep no trace of the erased content. Writes to a file wait while it is rebuilt.
+                PostgreSQL's files are not rebuilt.
             progress: a function that is called with a description of the stage, the work done and
                 the total.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
-            IndefiniteError: E_UNREACHABLE, or E_PENDING if the erasure is stored but has been
-                blocked for `timeout_s`. Call `forget` again.
+            IndefiniteError: E_UNREACHABLE, or E_PENDING if the erasure has not finished within the
+                operator's `timeout_s`. Call `forget` again.
+
+        Note:
+            `compact` rebuilds the files even if nothing matches. On PostgreSQL, it renews the
+            planner's statistics instead.
         """
         _check_author(who, reason)
         with open_log(self._place) as log:
@@ -313,12 +335,14 @@ class Operator:
             reason: shown to rejected callers.
 
         Returns:
-            False if the flow or service was already paused. On return, the pause is durable, and
-            every shard has applied it.
+            False if the flow or service was already paused.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
             IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call `pause` again.
+
+        Note:
+            On return, the pause is durable, and every shard has applied it.
         """
         return self._change_pause(ActKind.PAUSE, saga, service, who, reason)
 
@@ -343,12 +367,14 @@ class Operator:
             reason: stored with the action, and shown by `raytx status`.
 
         Returns:
-            False if the flow was already pinned to this version. On return, the pin is durable, and
-            every shard has applied it.
+            False if the flow was already pinned to this version.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field; nothing was changed.
             IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call `pin` again.
+
+        Note:
+            On return, the pin is durable, and every shard has applied it.
         """
         _check_author(who, reason)
         if not reason.strip():
@@ -389,8 +415,8 @@ class Operator:
         Args:
             schedule: the schedule's name.
             skip: whether to drop all ticks up to now, instead of applying the `missed` policy.
-            skip_tick: the key or UTC time of the tick at which the schedule is stuck. Only that
-                tick is dropped.
+            skip_tick: the key or UTC time of a tick that cannot start, for example because the
+                schedule's `input` function fails for it. Only that tick is dropped.
             who: the operator's name, stored with the action.
             reason: stored with the action.
 
@@ -430,9 +456,13 @@ class Operator:
         """Return the stored operator actions, the newest first.
 
         Args:
-            transaction: the id of the only transaction to list actions for, or "" for pauses and
-                resumes.
+            transaction: a transaction's id, to list only the actions on it. By default, all actions
+                are listed.
             limit: the maximum number of actions.
+
+        Note:
+            `transaction=""` lists the actions that concern no transaction, such as pauses and
+            resumes.
         """
         if transaction is not None:
             _check_text("transaction", transaction)

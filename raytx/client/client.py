@@ -216,33 +216,41 @@ class Client:
         Args:
             saga: the `Saga` or `Flow`, or its name. With a `Flow`, `Outcome.value` is typed.
             data: the flow's input, as a model or as plain data that fits the input model.
-            key: the idempotency key, 1 to 256 bytes. During the retention period, the same key and
-                input identify the same transaction. By default a new key is generated. To retry the
-                submit, read that key from `handle.key`.
+            key: the idempotency key, 1 to 256 bytes. Submitting the same key and input again
+                returns the same transaction, until the key expires after 7 days (the setting
+                `retention_ms`). If you omit the key, raytx generates one. To retry the submit, read
+                that key from `handle.key`.
             deadline_ms: the time allowed to reach an outcome, 1 ms to 24 h, as milliseconds or a
-                `timedelta`. The default is the `deadline_ms` of the `Flow` or `Saga`. For a `Flow`,
-                the deadline applies only until the first wait.
+                `timedelta`. The default is the `deadline_ms` of the `Flow` or `Saga`. The deadline
+                no longer applies once the flow has waited.
             traceparent: the W3C Trace Context of the transaction's parent span. If tracing is on,
                 the default is OpenTelemetry's current span.
-            wait_ms: how long the request may wait in this process while the deployment is
-                overloaded, up to 24 h. After that, the handle fails with E_OVERLOADED. With 0, a
-                request still waits for its turn during a burst of submits. Waiting requests stay in
-                memory, and their number is not limited.
+            wait_ms: how long the client keeps the request while the deployment is full, up to 24 h.
+                After that, the handle fails with E_OVERLOADED. With 0, the request waits at most
+                for the length of its deadline.
             at: when to run the first step, with a time zone and at most 400 days from now. The
                 transaction is stored at once, and sleeps until that time unless you cancel it.
                 Submitting the key again does not change the time.
 
         Returns:
-            A handle. Call `handle.outcome()`, or `await handle`. The handle fails at once with
-            E_OVERLOADED or E_UNAVAILABLE if the deployment has just reported that it is full or
-            that a service is down, or if this client has too many unanswered requests. In these
-            cases nothing was sent. An earlier submit of the same key may still have started a
-            transaction, so use `lookup` to check.
+            A handle. Call `handle.outcome()`, or `await handle`. The handle fails with E_OVERLOADED
+            if the deployment is full, or E_UNAVAILABLE if a service is down. This submit has then
+            started nothing, but an earlier submit of the same key may have, so check with `lookup`.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE; nothing was
                 sent.
             IndefiniteError: E_UNREACHABLE: the client is closed.
+
+        Note:
+            Requests that wait for a full deployment stay in memory, and their number is not
+            limited.
+
+            The handle fails at once, and nothing is sent, if the deployment has just reported that
+            it is full or that a service is down, or if this client has too many unanswered
+            requests.
+
+            After each wait, a flow has 24 h to finish or wait again.
         """
         used = self._deployed(saga)
         key = os.urandom(_KEY_BYTES).hex() if key is None else checked_key(key)
@@ -296,7 +304,7 @@ class Client:
         Args:
             saga: the `Saga` or `Flow`, or its name.
             data: the flow's input, as a model or as plain data that fits the input model.
-            key: the idempotency key. During the retention period, repeating it starts nothing.
+            key: the idempotency key. As in `submit`, repeating it starts nothing.
             at: when to run the first step, as in `submit`; by default, at once.
             traceparent: as in `submit`.
             timeout_s: how long to keep trying, up to 24 h. By default, there is no limit.
@@ -307,11 +315,15 @@ class Client:
             from either this call or the handle.
 
         Raises:
-            DefiniteError: the request is wrong, and repeating it cannot help: E_INVALID_INPUT,
-                E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE, E_KEY_CONFLICT, or E_KEY_ABORTED if a
-                submit or a cancel has left the key aborted. It is never a `RefusedForNowError`.
-            IndefiniteError: E_UNREACHABLE: try again with the same key. The time is up, the client
-                is closed, or this program's code differs from the deployed code.
+            DefiniteError: the request is wrong, so do not repeat it: E_INVALID_INPUT,
+                E_INVALID_KEY, E_UNKNOWN_SAGA, E_TOO_LARGE, E_KEY_CONFLICT or E_KEY_ABORTED.
+            IndefiniteError: E_UNREACHABLE if `timeout_s` has passed or the client is closed. The
+                transaction may have started, so use the same key when you try again.
+
+        Note:
+            E_KEY_ABORTED means that the key belongs to a submitted transaction that has aborted, or
+            that the key was cancelled. E_UNREACHABLE is also raised if this program's code differs
+            from the deployed code. A `RefusedForNowError` is never raised.
         """
         key, trace = checked_key(key), self._place_in_trace(traceparent)
         start_ms = checked_start(datetime.now(UTC) if at is None else at)
@@ -331,8 +343,10 @@ class Client:
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
         """Ask for the outcome of an earlier transaction, by key or by id.
 
+        If there is no such transaction, the handle raises E_UNKNOWN.
+
         Raises:
-            DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle may raise E_UNKNOWN.
+            DefiniteError: E_INVALID_KEY or E_INVALID_INPUT.
         """
         return self._request(LookupRequest, key, transaction)
 
@@ -347,17 +361,20 @@ class Client:
         Args:
             key: the transaction's idempotency key.
             transaction: the transaction's id, as an alternative to `key`.
-            series: whether to cancel the latest transaction of a series, such as a subscription's
-                pending renewal. If the given transaction has committed and started another of the
-                same flow, raytx cancels that one instead, and so on. An unknown key is then an
-                error.
+            series: whether to cancel the latest transaction of a series, in which each transaction
+                starts the next, such as a subscription's renewals. You may name any transaction of
+                the series. With `series=True`, an unknown key is an error.
 
         Returns:
-            A handle for the transaction's outcome, or with `series`, for the last transaction's.
+            A handle for the outcome of the transaction that raytx tried to cancel.
 
         Raises:
             DefiniteError: E_INVALID_KEY or E_INVALID_INPUT. The handle raises E_UNKNOWN for an
                 unknown id.
+
+        Note:
+            With `series`, if the given transaction has committed and started another of the same
+            flow, raytx cancels that one instead, and so on.
         """
         if not series:
             return self._request(CancelRequest, key, transaction)
@@ -383,17 +400,17 @@ class Client:
     ) -> AnswerHandle[str]:
         """Send an event to a flow, which is identified by key or by id.
 
-        The event may be sent before the flow waits for it.
-
-        A flow accepts one event for each name and item, but resending the same body is safe. The
-        flow may abort or never read the event, so check its outcome.
+        You may send the event before the flow waits for it, and sending it again with the same body
+        is safe. To send a flow several events of one name, give each its own `item`. The flow may
+        abort without reading the event, so check the transaction's outcome.
 
         Args:
             event: the `Event`, or its name.
             body: a model or plain data that fits the event's model.
             key: the transaction's idempotency key.
             transaction: the transaction's id, as an alternative to `key`.
-            item: the `item` that the flow passes to `Tx.wait`, to tell events of one name apart.
+            item: a string that tells events of one name apart. It must match the `item` that the
+                flow passes to `Tx.wait`.
             wait_ms: how long to retry while the transaction is unknown, up to 24 h, as
                 milliseconds or a `timedelta`.
             sender: the sender's name, which `raytx show` displays.
@@ -402,15 +419,17 @@ class Client:
 
         Returns:
             A handle that returns the transaction's id once the event is stored. Await the handle,
-            or call its `answer()`. The handle may raise DefiniteError with E_UNKNOWN (no such
-            transaction yet), E_UNKNOWN_EVENT, E_INVALID_INPUT (naming the field), E_EVENT_CONFLICT
-            (another body came first), E_TOO_LATE (the wait has timed out, or the transaction is
-            decided), E_TOO_LARGE or E_DISK_FULL. It may also raise IndefiniteError with
-            E_UNREACHABLE.
+            or call its `answer()`. The handle may raise E_UNKNOWN (no such transaction yet),
+            E_EVENT_CONFLICT (another body came first) or E_TOO_LATE (the wait has timed out, or the
+            transaction is decided).
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_INVALID_KEY, E_UNKNOWN_EVENT, E_TOO_LARGE; nothing was
                 sent.
+
+        Note:
+            The handle may also raise DefiniteError with E_UNKNOWN_EVENT, E_INVALID_INPUT (naming
+            the field), E_TOO_LARGE or E_DISK_FULL, or IndefiniteError with E_UNREACHABLE.
         """
         key, transaction = checked_identity(key, transaction)
         item, sender = checked_item_and_sender(item, sender)
@@ -428,19 +447,22 @@ class Client:
     ) -> AnswerHandle[list[TransactionSummary]]:
         """List the transactions that match a query, newest first, including sleeping flows.
 
-        The list includes every matching transaction that was accepted before this call. For the
-        next page, set the query's `after`.
+        For the next page, set the query's `after`.
 
         Args:
             query: the filters and the page size. By default, the 50 newest transactions are listed.
 
         Returns:
-            A handle for the list. Await the handle, or call its `answer()`. The handle may raise
-            DefiniteError with E_INVALID_INPUT for an unknown flow or service, or IndefiniteError
-            with E_UNREACHABLE if the log cannot be read.
+            A handle for the list. Await the handle, or call its `answer()`.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, naming the field.
+
+        Note:
+            The handle may raise DefiniteError with E_INVALID_INPUT for an unknown flow or service,
+            or IndefiniteError with E_UNREACHABLE if the log cannot be read.
+
+            The list includes every matching transaction that was accepted before this call.
         """
         refuse_green_threads(needs_workers=True)
         checked = plain_query(TransactionQuery() if query is None else query)
@@ -449,14 +471,12 @@ class Client:
     def changes(self, after: str | int | None = None, *, follow: bool = True) -> Changes:
         """Iterate over the committed transactions in the log's order, with `for` or `async for`.
 
-        The feed reads the stored data directly, so it delays no transaction.
-
         Args:
-            after: the `position` of the last change that was handled, the `changes_after` of an
-                export, or "now" for the commits that follow this call. By default, the feed begins
-                with the oldest commit that has not expired.
-            follow: whether to wait for new commits, and for a database that is unavailable.
-                With False, the iteration ends at the commit that was the newest at its start.
+            after: the `position` of the last change that you handled, or "now" for the commits that
+                follow this call. By default, the feed begins with the oldest commit that has not
+                expired.
+            follow: whether to keep waiting for new commits. With False, the iteration ends with the
+                commit that was the newest when the iteration began.
 
         Returns:
             An iterator of `Change`. It raises DefiniteError with E_POSITION_EXPIRED or
@@ -466,6 +486,13 @@ class Client:
         Raises:
             DefiniteError: E_INVALID_INPUT if `after` is not a position.
             IndefiniteError: E_UNREACHABLE if `after` is "now" and the log cannot be read.
+
+        Note:
+            `after` may also be the value `changes_after` from the manifest that `raytx export`
+            writes. With `follow`, the feed also waits while the database that stores the log is
+            unavailable.
+
+            The feed reads the stored data directly, so it delays no transaction.
         """
         return Changes(self.deployment.place, plain(after), follow=follow, closed=self._closed)
 
@@ -509,9 +536,6 @@ class Client:
     ) -> QueryHandle:
         """Call a service's `query_` handler to read its state, without a transaction.
 
-        The call returns at once; concurrent queries are sent in batches. While the service
-        restarts, the query is retried.
-
         If you pass the handler, as in `query(orders.query_mine, request)`, the answer has its
         return type. With names, as in `query("orders", "mine", request)`, it is plain data.
 
@@ -520,19 +544,28 @@ class Client:
             name: the name of the query, without `query_`. Omit it if `service` is a handler.
             request: a model or plain data that fits the query's request model. By default the
                 request is empty.
-            timeout_s: how long to try, up to 24 h. The default is 30 s, plus the time for which the
-                service is migrating its state.
+            timeout_s: how long to try, up to 24 h.
 
         Returns:
-            A handle. Call `handle.answer()`, or `await handle`. The handle may raise DefiniteError
-            with E_INVALID_INPUT (naming the invalid field, or listing the existing queries),
-            E_SERVICE_ERROR (naming the line at which the service raised an exception), E_TOO_LARGE,
-            E_OVERLOADED, or the code of the service's refusal. After `timeout_s`, it raises
-            IndefiniteError with E_UNREACHABLE.
+            A handle. Call `handle.answer()`, or `await handle`. If the query refuses, the handle
+            raises a DefiniteError with the refusal's code. After `timeout_s`, it raises
+            E_UNREACHABLE.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
             IndefiniteError: E_UNREACHABLE: the client is closed.
+
+        Note:
+            If you omit `timeout_s`, the time that a service spends migrating its state does not
+            count towards it.
+
+            The handle may also raise DefiniteError with E_INVALID_INPUT (naming the invalid field,
+            or listing the existing queries), E_SERVICE_ERROR (naming the line at which the service
+            raised an exception), E_TOO_LARGE or E_OVERLOADED.
+
+            The call returns at once; concurrent queries are sent in batches.
+
+            While the service restarts, the query is retried.
         """
         query = self._checked_query(service, name, request)
         timeout_s = checked_timeout(timeout_s)
@@ -547,22 +580,29 @@ class Client:
         whose outcome was reported before this call. Changes that undecided transactions have
         reserved are left out. The effects of after-commit steps may be missing.
 
+        Only services that keep their state in raytx can take part.
+
         Args:
             queries: maps labels of your choice to `(handler, request)` or `(service, query,
                 request)`, as in `query`. The request may be left out.
-            timeout_s: how long to try, up to 24 h. The default is 30 s, plus the time for which the
-                service is migrating its state.
+            timeout_s: how long to try, up to 24 h.
 
         Returns:
             A handle for the answers by label. Await the handle, or call its `answer()`. If a query
-            refuses, its answer is the `Refused`. The handle raises the same errors as the handle of
-            `query`. It also raises E_INVALID_INPUT for a service that cannot take part (a
-            `DatabaseService`, a `SqlService`, an `HttpService`, or a service whose prepares make
-            external calls), and E_OVERLOADED for a service with too many open holds. It raises
-            E_TOO_LARGE if the services are still answering when the timeout expires.
+            refuses, its answer is the `Refused`.
 
         Raises:
             DefiniteError: E_INVALID_INPUT, E_TOO_LARGE; nothing was sent.
+
+        Note:
+            If you omit `timeout_s`, the time that a service spends migrating its state does not
+            count towards it.
+
+            The handle raises the same errors as the handle of `query`. It also raises
+            E_INVALID_INPUT for a service that cannot take part (a `DatabaseService`, a
+            `SqlService`, an `HttpService`, or a service whose prepares make external calls), and
+            E_OVERLOADED for a service with too many open holds. It raises E_TOO_LARGE if the
+            services are still answering when the timeout expires.
         """
         if not isinstance(queries, Mapping) or not 1 <= len(queries) <= SNAPSHOT_QUERIES_MAX:
             raise invalid_input(
@@ -767,17 +807,21 @@ class Client:
     def close(self, timeout_s: float | None = None) -> None:
         """Wait until all submits, cancels and events are stored, and close the connection.
 
-        `close` logs each request that was refused or is still unconfirmed, except for requests
-        whose result you have already asked for, as with `handle.outcome()`. After the close,
-        pending handles raise E_UNREACHABLE.
+        After the close, pending handles raise E_UNREACHABLE.
 
-        A deployment that `connect` has started stops with its last client. That client waits for
-        the services to apply all commits and rollbacks, and then for the stop. A deployment that
-        has just restarted keeps running for up to 30 s, so that its earlier clients can reconnect.
+        If this is the last client of a deployment that `connect` started, `close` also waits for
+        the services to apply all commits and rollbacks, and then stops the deployment.
 
         Args:
             timeout_s: how long to wait for the requests to be stored. By default, the client gives
                 up after 10 s without progress, or at once during a Ctrl-C.
+
+        Note:
+            `close` logs each request that was refused or is still unconfirmed, except for requests
+            whose result you have already asked for, as with `handle.outcome()`.
+
+            A deployment that has just restarted keeps running for up to 30 s, so that its earlier
+            clients can reconnect.
         """
         if timeout_s:
             timeout_s = checked_timeout(timeout_s)

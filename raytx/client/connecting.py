@@ -42,20 +42,20 @@ def connect(
     in_process: bool | None = None,
     start: bool = True,
 ) -> Client:
-    """Connect to the deployment on a data directory, or start an embedded one there.
+    """Connect to the deployment on a data directory, or start one there if none is running.
 
-    By default, an embedded deployment runs on Ray, in separate processes. All programs that connect
-    share the deployment, which stops when the last program closes its client. The caller does not
-    need a Ray connection, but may have one of its own.
+    By default, a deployment that `connect` starts runs on Ray, in separate processes. All programs
+    that connect share it, and it stops when the last of them closes its client. You need not call
+    `ray.init()`.
 
-    To deploy an edit, reload the app's module with `importlib.reload`, and connect again from the
-    program that started the deployment. In other cases, `connect` only warns about outdated code.
+    If you have edited the app's code since the deployment started, `connect` warns you, and says
+    how to deploy the edit.
 
     Args:
         data: the data directory, or a PostgreSQL URL.
         app: the app, or its import path (`package.module:attribute`); required on the first start.
         settings: the `Settings` to use if this call starts the deployment. The default is the
-            settings of the last start, without simulated failures.
+            settings of the last start.
         address: the Ray cluster on which to start the deployment; by default, a private local
             cluster.
         in_process: whether to run the deployment in this process, without Ray, until this process
@@ -66,7 +66,14 @@ def connect(
 
     Raises:
         DefiniteError: E_DATA_DIR, E_DATA_DIR_IN_USE, E_CONFIG, E_STORE_REFUSED.
-        IndefiniteError: E_UNREACHABLE, also if `start` is False and no deployment is running.
+        IndefiniteError: E_UNREACHABLE if the deployment cannot be reached, or if none is running
+            and `start` is False.
+
+    Note:
+        To deploy an edit from the program that started the deployment, reload the app's module with
+        `importlib.reload`, and connect again. That program may have a Ray connection of its own.
+
+        The simulated failures (`FaultSettings`) of the last start are not carried over.
     """
     if module := app_module_being_loaded():
         raise config_error(

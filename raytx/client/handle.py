@@ -63,6 +63,9 @@ class OutcomeKind(StrEnum):
 class Outcome(Generic[ValueT]):
     """How a transaction ended. An outcome is durable before it is returned.
 
+    A result is missing if its step is parked, its service was removed, the retention period is
+    over, or `raytx forget` has erased it.
+
     Attributes:
         transaction: the transaction's id.
         key: the caller's idempotency key, empty if the caller asked by id.
@@ -72,9 +75,8 @@ class Outcome(Generic[ValueT]):
         service: the service whose step caused the abort, if a step caused it.
         step: the name of that step.
         attempts: how often that step was tried.
-        results_missing: whether the result of a committed step is unavailable, because the step is
-            parked, its service was removed, the retention period is over, or `raytx forget` has
-            erased the result.
+        results_missing: whether the result of a committed step is unavailable, for example because
+            it has expired.
         applied: whether every service has applied the decision, so that later queries, transactions
             and SQL statements see its effects. If that takes longer than the setting
             `apply_wait_ms`, this is false, but the outcome is still final. See `Handle.applied`.
@@ -121,7 +123,9 @@ class Outcome(Generic[ValueT]):
 
     @property
     def results(self) -> dict[str, Any]:
-        """The result of each prepared step as plain data, by step name. Empty after an abort.
+        """The result of each step as plain data, by step name. Empty after an abort.
+
+        Reading `results` raises `MissingResultsError` unless `has_results` is true.
 
         Raises:
             MissingResultsError: the transaction has committed, but all of its results are missing.
@@ -137,8 +141,8 @@ class Outcome(Generic[ValueT]):
     def value(self) -> ValueT:
         """What the flow returned; None for a `Saga`.
 
-        If the `Flow` object was submitted, the value has the type of the flow's return annotation.
-        After a lookup, or a submit by name, the value is plain data.
+        If you submitted the `Flow` object, the value has the flow's return type. Otherwise it is
+        plain data. Reading `value` after an abort raises `MissingResultsError`.
 
         Raises:
             MissingResultsError: the transaction was aborted or erased, or another version of the
@@ -437,14 +441,14 @@ class Handle(Pending[Outcome[ValueT]]):
 
     @property
     def transaction(self) -> str | None:
-        """The transaction's id, known after `accepted`, `waiting` or the outcome."""
+        """The transaction's id; None until `accepted()`, `waiting()` or `outcome()` answers."""
         return self._value.transaction if self._value else self._id
 
     @property
     def last_wait(self) -> Waiting | None:
-        """The flow's latest known wait, or None once the handle is done.
+        """The last wait that raytx reported to this handle, or None once the handle is done.
 
-        The wait may already be over.
+        The wait may already be over, so call `waiting()` for the current one.
         """
         return None if self._done else self._waiting
 
@@ -455,9 +459,13 @@ class Handle(Pending[Outcome[ValueT]]):
             DefiniteError: the request was rejected and started nothing (E_KEY_CONFLICT,
                 E_OVERLOADED, E_UNAVAILABLE, E_INVALID_INPUT...). A `RefusedForNowError` says when
                 to retry.
-            IndefiniteError: E_PENDING after `timeout_s` seconds, while the transaction continues;
-                E_UNREACHABLE if the result is unknown, for example because the client was closed;
-                E_UNKNOWN if the transaction was a sleeping flow that is no longer in the log.
+            IndefiniteError: E_PENDING after `timeout_s` seconds; the transaction continues.
+                E_UNREACHABLE if the outcome is unknown, for example because the client was closed.
+
+        Note:
+            The IndefiniteError has the code E_UNKNOWN if the log no longer has a flow that was
+            sleeping: the flow ended longer ago than the retention period, or was lost in a
+            failover.
         """
         return self._result(timeout_s, "no outcome within {} s; the transaction continues")
 

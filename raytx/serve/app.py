@@ -116,13 +116,13 @@ def create_app(
 
     Args:
         client: a client of the deployment. The caller is responsible for closing the client.
-        token: a bearer token with every right, at least 32 characters long. Without any
-            token, the API answers only requests addressed to a loopback address or to one of
-            `allowed_hosts`. This host check keeps out web sites, but you need a token if other
-            machines can reach the server.
-        allowed_hosts: other host names that need no token; "*" allows any name.
+        token: a bearer token with every right, at least 32 characters long. Set a token if other
+            machines can reach the server. Without any token, the API answers only requests whose
+            `Host` header is a loopback address or in `allowed_hosts`.
+        allowed_hosts: further host names to answer if no token is set; "*" allows any name.
         webhooks: the URL that receives the outcomes of each flow, by flow name; "*" stands for all
-            other flows. Webhooks are sent during the application's lifespan.
+            other flows. Webhooks are sent only while the application's ASGI lifespan runs, so if
+            you mount the application, run its lifespan too.
         webhook_secret: the key that signs the webhooks. It consists of `whsec_` followed by at
             least 24 random bytes in base64. Separate two keys by a space while you rotate them. A
             mapping gives the keys by flow name, like `webhooks`.
@@ -134,6 +134,10 @@ def create_app(
 
     Raises:
         DefiniteError: E_CONFIG if a token, a URL, the secret, an origin or the prefix is invalid.
+
+    Note:
+        The check of the `Host` header keeps a web page in your browser from calling the API. It
+        does not keep out other machines.
     """
     tokens = None if tokens is None else list(tokens)
     check_rights(tokens or (), client.deployment.app)
@@ -156,9 +160,9 @@ def ray_serve_app(
 ) -> Any:
     """Wrap the HTTP API as a Ray Serve application, for `serve.run` or `serve run`.
 
-    Every replica connects to the deployment by itself. If `data` is a directory, every replica must
-    run on a machine that has the directory. One replica sends the webhooks. For the arguments that
-    are not described here, see `create_app`.
+    Each Serve replica opens its own raytx client. If `data` is a directory, every replica must run
+    on a machine that has the directory. One replica sends the webhooks. For the arguments that are
+    not described here, see `create_app`.
 
     Args:
         data: the data directory, or a PostgreSQL URL.

@@ -319,13 +319,17 @@ class RequestError(DefiniteError):
 
 
 async def error_response(request: Request, error: RaytxError) -> Response:  # noqa: ARG001 - Starlette's signature
-    """Turn a client error into the HTTP API's response, for your own Starlette or FastAPI app.
+    """Turn a `RaytxError` into an HTTP response, for your own Starlette or FastAPI app.
 
     Register this function with `exception_handlers={RaytxError: error_response}`. The response is a
-    problem document (RFC 9457) with the error's code and a matching status: 404 for an unknown
-    transaction, 409 for a reused key or a conflicting event, 410 for a late event or missing
-    results, and 429 or 503 with `Retry-After` if the request should be retried. The response
-    reveals no path on the server.
+    problem document (RFC 9457) with the error's code and a matching status, such as 404 for an
+    unknown transaction.
+
+    Note:
+        The response reveals no path on the server.
+
+        The status is 409 for a reused key or a conflicting event, 410 for a late event or missing
+        results, and 429 or 503 with `Retry-After` if the request should be retried.
     """
     return answer_to(error)
 

@@ -38,6 +38,9 @@ class Token:
 
     Each right is a list of names, in which "*" stands for all names.
 
+    If a token may cancel a transaction but not look it up, the response to the cancel has the
+    status, but no results. If the transaction had already aborted, the response does not say why.
+
     Args:
         name: identifies the token in error messages, and is recorded as the sender of its events.
         secret: the text that callers send, at least 32 characters long. While you rotate the
@@ -45,8 +48,7 @@ class Token:
         submit: the flows that callers may submit.
         look_up: the flows whose transactions callers may look up by id or key.
         search: the flows whose transactions callers may list.
-        cancel: the flows whose transactions callers may cancel. Without `look_up`, the answer
-            has the status, but no results and no reason for an earlier abort.
+        cancel: the flows whose transactions callers may cancel.
         events: the events that callers may send, to any flow that has such an event.
         queries: the queries that callers may run, also in snapshots, as "service.query" or
             "service.*".

@@ -105,12 +105,14 @@ class ServiceBench:
     def hold(self, transaction: str) -> None:
         """Simulate a flow that waits after its steps at a `SerializableService`.
 
-        The transaction's locks are released, but its changes stay reserved: other transactions are
-        refused with E_HELD, and see the reservations in `state.held`. The transaction can still
-        prepare, commit and roll back.
+        The transaction's changes stay reserved, as during a real wait. Other transactions see them
+        in `state.held`, and a step that needs a reserved key is refused with E_HELD.
 
         Raises:
             KeyError: the transaction has prepared no `transact_` operation since it last waited.
+
+        Note:
+            The transaction's locks are released. It can still prepare, commit and roll back.
         """
         if (entry := self._locks.entries.get(transaction)) is None:
             raise KeyError(f"{transaction} has no prepared transact_ operation to hold")
@@ -166,8 +168,8 @@ class ServiceBench:
             applied: how many of the service's `state_migrations` those entries have had already.
 
         Raises:
-            DefiniteError: E_CONFIG, with the message that would refuse a deploy; E_INVALID_INPUT
-                if `applied` is out of range.
+            DefiniteError: E_CONFIG if a migration fails; E_INVALID_INPUT if `applied` is out of
+                range.
         """
         name, migrations = self.service.name, self.service.state_migrations
         if type(applied) is not int or not 0 <= applied < len(migrations):

@@ -84,14 +84,18 @@ class NotYet(NoResult):
 class Call:
     """The identifiers of one call to a provider, which an `async def` handler receives.
 
+    `key` has the form `TRANSACTION-STEP`. If a schedule or `tx.start` began the transaction,
+    TRANSACTION is not the id, but a value that stays the same after a restore or failover.
+
+    A rollback whose `result` is None gets a new `request_key` each time, because the prepare may
+    reach the provider late, so the provider must execute the rollback again.
+
     Attributes:
-        key: identifies the step, as `TRANSACTION-STEP`. It is the same in all of the step's calls.
-            If a schedule or `tx.start` began the transaction, TRANSACTION is not the id, but a
-            value that stays the same after a restore or failover.
+        key: identifies the step, and is the same in its prepare, commit and rollback. Store it at
+            the provider as your reference, so that a rollback can find the charge.
         request_key: the idempotency key to send to the provider. Prepare, commit, rollback and
-            perform each have their own key, which stays the same across retries. Only a rollback
-            whose `result` is None gets a new key each time, because the provider must execute it
-            again.
+            perform each have their own key, which stays the same across retries. The exception is a
+            rollback after a prepare that never answered, which gets a new key on each call.
         attempt: the attempt number, from 1. Counting starts again when a shard restarts, so attempt
             1 may not be the first call.
         transaction: the transaction's id.

@@ -53,8 +53,9 @@ _DUPLICATE: Final = (
 def backward_compatible(migration: MigrationT) -> MigrationT:
     """Declare that the code from before a state migration can use the migrated state.
 
-    You can then deploy that older code again. The migration is not undone, and never runs again, so
-    the newer code must also accept entries that the older code writes after a rollback.
+    You can then go back to the older code. The migration is not undone and never runs again, so
+    when you redeploy the newer code, it must accept the values that the older code has written
+    meanwhile.
 
     Args:
         migration: a function in a service's `state_migrations`.

@@ -18,8 +18,8 @@ class RateLimit:
     """A provider's limit, which a service declares as `rate_limit = RateLimit(calls_per_s=20)`.
 
     Args:
-        calls_per_s: how many of the service's `async def` handlers and `ask_` methods may start per
-            second. It may be a fraction, such as `100 / 60` for 100 calls a minute.
+        calls_per_s: how many of the service's `async def` methods may start per second. It may be a
+            fraction, such as `100 / 60` for 100 calls a minute.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION if the rate is not a positive number.

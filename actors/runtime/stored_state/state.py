@@ -74,9 +74,7 @@ class State(MutableMapping[str, Any]):
     ) -> Iterator[tuple[str, Any]]:
         """Iterate over the keys that start with a prefix, with their values, in key order.
 
-        Keys are ordered by code point, like Python's strings, so pad numbers with zeros. The cost
-        depends on the number of items read, not on the size of the state. A scan sees the writes
-        that were made before this call, but not the writes that are made during the iteration.
+        Keys are ordered by code point, like Python's strings, so pad numbers with zeros.
 
         Args:
             prefix: the text that the keys start with; by default, all keys are returned.
@@ -86,6 +84,12 @@ class State(MutableMapping[str, Any]):
 
         Raises:
             TypeError, ValueError: an argument is invalid. The message names the argument.
+
+        Note:
+            A scan sees the writes that were made before this call, but not the writes that are made
+            during the iteration.
+
+            The cost depends on the number of items read, not on the size of the state.
         """
         prefix = _checked_bound("prefix", prefix)
         if after is not None:
@@ -102,9 +106,10 @@ class State(MutableMapping[str, Any]):
     def take(self, key: str, amount: int, *, floor: int | None = 0) -> None:
         """Subtract from a quantity, which is an `int` under an ordinary key.
 
-        In a `SerializableService`, many transactions can take from and add to one key at once.
-        These calls wait for each other only if one could change whether a take succeeds. A flow
-        that sleeps reserves only its amount, not the whole key. An absent key counts as 0.
+        In a `SerializableService`, many transactions can take from and add to one key at once. A
+        take waits only if its success depends on another transaction, as when two buyers want the
+        last seat. While a flow sleeps, other transactions can take whatever it has not reserved. An
+        absent key counts as 0.
 
         Args:
             key: the key of the quantity.
@@ -113,7 +118,7 @@ class State(MutableMapping[str, Any]):
                 limit.
 
         Raises:
-            TooLittle: the quantity, without the amounts that other flows hold, would fall below
+            TooLittle: the quantity minus the amounts that other flows hold would fall below
                 `floor`. Unless the handler catches it, the step is refused with E_TOO_LITTLE.
             TypeError, ValueError: the amount, the floor or the key's value is not an `int`, or the
                 amount is negative.
@@ -138,9 +143,13 @@ class State(MutableMapping[str, Any]):
     def held(self, key: str) -> int:
         """Return how much of a quantity is reserved by waiting flows.
 
-        The result is 1 if a waiting flow has assigned to the key. `state[key]` still includes a
-        reserved amount. The calling flow's own reservation is not counted. This call takes no lock.
-        It returns 0 in a snapshot, and outside a `SerializableService`.
+        For example, if a waiting flow has taken 2 of 10 seats, `state[key]` is still 10, and
+        `held(key)` is 2. The calling flow's own reservation is not counted.
+
+        Note:
+            If a waiting flow has assigned to the key instead of taking from it, the result is 1.
+            The result is always 0 in a snapshot. It is also 0 in any service other than a
+            `SerializableService`. This call takes no lock.
         """
         checked_key(key)
         return 0
@@ -148,11 +157,15 @@ class State(MutableMapping[str, Any]):
     def holds(self, prefix: str = "") -> list[Hold]:
         """In a query, list the holds on the keys that start with a prefix, in key order.
 
-        A key's amounts add up to `held(key)`. Holds with an amount of 0 are left out. This call
-        takes no lock. The list is empty in a snapshot, and outside a `SerializableService`.
+        Each `Hold` says how much one waiting flow has reserved, whereas `held` returns the total
+        for a key.
 
         Raises:
             RuntimeError: it was called from a step's handler instead of a query.
+
+        Note:
+            Holds with an amount of 0 are left out. The list is always empty in a snapshot, and in
+            any service other than a `SerializableService`. This call takes no lock.
         """
         _checked_bound("prefix", prefix, "holds")
         return []

@@ -47,7 +47,7 @@ class Earlier:
 
 
 class Web(httpx2.Client):
-    """An httpx2 client whose requests join the flow. Each step gets a new one.
+    """The HTTP client that a `WebService` handler gets. It extends the httpx2 package's `Client`.
 
     Paths are relative to the service's `base_url`. A path may also be a list of segments, such as
     `["items", sku, "take"]`. Each is percent-encoded, and one that would change the route refuses
@@ -56,6 +56,8 @@ class Web(httpx2.Client):
     A response other than 2xx raises `httpx2.HTTPStatusError`, and the request's writes are
     discarded. So are those of a GET or HEAD. After any other request has succeeded, the flow can
     send nothing more to this service: read first, and send all writes together with `send_all`.
+
+    The client's requests join the flow. Each step gets a new client.
     """
 
     SLASH: Final = _Mark.SLASH
@@ -71,7 +73,9 @@ class Web(httpx2.Client):
     def earlier(response: int, *field: str | int) -> Earlier:
         """Refer to a field in the JSON of an earlier response of the same `send_all`.
 
-        The result can be a value anywhere in `json=`, or a segment of a path that is a list.
+        `earlier` returns a placeholder for the field's value. Use the placeholder anywhere in the
+        `json=` of a later request. You can also use it as a segment of the path, as in
+        `["shipments", placeholder, "parcels"]`.
 
         Args:
             response: the position of the earlier request, from 0.
@@ -112,7 +116,12 @@ class Web(httpx2.Client):
         return _checked(writes[-1] if writes and request.method not in READS else response)
 
     def build_request(self, method: str, url: _Path, **options: Any) -> httpx2.Request:
-        """Build a request as httpx2 does, but also accept a list as the path, and `earlier`."""
+        """Build a request for `send_all`. `url` may be a list of segments: `["items", sku]`.
+
+        Note:
+            The arguments are those of httpx2's `build_request`. A segment of the path, or any value
+            in `json=`, may be a placeholder from `earlier`.
+        """
         references: list[Reference] = []
         if not isinstance(url, str | httpx2.URL):
             url = _joined(url, references)

@@ -82,28 +82,32 @@ def check_app(
 ) -> list[ContractReport]:
     """Check an app's flows and services, using the requests that its examples produce.
 
-    Each check begins with the state that the app's `opening` creates.
+    This is the contract check of `raytx test`, for use in pytest. Each check begins with the state
+    that the app's `opening` creates.
 
     Args:
         app: the app to check; its flows need an `example`.
         services: the names of the services to check; by default, all.
         examples: how many examples of each flow to run.
-        seed: the seed of the random cases.
-        cases: the number of random cases for each service.
-        case: the number of a single random case to run instead.
-        ignore_keys: the prefixes of state keys that may differ, such as statistics.
-        ignore_attributes: the names of service attributes that may change, such as connections.
-        database: the scratch database of an app with a `SqlService`; `raytx test` passes it.
+        seed: the seed of the random test cases.
+        cases: how many random test cases to run for each service.
+        case: the index of one test case, to run only that one.
+        ignore_keys: the prefixes of state keys to leave out when states are compared, such as
+            statistics that a rollback does not restore.
+        ignore_attributes: the attributes of a service that its handlers may change, such as
+            connections.
+        database: used by `raytx test` to check a `SqlService`.
         flows: the names of the flows to report on; by default, all that have an example and use
             one of the services.
-        databases: the scratch database of each `DatabaseService`; `raytx test` passes them.
+        databases: used by `raytx test` to check each `DatabaseService`.
 
     Returns:
-        A report for each service, then one for each flow.
+        A `ContractReport` for each service, then one for each flow. Assert that each report's `ok`
+        is true.
 
     Raises:
-        DefiniteError: E_SAGA_DEFINITION if an example or the opening is invalid, or an event needs
-            sample bodies.
+        DefiniteError: E_SAGA_DEFINITION if an example or the opening is invalid, or if the check
+            cannot make up a valid body for an event. The message says how to add samples.
     """
     if database is None and databases is None:
         refuse_in_memory(app.services)
@@ -143,19 +147,19 @@ def check_service(
     ignore_keys: Collection[str] = (),
     ignore_attributes: Collection[str] = (),
 ) -> ContractReport:
-    """Check one service on sample requests.
+    """Run the checks of `check_app` on one service, with sample requests that you supply.
 
     Args:
         service: the service to check.
         requests: sample requests by operation, as plain data or models. For each operation, give at
-            least one request that is accepted and, if possible, some that are refused or deferred.
-            List the requests of a query under `query_x`. By default, a query's fields are filled
-            from the fields of the same name in the other requests.
+            least one request that is accepted and, if possible, some that get `Refused` or
+            `NotYet`. List the requests of a query under `query_x`. By default, a query's fields are
+            filled from the fields of the same name in the other requests.
         opening: pairs of an operation and a request, which are committed before each check.
         seed: the seed of the random cases.
         cases: the number of random cases.
-        case: the number of a single random case to run instead.
-        ignore_keys: the prefixes of state keys that may differ.
+        case: the index of one random case, to run only that one.
+        ignore_keys: the prefixes of state keys to leave out when states are compared.
         ignore_attributes: the names of service attributes that may change.
 
     Raises:

@@ -45,7 +45,7 @@ class Rule(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A rule that a service or flow breaks.
+    """A problem that `check_app` has found: the broken `Rule`, and how to reproduce it.
 
     Attributes:
         rule: the broken rule.
@@ -79,7 +79,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class ContractReport:
-    """The result of the check of one service or flow.
+    """The result of `check_app` for one service or flow: `ok`, and its `findings`.
 
     Attributes:
         service: the name of the service or flow.

@@ -89,11 +89,16 @@ class ProviderBooks:
 
 
 def provider_books() -> ProviderBooks:
-    """Return the books in which a fake provider records the current request's effect.
+    """Return the object in which a fake provider records what it has done.
 
-    The books are a record of reservations, captures and releases, which `raytx test` and `given`
-    compare with the outcomes. Outside those tests, and in an `ask_x` handler, the books are
-    temporary and are not checked.
+    Call its `hold(name, idempotency_key)` when the fake authorizes a payment or makes a
+    reservation. Call `capture` with the same name when the fake makes that final, and `release`
+    when it undoes it. `raytx test` and `given` compare these records with the transactions'
+    outcomes.
+
+    Note:
+        Outside those tests, and in an `ask_x` handler, the records are temporary and are not
+        checked.
     """
     return _opened.get(None) or ProviderBooks()
 

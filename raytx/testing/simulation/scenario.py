@@ -157,11 +157,11 @@ class Scenario:
         Args:
             event: one of the flow's `events`, or its name.
             body: the event's body, as a model or plain data.
-            key: the key of the receiving transaction; by default, of the last one submitted. It may
-                also be one that a flow or schedule starts.
+            key: the key of the receiving transaction, which a flow or schedule may also have
+                started. By default, the last submitted transaction receives the event.
             item: the item that the flow passes to `tx.wait`, or gets from `tx.receive`.
-            after: the time from the start of the wait to the event. The delay may exceed the wait's
-                timeout.
+            after: the time from the start of the wait to the event. To test a late event, make this
+                longer than the wait's timeout.
             early: whether to count `after` from the start of the transaction instead.
 
         Raises:
@@ -191,8 +191,8 @@ class Scenario:
         next, stops after three calls of `tx.start`.
 
         Args:
-            duration: the time from the start of the scenario. A transaction that still sleeps then
-                has the outcome "WAITING".
+            duration: how long the scenario runs. A transaction that is still asleep at the end has
+                the outcome "WAITING".
         """
         return replace(self, lasting_ms=max(_delay_ms(duration, "duration"), 1))
 
@@ -202,19 +202,25 @@ class Scenario:
         """Crash a process the n-th time that it reaches the point `when`, and restart it.
 
         Args:
-            role: "log", "shard-0", or a service's name. If `when` is "at a stage" or "at a wake",
-                "*" crashes every process.
-            when: "before sending", "on receiving", "after handling", "before the write",
-                "between write and sync", "after the sync", "at a stage" or "at a wake".
-                "at a stage" is the moment when the log has stored a flow's next `prepare_` steps or
-                its next wait. "at a wake" is the moment when the log has stored the end of a wait.
+            role: the process to crash: "log", "shard-0", or a service's name.
+            when: a point in the handling of a message ("before sending", "on receiving", "after
+                handling"), or in a write to disk ("before the write", "between write and sync",
+                "after the sync").
             nth: which of the matching points to crash at, counted from 1.
-            what: a kind of internal message, such as "commands", "replies" or "append". If given,
-                only the points that handle such a message count.
+            what: if given, only the points that handle this kind of message count. See `help` for
+                the kinds.
             power: whether power fails too, so that unsynced data is lost.
 
         Raises:
             DefiniteError: E_INVALID_INPUT if there is no such role or kind of point.
+
+        Note:
+            `when` may also be "at a stage", the moment when the log has stored a flow's next
+            `prepare_` steps or its next wait, or "at a wake", the moment when the log has stored
+            the end of a wait. At these two points, the role "*" crashes every process.
+
+            `what` names a kind of message between raytx's processes, such as "commands", "replies"
+            or "append". See `message` for all kinds.
         """
         every = (EVERY_ROLE,) if when in (AT_A_STAGE, AT_A_WAKE) else ()
         _check("role", role, (*self._roles(), *every))
@@ -222,11 +228,11 @@ class Scenario:
         return replace(self, crashes=(*self.crashes, Crash(role, when, nth, what, power)))
 
     def message(self, fault: str, method: str, *, to: str = "", nth: int = 1) -> Scenario:
-        """Inject a fault into the n-th message of a kind.
+        """Lose, duplicate or delay one of the messages between raytx's own processes.
 
         Args:
             fault: "lose", "double", "swap" (later messages overtake this one) or "late" (the
-                message arrives after every timeout).
+                message arrives after all timeouts have expired).
             method: the kind of message between raytx's processes: "exchange", "commands",
                 "replies", "append", "answer", "outcomes", "take", "load", "owner", "inquire".
             to: "log", "shard-0" or a service's name. If given, only messages to that process count.
@@ -252,8 +258,8 @@ class Scenario:
                 "limited" (a 429 with a `Retry-After` of `after_ms`, rounded up to seconds) or
                 "paused" (the call raises `RateLimited(after_ms)`).
             nth: which request has the fault, counted from 1.
-            after_ms: the delay of a late or duplicated request. A real request arrives at most the
-                service's `call_ms_max` after it was sent.
+            after_ms: the delay of a late or duplicated request. To be realistic, keep it below the
+                service's time limit for a call, `call_ms_max` (60 s by default).
 
         Raises:
             DefiniteError: E_INVALID_INPUT if there is no such service or fault.
@@ -320,15 +326,18 @@ class Scenario:
         """Run the scenario, and check the outcome of its first transaction.
 
         Args:
-            status: "COMMITTED", "ABORTED" or "REJECTED".
+            status: "COMMITTED", "ABORTED", or "REJECTED" if the submit started no transaction.
             code: if given, the code with which the transaction must have aborted.
-            states: the expected state of each named step: "COMMITTED", "ROLLED_BACK", "REFUSED",
-                "DONE", or "" if its service has no record of it. A refused `transact_` step is
-                "ROLLED_BACK" if its transaction aborts at once. Give a numbered step of a flow as
-                `**{"book.2": "COMMITTED"}`.
+            states: the expected state of each named step, as in `charge="ROLLED_BACK"`. A state is
+                "COMMITTED", "ROLLED_BACK", "REFUSED", "DONE" (for an after-commit step), or "" if
+                the service has no record of the step.
 
         Raises:
             AssertionError: the outcome differs. The message includes the trace.
+
+        Note:
+            A refused `transact_` step is "ROLLED_BACK" if its transaction aborts at once. Give a
+            numbered step of a flow as `**{"book.2": "COMMITTED"}`.
         """
         ended = self.run()
         ended.expect("", status, code, **states)
@@ -421,9 +430,10 @@ class Ended:
         return self.steps(key).get(step, "")
 
     def steps(self, key: str = "") -> dict[str, str]:
-        """Return the last state of every step that has had a ledger row, by step name.
+        """Return the final state of each step that a service has recorded, by step name.
 
-        For a committed flow's `tx.start` or `tx.signal`, the state is "DONE" or a refusal code.
+        Note:
+            For a committed flow's `tx.start` or `tx.signal`, the state is "DONE" or a refusal code.
         """
         transaction, cluster = self._outcome(key).transaction, self._cluster
         # After a long wait, the ledgers may have purged the rows already.

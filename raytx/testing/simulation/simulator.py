@@ -62,7 +62,9 @@ class OpeningError(AssertionError):
 
 
 class Simulator:
-    """Tests a workload in simulated runs with random faults. Each run is called a schedule.
+    """Tests a workload in simulated runs with random faults.
+
+    Each run is called a schedule.
 
     Args:
         workload: the flow under test. The app's opening transactions run once first, without
@@ -147,7 +149,9 @@ def _parts_left_out(draws: Sequence[Draw]) -> Iterator[list[Draw]]:
 
 @dataclass(slots=True)
 class Explored:
-    """The results of `explore`. A schedule is one simulated run with random faults.
+    """The results of `explore`.
+
+    Here, a schedule is one simulated run with random faults.
 
     Attributes:
         schedules: the number of schedules in which a service did work and a fault happened.
@@ -207,12 +211,15 @@ def explore(
     *,
     until: Callable[[Explored], bool] = lambda _: False,
 ) -> Explored:
-    """Run random simulations until one fails, the seeds are used up, or `until` returns True.
+    """Run a series of simulations with random faults, and stop at the first one that fails.
 
     Args:
         simulator: the simulator of the workload to test.
         seeds: the seeds to run, one for each schedule.
         until: a function that gets the results so far after every schedule.
+
+    Note:
+        The series also ends when the seeds are used up, or when `until` returns True.
     """
     explored = Explored()
     began = time.process_time()

@@ -36,7 +36,6 @@ INTERNAL = {
     "raytx.Context": set(),
     "raytx.Call": set(),
     "raytx.RetryPolicy": {"delay_ms", "postponed_ms", "exhausted"},
-    "raytx.LedgerRow": set(),
     "raytx.Operator": set(),
     "raytx.Saga": {
         "operations",
@@ -116,7 +115,9 @@ def test_the_navigation_lists_every_page() -> None:
 
 
 def test_the_markdown_matches_the_docstrings() -> None:
-    subprocess.run([sys.executable, ROOT / "docs/python_reference.py", "--check"], check=True)
+    command = [sys.executable, ROOT / "docs/python_reference.py", "--check"]
+    checked = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (checked.returncode, checked.stdout + checked.stderr) == (0, "")
 
 
 def test_every_public_name_has_a_section(sections: dict[str, set[str]]) -> None:
@@ -129,6 +130,16 @@ def test_every_member_is_in_its_section(sections: dict[str, set[str]], name: str
     public = members(PUBLIC[name]) - INTERNAL[name]
     assert public
     assert public - sections[name] == set()
+
+
+def test_help_describes_every_field_of_a_ledger_row() -> None:
+    described = re.findall(r"^    (\w+):", inspect.getdoc(raytx.LedgerRow), re.MULTILINE)
+    assert members(raytx.LedgerRow) == set(described)
+
+
+def test_only_help_shows_a_note(sections: dict[str, set[str]]) -> None:
+    assert "importlib" in inspect.getdoc(raytx.connect).partition("Note:")[2]
+    assert "importlib" not in sections["raytx.connect"]
 
 
 def test_a_query_handle_has_the_methods_of_an_answer_handle() -> None:
