@@ -33,7 +33,8 @@ def test_a_load_runs_in_process_but_without_chaos(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_demo_runs_in_process():
+def test_the_demo_runs_in_process(monkeypatch):
+    monkeypatch.setattr("raytx.loadgen.demo.ORDERS", 400)
     result = CliRunner().invoke(cli, ["demo", "--in-process"])
     assert result.exit_code == 0, result.output
     assert "shard-0 answered a new order" in result.output

@@ -118,10 +118,6 @@ def test_points_are_redeemed_at_the_node_participant(shell, tmp_path):
     assert "ann" in (tmp_path / "points.ledger").read_text()
 
 
-def test_the_tutorials_app_passes_raytx_test(shell):
-    assert "simulator" in shell.follow("single crashes", {"200": "5 --pairs 0"})
-
-
 def test_the_warehouse_passes_raytx_test(postgres_installed, shell, tmp_path):
     server = shell.enter_context(PostgresServer(fsync="off"))
     (tmp_path / "stock.sql").write_text(block_with("-- stock.sql"))

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from manual import OUTPUTS, write_examples
+from manual import OUTPUTS, block_with, write_examples
 from raytx.orchestrator.storage import system
 
 # Python runs this file at the start of every process that has its folder on the import path.
@@ -100,8 +100,9 @@ def test_the_readme_example_the_commands_and_the_console_work(python) -> None:
 
 
 @pytest.mark.slow
-def test_an_app_can_be_tested(python) -> None:
-    python("-m", "raytx.cli.main", "test", "trips:trip", "--seeds", "2", "--pairs", "1")
+def test_the_tutorials_app_passes_raytx_test(python) -> None:
+    command = block_with("single crashes").splitlines()[0].replace("200", "5 --pairs 1")
+    assert "simulator" in python("-m", "raytx.cli.main", *command.removeprefix("$ raytx").split())
 
 
 def test_a_deployment_on_ray_is_refused_at_once(python, tmp_path: Path) -> None:
