@@ -45,7 +45,6 @@ _READ_ONLY_TRANSACTION: Final = "25006"
 _OWN_ROLE: Final = "SELECT pg_catalog.set_config('role', NULL, true)"
 _FOR_MARKS: Final = ("enable_seqscan", "role")
 _CHECK_ALL: Final = "SET CONSTRAINTS ALL IMMEDIATE"
-_FIRE: Final = f"SAVEPOINT raytx_check; {_CHECK_ALL}; RELEASE raytx_check"
 _TRY: Final = "SAVEPOINT raytx_check; SET LOCAL transaction_read_only = on"
 _TAKE_BACK: Final = "ROLLBACK TO raytx_check; RELEASE raytx_check"
 _MAY_BE_PENDING: Final = """
@@ -116,14 +115,17 @@ class TriggerSettings:
 
     def fire_early(self, settings: Settings) -> bool:
         """Fire the triggers of a step that ends, if `fires_early` says so and they all pass."""
-        if not self.fires_early or self._marks or without_own(settings) == self._usual:
+        if not self.fires_early or any(mark.ends_step for mark in self._marks):
             return False
+        self._link.rows("SAVEPOINT raytx_early")
         try:
-            self._link.rows(_FIRE)
-        except DatabaseError:
+            with self.checked_early(settings):
+                self._link.rows(f"{_CHECK_ALL}; RELEASE raytx_early")
+        except (DatabaseError, UnsupportedCodeError):
             # A later step may still satisfy the trigger.
-            self._link.rows(_TAKE_BACK)
+            self._link.rows("ROLLBACK TO raytx_early; RELEASE raytx_early")
             return False
+        self._marks = []
         return True
 
     def mark(self, position: int, settings: Settings, *, ends_step: bool) -> None:
@@ -182,6 +184,7 @@ class TriggerSettings:
             if error.sqlstate != _READ_ONLY_TRANSACTION:
                 raise
             raise UnsupportedCodeError(f"a deferred trigger writes{self.advice()}") from None
+        self.are_mixed = False
         yield
         present = {name: settings.get(name) for name in (*names, "role")}
         self._link.rows(statement_for(present, is_local=True))

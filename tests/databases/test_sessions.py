@@ -151,10 +151,43 @@ def test_without_marks_a_flow_with_two_tenants_commits_as_in_release_0_4(unmarke
     unmarked.rerun(unmarked.seal())
     book(unmarked, "ax cz by")
     assert unmarked.commit() == ["x a", "y b", "z c"]
-    assert "need the table raytx_marks" in unmarked.shared.warnings[0]
+    assert "the table raytx_marks" in unmarked.shared.warnings[0]
     # Other flows are not affected.
     book(unmarked, "ax ax4")
     assert unmarked.commit() == ["x a 4"]
+
+
+@pytest.mark.parametrize("last", ["COMMIT", "SET CONSTRAINTS ALL IMMEDIATE"])
+def test_without_marks_a_step_may_commit_or_fire_its_triggers(url, unmarked, last):
+    def book_for(tenant):
+        def work(db):
+            db.execute(f"SET my.tenant = {tenant}; INSERT INTO orders VALUES ('{tenant}')")
+            db.commit() if last == "COMMIT" or tenant == "a" else db.execute(last)
+            db.execute("SELECT 1")
+
+        return unmarked.attempt(work)
+
+    guard = "IF NEW.id <> current_setting('my.tenant') THEN RAISE 'foreign %', NEW.id; END IF"
+    body = f"LANGUAGE plpgsql AS $$ BEGIN {guard}; RETURN NULL; END $$"
+    sql(url, f"CREATE OR REPLACE FUNCTION total() RETURNS trigger {body}")
+    _, second = map(book_for, "ab")
+    unmarked.rerun(unmarked.seal() if last == "COMMIT" else second)
+    assert [book_for(tenant).code for tenant in "ab"] == ["", ""]
+    assert (unmarked.commit(), sql(url, "SELECT count(*) FROM orders")) == ([], 2)
+    assert "foreign" not in unmarked.shared.warnings[0]
+
+
+def test_a_rerun_gives_a_step_that_sets_nothing_the_tenant_of_the_login(url, steps_of):
+    def last_step():
+        book(steps, "ax -y")
+        fire = "INSERT INTO orders VALUES ('z'); SET CONSTRAINTS total IMMEDIATE"
+        return steps.attempt(running("SET LOCAL my.tenant = b", fire))
+
+    sql(url, TOTALS)
+    steps = steps_of(Plain(make_conninfo(url, options="-c my.tenant=usual")))
+    steps.rerun(last_step())
+    last_step()
+    assert steps.commit() == ["x a", "y usual", "z b"]
 
 
 def test_without_marks_no_trigger_writes_under_the_wrong_tenant(unmarked):

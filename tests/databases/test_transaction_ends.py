@@ -114,7 +114,7 @@ def test_no_other_way_of_firing_gives_triggers_the_tenant_of_a_later_step(url, s
     steps = steps_of(service_on(new_engine(url, "psycopg")))
     steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
     steps.rerun(steps.attempt(lambda db: run(db, TENANT("Y"), check)))
-    assert "this step's my.tenant" in steps.shared.warnings[0]
+    assert "SET CONSTRAINTS ALL IMMEDIATE" in steps.shared.warnings[0]
     steps.run(lambda db: run(db, TENANT("X"), ORDER("a")))
     steps.run(lambda db: run(db, TENANT("Y"), ORDER("b"), check))
     assert steps.commit() == ["aX", "bY"]

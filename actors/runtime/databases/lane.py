@@ -53,9 +53,12 @@ T = TypeVar("T")
 WARNINGS_MAX: Final = 20
 FIRING_EARLY_MAX: Final = 1_000
 _FIRES_EARLY: Final = (
-    "some flows run their deferred triggers after each step, where the triggers miss the rows of "
-    "later steps. The reason: {}"
+    "some flows write under different settings, and must fire their deferred triggers after each "
+    "step, where the triggers miss the rows of later steps: let the service's role create or use "
+    "the table raytx_marks, and let a handler fire triggers only with a statement SET CONSTRAINTS "
+    "ALL IMMEDIATE of its own"
 )
+_OF_TRIGGERS: Final = (FailureCause.MISFIT, FailureCause.INVALID, FailureCause.CONSTRAINT)
 _UNPREPARABLE: Final = (
     ". A prepared transaction cannot use NOTIFY, LISTEN or temporary tables, not even in a "
     "trigger: move that work into a tx.after_commit step"
@@ -251,15 +254,11 @@ class PostgresLane:
         if not (isinstance(result, Failure) and isinstance(self._session, LentSession)):
             return result
         triggers = self._session.triggers
-        if (
-            result.cause is not FailureCause.MISFIT
-            or triggers.fires_early
-            or not triggers.are_mixed
-        ):
+        if result.cause not in _OF_TRIGGERS or triggers.fires_early or not triggers.are_mixed:
             return result
         with self._shared.lock:
             self._shared.firing_early.append(self._identity)
-        self._shared.warn(_FIRES_EARLY.format(result.message))
+        self._shared.warn(_FIRES_EARLY)
         return Failure(FailureCause.CONFLICT, "", result.message)
 
     def _do_alone(self, session: LaneSession, job: jobs.Job) -> Any:
