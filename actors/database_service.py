@@ -35,15 +35,19 @@ class DatabaseService(Service):
     returns a result or `Refused`. `db` is a psycopg connection, or the SQLAlchemy `Session` or
     `Connection` that its annotation names. An `async def` method takes an `AsyncSession` or an
     `AsyncConnection`. There is no commit and no rollback to write: the steps of a flow
-    share one database transaction, which commits if and only if the flow does.
+    share one database transaction, which commits if and only if the flow does. raytx's own data
+    need not be in PostgreSQL for this, and can stay in a data directory.
 
-    Rows stay locked until the flow's decision, so a flow cannot wait after such a step. Handlers
+    Rows stay locked until the flow's decision, so a flow cannot wait after such a step. If the flow
+    aborts, raytx cancels its running statement without waiting for `statement_timeout_ms`. Handlers
     run in several threads, and may run again after a conflict or a crash. They may use sequences,
     the clock and randomness, but must have no effects outside the database.
 
     `query_x(db, request)` and `audit` get a read-only transaction.
 
-    Each worker process has its own module variables. The in-process mode ignores `workers`.
+    Each worker process has its own module variables. Workers gain little for a handler with one
+    plain statement, and nothing for flows that all update one row. Neither `raytx test` nor the
+    in-process mode starts any workers.
 
     Args:
         url: if given, replaces the class attribute `url`.
@@ -112,6 +116,8 @@ class DatabaseService(Service):
 
     def connection_options(self) -> Mapping[str, Any]:
         """Return libpq's options for a new connection, including the password.
+
+        raytx never stores the password, unless it is written in a source file, which raytx copies.
 
         Raises:
             DefiniteError: E_CONFIG if the URL is missing or invalid.

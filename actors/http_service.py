@@ -4,7 +4,9 @@ docs/how-to/http-service.md describes the requests and the answers.
 
 A model is sent in its JSON form, with its fields' aliases as names. A response that cannot be read,
 such as JSON with a repeated member or with a number that cannot be kept exactly, leaves the
-request's effect unknown, so the request is retried. So is a request that gets a redirect.
+request's effect unknown, so the request is retried. So is a request that gets a redirect. The
+reason appears in the log event `ask_failed`, and in the outcome's message if the transaction aborts
+because of it.
 """
 
 from __future__ import annotations
@@ -56,6 +58,10 @@ class HttpService(Service):
     """A remote service, written in any language; each message is a POST to its URL.
 
     If `transport` is given, the proxy in the environment variable RAYTX_PROXY is not used.
+
+    A signed request has the headers `webhook-timestamp`, `webhook-signature` and `webhook-id`,
+    which equals its `Idempotency-Key`. Without a secret, the server cannot tell raytx's requests
+    from anybody else's, so make sure that only raytx can reach it.
 
     Args:
         name: the service's name.

@@ -31,7 +31,11 @@ class SqlService(Service):
 
     A method whose first parameter is annotated as a SQLAlchemy `Session` or `Connection` receives
     one instead. Its changes are flushed when the method returns, and its `commit` and `rollback`
-    act on a savepoint within the step.
+    act on a savepoint within the step. SQLAlchemy therefore runs its `after_commit` listeners at
+    that `commit`, even if the step is undone later.
+
+    Keep `statement_timeout_ms` below the setting `stuck_after_ms`, or a slow statement restarts the
+    service.
 
     Attributes:
         lock_timeout_ms: how long a statement may wait for a lock before its step is retried.

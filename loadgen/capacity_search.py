@@ -31,8 +31,9 @@ Run = Callable[[LoadPlan], PlacedOrders]
 def find_capacity(plan: LoadPlan, p99_ms_max: float, run: Run, console: Console) -> CapacityResult:
     """Find the rate by bisection, then confirm it in one final run.
 
-    The plan's duration and warm-up apply to each step of the search. The callback `run` runs one
-    load, with its own seed data, and waits for that load to finish.
+    The search starts at half the throughput of a closed loop. The plan's duration and warm-up apply
+    to each step of the search. The callback `run` runs one load, with its own seed data, and waits
+    for that load to finish.
 
     Raises:
         DefiniteError: E_INVALID_INPUT when no rate, or every rate, is within the bound.

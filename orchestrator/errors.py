@@ -96,7 +96,11 @@ class WrongValueError(DefiniteError, ValueError):
 
 
 class InvariantViolation(BaseException):
-    """A state that the protocol forbids was reached, so the process must exit."""
+    """A state that the protocol forbids was reached, so the process must exit.
+
+    Never catch this exception. It derives from `BaseException` so that `except Exception` cannot
+    hide it.
+    """
 
 
 class OutsideCall(BaseException):

@@ -307,7 +307,10 @@ class ChaosView:
 
 
 def _what_failed(result: Mapping[str, Any]) -> str:
-    """Tell a broken guarantee from a run that a slow machine has left too small."""
+    """Tell a broken guarantee from a run that a slow machine has left too small.
+
+    Both count as failed, so the command exits with 1.
+    """
     count, worst = result["violations"], result.get("worst") or result.get("worst_violation")
     if result.get("by_invariant", {}).get(Invariant.ENOUGH) == count:
         return f"no guarantee was broken, but the run tested too little ({worst}): raise --minutes"

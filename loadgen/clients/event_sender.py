@@ -23,7 +23,10 @@ POLL_S_MIN: Final = 0.05
 
 
 def event_bodies(saga: Saga, options: Sequence[str]) -> dict[str, Any]:
-    """Validate options of the form NAME or NAME=JSON, and return each event's body by name."""
+    """Validate options of the form NAME or NAME=JSON, and return each event's body by name.
+
+    A name alone stands for the event's first example, or else for a generated body.
+    """
     bodies = {}
     for option in options:
         if not isinstance(saga, Flow):

@@ -192,6 +192,7 @@ class _Header:
 
 
 def _find_header(tables: Sequence[Table], form: TableFormat) -> _Header:
+    """Find the sheet that has the required columns, so `--column` can select a sheet too."""
     found: list[_Header] = []
     nearest: tuple[list[str], TableRow] | None = None
     for table in tables:
@@ -272,7 +273,10 @@ class _Sorter:
     def has_whole(self, orders: int) -> bool:
         """Return whether all lines of the first `orders` orders have been read.
 
-        That is the case once enough later orders have been seen in a file sorted by invoice.
+        That is the case once enough later orders have been seen in a file sorted by invoice. A file
+        that is sorted by date, customer or country also keeps an order's lines together, and
+        qualifies if its invoice numbers are in sequence. Any other file is read whole, because an
+        order's lines could be anywhere in it.
         """
         return len(self._orders) >= orders + ORDERS_AHEAD and self._sequence.is_by_invoice()
 

@@ -6,7 +6,10 @@ grpc.aio. Other clients, such as aiohttp, require a running loop. Code that fail
 running loop is run a second time, with the app loop marked as running.
 
 The app loop is current only during that import and in the constructors of services. The program
-must never get it from asyncio as a loop of its own, because raytx runs it in another thread.
+must never get it from asyncio as a loop of its own, because raytx runs it in another thread. If a
+program that runs in process has bound a client to its own loop at import, raytx takes that loop
+over for the service, and gives the program a new one. All asyncio clients of one service must
+belong to the same loop.
 
 Code that needs the second run cannot also call `asyncio.run`, which fails while a loop is running.
 A synchronous handler must not run the app loop itself.

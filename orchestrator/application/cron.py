@@ -1,4 +1,7 @@
-"""Cron expressions: a strict grammar for their fields, and the times of their ticks."""
+"""Cron expressions: a strict grammar for their fields, and the times of their ticks.
+
+An interval such as `*/45` is counted afresh in each hour, day or month.
+"""
 
 from __future__ import annotations
 

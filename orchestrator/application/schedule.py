@@ -27,7 +27,9 @@ class Schedule:
 
     A tick for a fixed time of day runs exactly once, even when daylight saving begins or ends.
 
-    `missed` applies to the ticks in the queue too.
+    Missed ticks start all at once by default, and one after another if `overlap` is "skip" or
+    "queue". "skip" does not drop them for overlapping each other, because it was the outage that
+    delayed them. `missed` applies to the ticks in the queue too.
 
     Args:
         name: lower-case letters, digits and _.

@@ -195,7 +195,12 @@ class Decisions:
             self._append(txn, commit)
 
     def _await_databases(self, txn: Transaction, commit: Decided, problem: str) -> None:
-        """Park an ordinary order without its locks, until all its databases answer."""
+        """Park an ordinary order without its locks, until all its databases answer.
+
+        If its deadline has passed by then, it aborts, unless it has a receipt, has slept or has no
+        caller. An order that a provider may have served does not come here, but stays parked until
+        an operator retries it.
+        """
 
         def resume(_: ReceiptCheck) -> None:
             if not self._open.has(txn) or txn.deciding is not commit:

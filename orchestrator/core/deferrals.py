@@ -4,6 +4,8 @@ A transaction is *held up* if every service has applied its commit, and each of 
 has failed, is waiting, or is taking long. A limited number of held-up transactions per operation
 stay in memory, where they are retried and parked as usual; see `outlets`. Any further one is
 *deferred*: it sleeps in the log until its outlet has room. A dead consumer thus costs only disk.
+After a restore, steps that are parked with E_FAILOVER keep their places too. If they fill the
+outlet, the operation's new steps wait until an operator has dealt with them.
 
 A `Deferral` records which steps are done, and a saga's results, so that a wake sends only the other
 steps. One of those may have succeeded unnoticed, so services keep their rows; see `Watermark`.

@@ -349,7 +349,10 @@ class OperatorActions:
 
 
 def check_act(who: object, reason: object, step: object = "") -> str | None:
-    """Return an error message if an action's `who`, `reason` or `step` is invalid, else None."""
+    """Return an error message if an action's `who`, `reason` or `step` is invalid, else None.
+
+    The only control character allowed is a newline in `reason`.
+    """
     if not isinstance(who, str) or not 1 <= len(who) <= WHO_CHARS_MAX:
         return f"who: must be text of 1 to {WHO_CHARS_MAX} characters"
     if not isinstance(reason, str) or len(reason) > REASON_CHARS_MAX:

@@ -116,7 +116,11 @@ class Parking:
         self.park(txn, ErrorCode.FAILOVER, message, private=private)
 
     def park_performs_of_backup(self, txn: Transaction) -> None:
-        """Park the steps after a decision that predates a restore, except starts and signals."""
+        """Park the steps after a decision that predates a restore, except starts and signals.
+
+        This concerns only after-commit and after-abort steps. The commits and rollbacks of the
+        other steps are sent as usual.
+        """
         why = "the step may have run after the backup was taken, and would now run again"
         for progress in txn.steps.values():
             is_external = progress.step.is_performed and progress.step.service != OWN_SERVICE
@@ -266,7 +270,8 @@ def is_parked_by(txn: Transaction, progress: StepProgress, code: str) -> bool:
 
     An outage parks a transaction that has no caller. A step that reaches its own limit parks the
     transaction if the handler raised on the last attempt. It also does so during a retry after a
-    fault, because deploying the fix may take the service down.
+    fault, because deploying the fix may take the service down. In both cases, the flow first gets
+    the `StepError`, and is parked only if it does not catch that.
     """
     if not may_be_parked_by(txn, progress):
         return False

@@ -3,7 +3,9 @@
 A provider that recognises the key would repeat its old answer, so the books would differ from the
 payment. The lost request is unknown. It is *certain* to equal the new one only if it rests on
 nothing but the surviving log and the answers to other served steps. Otherwise the transaction is
-parked, until an operator has compared the two, and names the step as `STEP@DIGEST`.
+parked, until an operator has compared the two, and names the step as `STEP@DIGEST`. Only the steps
+that the operator has named with `--served` are checked; a plain retry sends its requests even if
+they have changed.
 
 To find out what a request rests on, the app's code runs again with `Withheld` results.
 """

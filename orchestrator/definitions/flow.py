@@ -44,6 +44,9 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
     If the function returns, its successful steps commit. If the function raises `Abort`, the steps
     are rolled back. The function does not run again after that.
 
+    `business_key` and `example` must be deterministic too, because raytx calls them more than once,
+    and in different processes.
+
     Args:
         name: lower-case letters, digits and _.
         input: pydantic model of the input.

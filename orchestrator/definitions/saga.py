@@ -139,6 +139,9 @@ RequestBuilder = Callable[[Context], Any]
 class Step:
     """One step of a saga.
 
+    The log does not store the step's request, so raytx calls `request` again after a crash. If the
+    new request differs from the one already sent, the service refuses it with E_FINGERPRINT.
+
     Args:
         name: the step's name, unique within its `Saga`.
         service: the service that runs it.
@@ -243,7 +246,8 @@ class Saga:
     A label's value has at most 256 characters, and None leaves the label out.
 
     The samples from `example` must all differ, and any data that they need must be seeded by
-    `App.opening`. They also show users what an input looks like.
+    `App.opening`. They also show users what an input looks like. Both `example` and `business_key`
+    must be deterministic, because raytx calls them more than once, and in different processes.
 
     Args:
         name: lower-case letters, digits and _.

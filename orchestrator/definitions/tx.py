@@ -214,6 +214,14 @@ class Tx:
 
         Raises:
             StepError: the step was refused or timed out, and has no effect.
+
+        Note:
+            A step that reaches its own `timeout` or `attempts_max` raises `StepError` even if the
+            cause is a bug in the handler, so your fallback runs then too. But when the
+            transaction's deadline passes, there is no exception to catch: the whole flow aborts, or
+            is parked if it has no caller.
+
+            If the handler's request type is None, pass None as `request`.
         """
         asked = self._asked.checked()
         target = asked.target_of(handler)
@@ -290,6 +298,10 @@ class Tx:
         Note:
             In a `gather`, a block covers only its own branch. Do not `yield` inside the block,
             except in a function that is decorated with `asynccontextmanager`.
+
+            A failed block's calls to providers are normally rolled back at once. But if the block
+            made a call, waited, and then ran a `transact_` step, the rollback may be sent only when
+            the flow's current part ends.
         """
         return Attempt(self._asked.checked(), caller_site())
 
@@ -354,8 +366,10 @@ class Tx:
                 transaction sleeps, and can be cancelled.
 
         Note:
-            `input` may be an instance of another version's input model, if its fields are valid for
-            the newest version.
+            The version is chosen when the new transaction is stored, just after this one commits,
+            and not at the time `at`. `input` may be an instance of another version's input model,
+            if its fields are valid for the chosen version. The new transaction does not inherit
+            this one's events.
 
             If the key belongs to a transaction with another input (E_KEY_CONFLICT), or to one that
             was cancelled or aborted (E_KEY_ABORTED), raytx parks the start for an operator. This

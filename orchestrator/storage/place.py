@@ -418,7 +418,8 @@ class Place(ABC):
     def prepare(self) -> None:
         """Create the directory (0700) if it is missing, and check that it is writable.
 
-        A new directory on an unsafe file system is refused before anything is created.
+        An existing directory is reset to 0700 too, whatever the umask. A new directory on an unsafe
+        file system is refused before anything is created.
         """
         if self.path.exists() and not self.path.is_dir():
             raise _bad_directory(self.path, "it is a file; specify a directory instead")

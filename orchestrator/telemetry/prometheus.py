@@ -77,7 +77,10 @@ def to_text(statuses: Iterable[Mapping[str, Any]], namespace: str) -> str:
 
 
 def write_targets(path: Path, agents: Iterable[str]) -> None:
-    """Atomically write the list of agents for Prometheus's `file_sd_configs`."""
+    """Atomically write the list of agents for Prometheus's `file_sd_configs`.
+
+    Each deployment has its own list and its own token, so it needs its own job in Prometheus.
+    """
     draft = path.with_suffix(".new")
     draft.unlink(missing_ok=True)
     with os.fdopen(

@@ -1,7 +1,8 @@
 """Correct the names of sagas, services and codes that a user typed, and refuse unknown ones.
 
-Letter case does not matter. The error for an unknown name lists the existing names, or suggests the
-name that was probably meant.
+Letter case does not matter, except to `pause`, `resume`, `pin` and `unpin`, which do not correct a
+name. The error for an unknown name lists the existing names, or suggests the name that was probably
+meant.
 """
 
 from __future__ import annotations

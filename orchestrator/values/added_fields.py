@@ -4,6 +4,10 @@ The plain form has every field, so a new field changes the bytes of a value that
 before. A member of the plain form is *spare* if its reader would not miss it: it holds its default,
 or the reader ignores it. A payload *extends* another if it only adds spare members.
 
+A field with a default factory such as `uuid4` gets another value whenever old data is read. Flows
+and request builders must be deterministic, so they must not copy such a field into a request for a
+transaction from before the deploy.
+
 These functions run the app's validators. They are needed only once two payloads or fingerprints
 have turned out to differ.
 """
@@ -34,7 +38,8 @@ from raytx.orchestrator.values.plain import (
 from raytx.orchestrator.values.schemas import models_in
 
 # The limits of a search for the fields that a fingerprint lacks. It tries every subset of up to 14
-# fields of a small request.
+# fields of a request of up to 1 KB. Beyond that the search may fail, and the deploy check then
+# rejects the new code. A flow needs the search if it passes a request as a dictionary.
 GUESSES_MIN: Final = 8
 GUESSES_MAX: Final = 20_000
 GUESSED_BYTES_MAX: Final = 16 << 20

@@ -1,7 +1,8 @@
 """Labels: the names and values by which users find a transaction.
 
-A label whose value is None is left out. Values are compared in Unicode's form NFC, but otherwise
-exactly, so an app should normalise values such as e-mail addresses itself.
+A label whose value is None is left out, and the others expire with their transaction. Values are
+compared in Unicode's form NFC, but otherwise exactly, so an app should normalise values such as
+e-mail addresses itself.
 """
 
 import re

@@ -90,7 +90,10 @@ def without_notes(payload: bytes) -> bytes:
 
 
 def same_content(one: bytes, other: bytes) -> bool:
-    """Whether two payloads have the same plain form and the same members of unions."""
+    """Whether two payloads have the same plain form and the same members of unions.
+
+    The plain form has every field, so a repeated submit or event may pass a default or omit it.
+    """
     if one == other:
         return True
     return without_notes(one) == without_notes(other) and same_members(one, other)

@@ -177,7 +177,8 @@ def audit(
 
     Raises:
         DefiniteError: E_DATA_DIR if there is no data; E_STORE_REFUSED if a database is unreadable.
-        IndefiniteError: E_UNREACHABLE if the database of a `DatabaseService` does not answer.
+        IndefiniteError: E_UNREACHABLE if the database of a `DatabaseService` does not answer, or if
+            a standby cancels an audit that has held it back for `max_standby_streaming_delay`.
     """
     place = existing(data_dir)
     # These services were added to the app after its last start, so they have no database yet.

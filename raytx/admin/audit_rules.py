@@ -2,6 +2,9 @@
 
 Transactions continue while the databases are being opened, so the log is read both before and after
 the ledgers. A row is valid if it fits any state that the transaction had between the two readings.
+
+After a `SerializableService` is changed back to a `Service`, these rules may wrongly report steps
+that were rolled back before the change, until their ledger rows expire.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence

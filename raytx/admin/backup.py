@@ -244,11 +244,12 @@ def copy_deployment(
 ) -> Copied:
     """Audit a stopped deployment, copy it, compare every row, and audit the copy.
 
-    The target is a new or empty directory or schema. With `tables_match`, the caller confirms that
-    the target database has the tables of each `SqlService` as they were at the source's last
-    commit. With `is_move`, the source refuses to start from then on. After a `DefiniteError`, the
-    copy has been removed. After E_UNREACHABLE, the copy is either absent, or complete but perhaps
-    unchecked.
+    The target is a new or empty directory or schema. Besides the transactions and the state, it
+    receives the idempotency keys, operator actions, settings and webhook progress. With
+    `tables_match`, the caller confirms that the target database has the tables of each `SqlService`
+    as they were at the source's last commit. With `is_move`, the source refuses to start from then
+    on. After a `DefiniteError`, the copy has been removed. After E_UNREACHABLE, the copy is either
+    absent, or complete but perhaps unchecked.
     """
     if source.running() is not None:
         raise DefiniteError(
@@ -290,6 +291,8 @@ def _copy_checked(
         progress("auditing the original")
         before = _audited(source, app, "FROM")
         left_out = own_tables_of(app)
+        # If the target is only another schema of the same database, the app's tables stay where
+        # they are, so they need no confirmation unless a transaction is open.
         if left_out and not tables_match and (before.open or not _same_tables(source, target)):
             raise config_error(
                 f"the copy would leave out {' and '.join(left_out)}. If the tables and the ledger "

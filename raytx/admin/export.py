@@ -1,9 +1,9 @@
 """Exports the state of services as JSON Lines, at one position of the transaction log.
 
 The log and all stores are read at a single moment, at which the log has every decision that any
-service has applied. Each state is copied to a scratch store. There, the open steps of committed
-transactions are committed, and all other open steps are rolled back. The running services take no
-part in this work.
+service has applied. Each state is copied to a scratch store, from which it is written in key order.
+Before that, the open steps of committed transactions are committed, and all other open steps are
+rolled back. The running services take no part in this work.
 """
 
 import json

@@ -165,6 +165,7 @@ def advise(observed: Observed) -> list[Advice]:
 
 
 def is_healthy(observed: Observed, advice: Sequence[Advice]) -> bool:
+    """Whether `raytx status --check` passes. It fails even while an actor is only recovering."""
     return all(actor["state"] == "serving" for actor in observed.actors) and not any(
         item.severity is Severity.BAD for item in advice
     )
@@ -406,6 +407,7 @@ def recovering(observed: Observed) -> Iterator[Advice]:
 
 
 def parked(observed: Observed) -> Iterator[Advice]:
+    """Warn of parked work. With E_FAILOVER, such work makes the deployment unhealthy instead."""
     at_least = "at least " if observed.backlog.parked_more else ""
     for (service, code), count in sorted(observed.backlog.parked.items()):
         where = f" at {service}" if service else ""

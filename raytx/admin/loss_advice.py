@@ -3,6 +3,8 @@
 Two rules make the advice safe. Served work never gets a rollback, which would void a captured
 payment. It is retried only if the provider will recognise its idempotency keys, and the retry
 cannot pay under other keys instead. `loss_rules` says what each command then permits.
+`KEYS_KEPT_MS` limits this advice, but not an operator's retry of parked work: `--served` is safe
+for as long as the provider keeps its keys.
 """
 
 from typing import Final, NamedTuple

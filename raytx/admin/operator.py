@@ -343,6 +343,10 @@ class Operator:
 
         Note:
             On return, the pause is durable, and every shard has applied it.
+
+            Pausing a service rejects the new transactions of every flow that lists it in
+            `services`, even those that would never call it. Pausing a flow does not stop its
+            delayed transactions that are already stored, which still run at their start time.
         """
         return self._change_pause(ActKind.PAUSE, saga, service, who, reason)
 
@@ -374,7 +378,9 @@ class Operator:
             IndefiniteError: E_UNREACHABLE if the log or a shard did not answer. Call `pin` again.
 
         Note:
-            On return, the pin is durable, and every shard has applied it.
+            On return, the pin is durable, and every shard has applied it. It also applies to the
+            transactions that schedules and `tx.start` begin. Clients, however, still validate
+            inputs against the highest version's model.
         """
         _check_author(who, reason)
         if not reason.strip():

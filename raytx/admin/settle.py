@@ -2,8 +2,9 @@
 
 A vote is finished by a stored decision, by a receipt of its execution in another database, or by an
 operator's explicit choice. An undecided flow is aborted only if the deployment is stopped and the
-log cannot have lost the flow's decision. Records are durable before any vote is touched, so an
-interrupted settlement can be repeated.
+log cannot have lost the flow's decision. Such a flow gets E_CANCELLED, and only its votes are
+rolled back at once; the next start rolls back its steps at providers and in raytx's state. Records
+are durable before any vote is touched, so an interrupted settlement can be repeated.
 """
 
 import time
@@ -129,7 +130,10 @@ def settle(
 
 
 def accept_loss(place: Place, app: App, service: str) -> None:
-    """Accept a database as it is now: its service works again, and the audit starts afresh."""
+    """Accept a database as it is now: its service works again, and the audit starts afresh.
+
+    This works whether or not the deployment is running.
+    """
     if service not in app.databases or not place.has_service(service):
         known = ", ".join(app.databases) or "none"
         raise invalid_input(

@@ -49,8 +49,8 @@ class Moment(NamedTuple):
 def parse_time(option: str, text: str | None, *, last: bool = False) -> int | None:
     """Parse a time, a day, a Unix timestamp (in seconds or ms) or an age, and return Unix ms.
 
-    With `last`, a day is parsed as its last millisecond. An invalid value raises E_INVALID_INPUT,
-    with `option` in the message.
+    A day may also be `today` or `yesterday`, in UTC. With `last`, a day is parsed as its last
+    millisecond. An invalid value raises E_INVALID_INPUT, with `option` in the message.
     """
     if text is None:
         return None

@@ -1,4 +1,8 @@
-"""`raytx doctor`: check whether this machine can run a deployment, and suggest fixes."""
+"""`raytx doctor`: check whether this machine can run a deployment, and suggest fixes.
+
+On PostgreSQL, it also checks the role's rights, the durability settings, vacuuming, free
+connections and standbys. It checks the database of each `DatabaseService` too.
+"""
 
 from typing import Annotated
 

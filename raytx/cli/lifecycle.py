@@ -1,4 +1,12 @@
-"""`raytx up`, `reload` and `down`: start, update and stop a deployment."""
+"""`raytx up`, `reload` and `down`: start, update and stop a deployment.
+
+Queries, `raytx list` and `raytx show` still work after `up --paused`. `down` does not stop a Ray
+cluster that the deployment has joined with `--address`.
+
+A reload keeps the current directory and the environment variables of the deployment's processes; to
+change those, run `down` and `up`. With or without `--check`, it may print warnings, which `--json`
+lists under `warnings`. A warning neither stops the deploy nor changes the exit code.
+"""
 
 import time
 from collections.abc import Callable, Iterator

@@ -1,4 +1,8 @@
-"""`raytx settle`: finish the prepared transactions in the services' own databases."""
+"""`raytx settle`: finish the prepared transactions in the services' own databases.
+
+`--commit` and `--roll-back` need the full id, not a prefix or a key, because the log may lack the
+transaction. They finish only its prepared transactions, so a parked transaction stays parked.
+"""
 
 from collections.abc import Iterator
 from typing import Annotated

@@ -1,4 +1,8 @@
-"""`raytx test`: check a saga and its services under simulated failures, without Ray."""
+"""`raytx test`: check a saga and its services under simulated failures, without Ray.
+
+The command ignores RAYTX_DATA, so it never touches a deployment. Ctrl-C or SIGTERM stops it with
+the exit code 130 and no report.
+"""
 
 from __future__ import annotations
 

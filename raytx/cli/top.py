@@ -1,4 +1,8 @@
-"""`raytx top`: a live view of a deployment's rates, latencies and states."""
+"""`raytx top`: a live view of a deployment's rates, latencies and states.
+
+With `--json`, the field `limit` names the busiest process and what helps. A high "fsync p99" points
+to a slow disk, and a high latency at a service that calls a provider points to a slow provider.
+"""
 
 import time
 from collections.abc import Iterator, Mapping, Sequence

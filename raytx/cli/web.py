@@ -1,4 +1,7 @@
-"""`raytx console` and `raytx serve`, and the web server that runs both."""
+"""`raytx console` and `raytx serve`, and the web server that runs both.
+
+The server keeps no access log, and never logs tokens or request bodies.
+"""
 
 from __future__ import annotations
 
@@ -176,6 +179,11 @@ def console(
 def _access(
     place: Place, server: WebServer, names: list[str], *, login: bool, new_token: bool
 ) -> Access:
+    """Decide which requests the console accepts.
+
+    On loopback, it accepts only the host name `localhost` and the `names` from `--allow-host`. On
+    any other address, it accepts the machine's own names too.
+    """
     # Import this lazily, because it needs Starlette from the optional extra.
     from raytx.console import security  # noqa: PLC0415
 

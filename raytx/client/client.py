@@ -243,6 +243,10 @@ class Client:
             IndefiniteError: E_UNREACHABLE: the client is closed.
 
         Note:
+            A repeated submit returns the key's outcome only if the input is still valid. If a
+            deploy has changed the input model so that the old input no longer fits, call `lookup`
+            instead.
+
             Requests that wait for a full deployment stay in memory, and their number is not
             limited.
 

@@ -70,6 +70,9 @@ def connect(
             and `start` is False.
 
     Note:
+        Connecting may import the app, so the calling program needs any environment variables that
+        the app reads on import. The program need not run on a node of the Ray cluster.
+
         To deploy an edit from the program that started the deployment, reload the app's module with
         `importlib.reload`, and connect again. That program may have a Ray connection of its own.
 

@@ -85,7 +85,11 @@ def json_outcome(
 
 
 def json_commit(app: App, commit: FeedCommit, styles: JsonStyles = NO_STYLES) -> dict[str, Any]:
-    """Convert a commit of the change feed to JSON."""
+    """Convert a commit of the change feed to JSON.
+
+    Only values of a secret type are redacted. A plain value under a secret name, or text that looks
+    like a token, is written as it is.
+    """
     begun, decided, is_erased = commit.begun, commit.decided, commit.is_erased
     records = FlowRecords(list(commit.stages)) if begun.is_flow else None
     stored = StoredTransaction(begun, TransactionState.COMMITTED, decided, flow=records)

@@ -2,7 +2,8 @@
 
 By default, pydantic ignores unknown members, so a misspelt optional field would silently keep its
 default. Unknown members that resemble no field are still ignored, because a provider's webhook has
-many such members.
+many such members. Only the commands, the HTTP API and the console make this check; `Client.signal`,
+for example, leaves unknown fields to the event's model.
 """
 
 import difflib

@@ -14,7 +14,8 @@ class Standby:
     """The standby of a client that would have run the deployment, had no other program been first.
 
     The workers of a web server are such clients. The directory's lock lets one of them take over,
-    and the others reconnect to that one.
+    and the others reconnect to that one. It runs the version of the app that it has imported
+    itself, which may differ from the version that ran before.
     """
 
     def __init__(self, joined: Deployment, settings: Settings | None) -> None:

@@ -60,7 +60,8 @@ class FailureGroup(NamedTuple):
     cause: Cause
     newest: Failure
     transactions: int
-    # Whether older transactions, which were not read, may have the same cause.
+    # Whether older transactions, which were not read, may have the same cause. If so, the count is
+    # only a lower bound, which the overview marks with a "+".
     may_have_more: bool
 
 

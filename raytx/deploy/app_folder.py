@@ -2,7 +2,8 @@
 
 A deployment remembers its folders as the user named them, so it follows a link such as `current`.
 If the remembered folder is gone or has nothing new, another version of the app in the command's own
-folder is what the user must mean.
+folder is what the user must mean. Once a reload has deployed the code from a new folder, the old
+one can be deleted.
 """
 
 import os

@@ -197,7 +197,7 @@ class GatewayTransport:
         elif not (self._record.keeper or host_left or is_alive(self._record.owner)):
             self._ended(
                 f"the deployment on {path} has stopped (process {self._record.owner.pid}, see "
-                f"{self._place.path}/logs)"
+                f"{self._place.path}/logs): connect again"
             )
         elif restarts:
             self._absent_since_s = 0.0

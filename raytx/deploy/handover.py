@@ -9,6 +9,11 @@
 3. One durable write of the record names the new run. Before it the old release runs, and after it
    the new one does, because the log and the new actors read the record by themselves.
 4. The old actors are killed. The new ones take their partitions and stores under higher epochs.
+   They finish any prepared transactions that remain, run the other open flows again, and retry the
+   calls to providers that were in flight.
+
+An input that is submitted during a reload is validated by the old code, although the new code may
+run it.
 
 This module has the order of the steps. `supervisor.handover` carries them out on Ray.
 """
@@ -111,7 +116,11 @@ class Handover(ABC, Generic[CheckT]):
         return definitions
 
     def _freeze(self, checker: CheckT, pauses: "_MigrationPauses") -> None:
-        """Stop the old run at a moment when the new code fits all of its transactions."""
+        """Stop the old run at a moment when the new code fits all of its transactions.
+
+        While transactions are in the way, only the new submits of their flows and sagas are
+        delayed.
+        """
         until_s = self._clock.monotonic_s() + WAIT_S_MAX
         while True:
             self._go_on()
@@ -262,7 +271,8 @@ class _Shards:
 class _MigrationPauses:
     """Has the new shards hold the sagas that need a service until it has migrated its state.
 
-    The deadlines of those transactions would otherwise run out during a long migration.
+    The deadlines of those transactions would otherwise run out during a long migration. Only new
+    submits can be held: the deadlines of open transactions keep running.
     """
 
     def __init__(

@@ -75,6 +75,10 @@ def health_checks(settings: Mapping[str, Any]) -> Diagnosis:
 
 
 def fault_tolerance(settings: Mapping[str, Any]) -> Diagnosis:
+    """Check whether the other nodes keep working while the head is down.
+
+    Even if they do, no actor can restart until the head is back at the same address.
+    """
     if settings["gcs_storage"] != "memory":
         return Diagnosis("GCS fault tolerance", Health.OK, str(settings["gcs_storage"]))
     return Diagnosis(

@@ -1,4 +1,8 @@
-"""Notices the statements that Django sends on another connection than the lent one."""
+"""Notices the statements that Django sends on another connection than the lent one.
+
+In a service's step, a write goes unnoticed if it happens after the handler has returned, or in an
+existing thread that takes its work from one of the app's own queues.
+"""
 
 import asyncio
 import threading

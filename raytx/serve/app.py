@@ -138,6 +138,9 @@ def create_app(
     Note:
         The check of the `Host` header keeps a web page in your browser from calling the API. It
         does not keep out other machines.
+
+        `/docs` and `/openapi.json` need no token. They describe the API, and show no data of
+        transactions or services.
     """
     tokens = None if tokens is None else list(tokens)
     check_rights(tokens or (), client.deployment.app)
@@ -172,6 +175,9 @@ def ray_serve_app(
 
     Raises:
         DefiniteError: E_CONFIG if Ray Serve is not installed.
+
+    Note:
+        There is no `path_prefix`, because Ray Serve's `route_prefix` determines the API's path.
     """
     try:
         from ray import serve  # noqa: PLC0415 - an extra of Ray

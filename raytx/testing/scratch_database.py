@@ -2,7 +2,11 @@
 
 A scratch schema would not be enough, because a handler could still reach a real table through a
 qualified name. Each test case runs in one database transaction that is rolled back afterwards.
-Within that transaction, savepoints stand in for the service's own transactions.
+Within that transaction, savepoints stand in for the service's own transactions. There is only one
+connection, so lock waits, deadlocks and lost connections are not simulated.
+
+Settings from `ALTER DATABASE` do not apply to a scratch database, so they belong in the `options`
+parameter of the `--postgres` URL. Dropping the database forces a checkpoint on the server.
 
 The schema file must be plain SQL, without psql commands, `COPY` or `CREATE ROLE`. The contract
 check compares the tables' contents between runs. It skips the values that a column's default

@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+# Requests travel in envelopes to this path, so a replica that lacks the middleware answers 404 and
+# runs nothing.
 PATH: Final = "/_raytx/v1"
 BYTES_MAX: Final = 4 << 20
 DURATION_MS_MAX: Final = 60_000

@@ -85,7 +85,12 @@ class Call:
     """The identifiers of one call to a provider, which an `async def` handler receives.
 
     `key` has the form `TRANSACTION-STEP`. If a schedule or `tx.start` began the transaction,
-    TRANSACTION is not the id, but a value that stays the same after a restore or failover.
+    TRANSACTION is not the id, but a value that stays the same after a restore or failover. The id
+    itself changes if such a transaction begins again, so never build a provider's idempotency key
+    from `transaction`.
+
+    `request_key` is `key` followed by the kind of call. Do not truncate it: its first 32 characters
+    identify only the transaction, so a charge and its refund would get the same key.
 
     A rollback whose `result` is None gets a new `request_key` each time, because the prepare may
     reach the provider late, so the provider must execute the rollback again.

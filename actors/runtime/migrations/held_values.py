@@ -1,7 +1,8 @@
 """Takes the changes that flows hold through a state migration.
 
 A held change is applied later under its own key, without the app's code. A migration may therefore
-give a held value a new form, but must leave its key and any held quantity as they are.
+give a held value a new form, but must leave its key and any held quantity as they are. A flow that
+has aborted no longer restricts the migration, even if its rollback has not reached the service yet.
 """
 
 from collections.abc import Callable, Iterable

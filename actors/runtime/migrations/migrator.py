@@ -1,4 +1,8 @@
-"""Brings a service's store up to date with its `state_migrations`, before the service serves."""
+"""Brings a service's store up to date with its `state_migrations`, before the service serves.
+
+A migration changes only the state and the held values. The stored requests and results of open
+transactions stay as they are.
+"""
 
 import asyncio
 import time
@@ -108,7 +112,11 @@ class Migrator:
     async def _finish_locking_steps(
         self, runner: BatchRunner, retention: Retention, now_ms: int
     ) -> None:
-        """Apply the decided lock rows, turn logged parts into holds, and drop the other rows."""
+        """Apply the decided lock rows, turn logged parts into holds, and drop the other rows.
+
+        A committed transaction's `transact_` steps thus take effect before the migration, whereas
+        the dropped steps run again on the migrated state.
+        """
         inquiries = list(runner.still_open(runner.open_keys(ALL_ROWS)).values())
         if not inquiries:
             return

@@ -123,7 +123,11 @@ def pending_migrations(
 def _mismatch(
     position: int, applied: Sequence[Identity], listed: Sequence[Identity], *, is_deploy: bool
 ) -> str:
-    """Say why the code's migration at a position is not the one that was applied there, if so."""
+    """Say why the code's migration at a position is not the one that was applied there, if so.
+
+    Digests are comparable only within one version of Python. A deploy that changes both Python and
+    the list may therefore miss a lambda or `partial` that was edited or moved.
+    """
     before, now = applied[position], listed[position]
     rule = "keep the order and the names, and append new migrations at the end"
     stand_in = f"applied_{position}"

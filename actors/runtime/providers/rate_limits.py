@@ -1,4 +1,8 @@
-"""How an app declares its provider's rate limit, and reports that it has been exceeded."""
+"""How an app declares its provider's rate limit, and reports that it has been exceeded.
+
+Waiting for the limit does not count towards `attempts_max`. A pause is kept in memory only, so a
+service that restarts forgets it.
+"""
 
 from __future__ import annotations
 

@@ -92,6 +92,8 @@ class StepSessions(JoinedSessions):
         """Keep a session with `bind=db` from rolling back what it has committed.
 
         SQLAlchemy leaves the commit to the connection's own transaction, but not the rollback.
+        Because that transaction goes on, such a commit does not check deferred foreign keys and
+        unique constraints.
         """
         db = session.bind
         if not isinstance(db, Connection) or db not in self._given or self._loan.has_ended:

@@ -3,6 +3,9 @@
 The store adds checksums and caches to the tables of any database engine. A batch is one write
 transaction, which calls `begin`, reads, and then calls `write` and `commit`. The caches hold only
 committed data, because the process exits if a commit fails.
+
+Even one row that was edited by hand fails its checksum, and stops the service until the edit is
+undone.
 """
 
 from __future__ import annotations

@@ -59,7 +59,8 @@ def _watching(handler: Callable[..., Any], report: Callable[[str], None]) -> Cal
                 reported.add(line)
                 report(
                     f"a handler changes its copy of a value, but does not store the change{line}: "
-                    "assign the changed value back with `state[key] = value`"
+                    "assign the changed value back with `state[key] = value`, or copy the value "
+                    "first if you use it only as scratch space"
                 )
         return result
 

@@ -284,7 +284,8 @@ class FlowRun(ReplayCursor):
     def close(self) -> Fail | None:
         """Close the flow's function, and return a fault if the function had to be interrupted.
 
-        Its `finally` clauses run, but cannot use `tx`.
+        Its `finally` clauses run, but cannot use `tx`. They must not `return` either, because they
+        also run whenever the function is closed for a wait.
         """
         function, self._function, fault = self._function, None, None
         if function is None:

@@ -7,8 +7,12 @@ transaction.
 
 The reset covers settings, the role, temporary tables, cursors, `LISTEN`, prepared statements and
 session advisory locks. It discards the values that the session has cached from sequences, so those
-are skipped. Initially deferred constraints fire when the handler returns. An initially immediate
-one that was created in the same batch is checked only then too.
+are skipped. It does not undo `setseed()`, and cannot remove a custom setting such as `app.tenant`,
+which later handlers read as `''` instead of NULL.
+
+Initially deferred constraints fire when the handler returns. An initially immediate one is checked
+only then too if it was created in the same batch, if a deferred constraint has the same name, or if
+the role lacks USAGE on its schema.
 """
 
 from collections.abc import Callable, Iterator

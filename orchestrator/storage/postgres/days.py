@@ -6,7 +6,9 @@ If a few rows must stay, such as those of a parked transaction, they are copied 
 replacement partitions. If many rows must stay, such as those of sleeping flows, the partitions are
 kept and the expired rows are deleted instead.
 
-A partition is not dropped while an audit or a dump is reading it.
+A partition is not dropped while an audit or a dump is reading it. PostgreSQL locks every partition
+that a statement reads, and an audit locks all of them at once, so a long retention period needs a
+higher `max_locks_per_transaction`.
 """
 
 # ruff: noqa: S608 - statements are made of constants and the names of tables

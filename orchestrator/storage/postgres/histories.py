@@ -112,7 +112,8 @@ def report_loss(
 
     The owner held the store during `history`. `turns` are the numbers of the owner's last synced
     commit and of its last commit, and `decisions` is the number of its decisions. The connection
-    must be in a later history.
+    must be in a later history. The loss is written to the log file too, because a later failover
+    could lose the database's record of it.
     """
     synced, last = turns
     # Record no loss if the database is more than one commit ahead of this owner, because a

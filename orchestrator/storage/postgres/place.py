@@ -201,6 +201,11 @@ class PostgresPlace(Place):
             return last
 
     def running(self) -> DeploymentRecord | None:
+        """Find the running deployment, on this machine or else through its lease in the database.
+
+        Clients on other machines depend on that lease, so they get E_UNREACHABLE if they connect
+        while the server is down.
+        """
         here = self._running_here() or awaiting_restart(super().record())
         return here or self.running_in(read_lease(self.url))
 

@@ -12,14 +12,16 @@ For each open transaction, and for the oldest sleepers of each version, the new 
 5. replay a flow up to the point that the flow has reached, and read the flow's stored events. The
    code beyond that point is not run, and may change freely.
 
-A service may become serializable, or cease to be, only while it has no open step.
+A version may thus still change its `deadline_ms`, `business_key` and `example`. A `Saga` may also
+list its steps in another order, and change their retry policies and `compensation`. A service may
+become serializable, or cease to be, only while it has no open step.
 
 The code that ran last is never checked, so that code can always be started again. The check is
 read-only. The `check_process` module runs it.
 
-The check misses a request builder that is not deterministic, and a node whose installation differs
-from the supervisor's. Rule 4 is not applied to an installed app, whose previous code is gone, nor
-to a request that depends on an unfinished step.
+The check misses a request builder that is not deterministic, changes to the environment in which
+the code runs, and a node whose installation differs from the supervisor's. Rule 4 is not applied to
+an installed app, whose previous code is gone, nor to a request that depends on an unfinished step.
 """
 
 from __future__ import annotations

@@ -22,6 +22,8 @@ class DebuggerClock:
     """Leaves out the time that any of the given threads spends in a debugger.
 
     Deadlines, timeouts and the watchdog all read this clock, so a pause does not expire them.
+    Quitting pdb in a handler raises `BdbQuit`, which fails only that call, so raytx calls the
+    handler again.
     """
 
     def __init__(self, threads: Callable[[], Collection[int]]) -> None:

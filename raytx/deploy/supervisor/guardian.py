@@ -27,7 +27,7 @@ _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 
 def backoff_s(failures: int) -> float:
-    """Return the delay after this many consecutive failures."""
+    """Return the delay after this many consecutive failures: 1 s, doubling up to the maximum."""
     return min(2.0 ** min(failures - 1, 10), BACKOFF_S_MAX)
 
 

@@ -1,4 +1,8 @@
-"""Drives a `DatabaseService` on a scratch database, with its production core and connections."""
+"""Drives a `DatabaseService` on a scratch database, with its production core and connections.
+
+Its transactions are really prepared, so `raytx test` also reports statements that PostgreSQL does
+not allow in a prepared transaction, such as `NOTIFY`.
+"""
 
 from __future__ import annotations
 

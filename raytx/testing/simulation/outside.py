@@ -98,7 +98,11 @@ def provider_books() -> ProviderBooks:
 
     Note:
         Outside those tests, and in an `ask_x` handler, the records are temporary and are not
-        checked.
+        checked. To inspect a fake's charges under `connect` or `raytx up`, have it keep records of
+        its own, for example in a SQLite file.
+
+        If your handlers use an HTTP client, give that client a `MockTransport` whose handler calls
+        this function.
     """
     return _opened.get(None) or ProviderBooks()
 

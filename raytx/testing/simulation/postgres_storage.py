@@ -84,7 +84,8 @@ def scratch_schema(
     """Create empty stores in a temporary schema. Any schema in the URL is ignored.
 
     If `tables` names the schema file of an app with a `SqlService`, the new schema is created in a
-    scratch database.
+    scratch database. Otherwise a run that is killed may leave its `raytx_test_...` schema behind,
+    which, unlike a scratch database, the next run does not drop.
 
     Raises:
         DefiniteError: E_CONFIG or E_DATA_DIR if the role or the database is unsuitable.

@@ -296,6 +296,10 @@ class Scenario:
         Raises:
             AssertionError: a guarantee was broken, or a fault of the scenario never happened. The
                 message has the errors of the app's code first, and then the trace.
+
+        Note:
+            The scenario also fails if a flow is parked and stays so, and the message shows the
+            cause.
         """
         faults: list[Fault] = [*self.crashes, *self.message_faults, *self.provider_faults]
         cluster = ScriptedCluster(

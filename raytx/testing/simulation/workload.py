@@ -195,7 +195,10 @@ def queries_for_snapshots(app: App) -> list[tuple[str, Query]]:
 
 
 def snapshot_queries(app: App, payloads: Sequence[bytes]) -> list[SnapshotQuery]:
-    """Build the queries of a snapshot, filling their fields from inputs and requests."""
+    """Build the queries of a snapshot, filling their fields from inputs and requests.
+
+    A query is left out if it has a required field whose name occurs in no input or request.
+    """
     samples = [Sample("", prepares=False, request=payload) for payload in payloads]
     found = []
     for service, query in queries_for_snapshots(app):
