@@ -23,7 +23,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     SubmitRequest,
 )
-from raytx.orchestrator.wire.records import Decided, Decision, encode
+from raytx.orchestrator.wire.records import Decided, Decision, Parked, encode
 from raytx.testing import Options, Simulator, Workload
 from raytx.testing.simulation import schedule
 from raytx.testing.simulation.calm_phase import CalmPhase, Deadlocks
@@ -201,3 +201,16 @@ def test_a_transient_error_aborts_if_only_one_attempt_is_allowed() -> None:
     )
     assert (patient.violation, impatient.violation) == (None, None)
     assert impatient.aborted > patient.aborted
+
+
+def test_only_parked_work_may_repeat_a_providers_prepare_and_only_once_per_execution() -> None:
+    def execution(number: int) -> Sent:
+        locking = Command("t", "lock", Kind.PREPARE, 1, 1, "op", execution=number)
+        return "commands", encode(CommandBatch(1, "", "", [locking]))
+
+    record = EpochRecord(1, Parked("t", "", "E_TIMEOUT", "too late", 0))
+    parked = "append", encode(AppendRequest(1, 0, "", 1, [record]))
+    first, second = [execution(1), command(1)], [execution(2), command(1)]
+    assert reported([*first, parked, *second]) == ""
+    assert "sent twice" in reported([*first, *second])
+    assert "sent twice" in reported([*first, parked, *second, command(1)])

@@ -28,7 +28,7 @@ from raytx.orchestrator.wire.messages import (
     ReplyBatch,
     Status,
 )
-from raytx.orchestrator.wire.records import Decided, Ended, Record, Staged
+from raytx.orchestrator.wire.records import Decided, Ended, Parked, Record, Staged
 
 # The longest silence allowed. It exceeds any batching delay.
 SILENCE_MS_MAX = 100
@@ -79,6 +79,9 @@ class CalmPhase:
         self._locked_out: set[Step] = set()
         # The steps that are applied, and wait for the shard to repeat their message.
         self._applied: set[Step] = set()
+        # The latest execution of each transaction that has been parked. Each execution of a saga
+        # sends its providers' prepares again, to learn whether the requests have changed.
+        self._reruns: dict[str, int] = {}
         self._progress_ms = now_ms()
         # When the coordinator last queued a command for each step.
         self._queued_ms: dict[Step, int] = {}
@@ -154,6 +157,8 @@ class CalmPhase:
                     self._needless(f"{record.transaction} is aborted with {record.code}")
             elif isinstance(record, Ended):
                 self._open.discard(record.transaction)
+            elif isinstance(record, Parked):
+                self._reruns.setdefault(record.transaction, 0)
             elif isinstance(record, Staged) and record.wait is not None:
                 # The flow is falling asleep, so its callers are allowed to poll from now on.
                 self._waiting.add((record.transaction, ""))
@@ -165,13 +170,16 @@ class CalmPhase:
             queued_ms = self._now_ms() - self._queued_ms.pop(step, self._now_ms())
             if queued_ms > SILENCE_MS_MAX:
                 self._needless(f"{command.kind.name} of {step} was queued for {queued_ms} ms")
+            number = command.execution
+            if command.kind is Kind.PREPARE and step[0] in self._reruns:
+                number = self._reruns[step[0]] = number or self._reruns[step[0]]
             if self._slow and step in self._locked_out:
                 # While a slow transaction holds the lock, the same attempt is resent after each
                 # timeout.
                 continue
             attempt = command.attempt if step in self._slow else 0
             more = self._rereads if command.kind is not Kind.PREPARE else 0
-            execution = (command.execution,) if command.execution else ()
+            execution = (number,) if number else ()
             repeat = ("repeat",) if step in self._applied else ()
             self._once((command.kind.name, *step, attempt, *execution, *repeat), more)
 
