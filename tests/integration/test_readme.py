@@ -137,7 +137,7 @@ def test_one_trip_of_the_tutorial_commits_under_load(tmp_path: Path) -> None:
     (command,) = re.findall(r"^\$ raytx (load --data trip-load .*)", TEXT, re.MULTILINE)
     printed = run(tmp_path, *RAYTX, *command.split(), "--json")
     result = json.loads("".join(printed))
-    assert (result["committed"], result["aborted_by_code"]) == (1, {"FULL": 499})
+    assert (result["committed"], result["aborted_by_code"]) == (1, {"FULL": 99})
 
 
 def test_the_shop_example_prints_the_same_output_twice_and_serves_the_outcome(

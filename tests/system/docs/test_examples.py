@@ -169,6 +169,20 @@ def test_the_bug_of_the_tutorial_is_reported_as_shown(examples: Path) -> None:
     assert repaired.exit_code == 0, repaired.output
 
 
+@pytest.mark.slow
+def test_a_rush_for_the_last_seat_refuses_every_trip_but_one(examples: Path) -> None:
+    """The clock is simulated, because on a slow host such a queue can outlast its deadline."""
+    trips, keys = importlib.import_module("trips"), [str(number) for number in range(256)]
+    scenario = given(trips.app)
+    for key in keys:
+        scenario = scenario.submitted(trips.trip, trips.trip.example(key), key=key)
+    ended = scenario.run()
+    (winner,) = (key for key in keys if ended.outcome(key) == "COMMITTED")
+    for key in set(keys) - {winner}:
+        ended.expect(key, "ABORTED", "FULL")
+    assert ended.stored("north") == {"N7": [f"traveller-{winner}"]}
+
+
 @pytest.mark.parametrize(
     ("approved", "status", "code", "left"),
     [(True, "COMMITTED", "", 995), (False, "ABORTED", "REJECTED", 1_000)],
