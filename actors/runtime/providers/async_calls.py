@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
@@ -56,6 +57,7 @@ __all__ = [
     "AsyncCalls",
     "CallThread",
     "CallsOnSameLoop",
+    "stop_after_cleanup",
 ]
 
 # The default limit on a service's concurrent external calls.
@@ -70,6 +72,8 @@ SECOND_CALL_MS_MIN = 1_000
 RESPONSE_S_MAX = 0.2
 # How long `close` waits for the thread.
 CLOSE_S_MAX = 2.0
+# How much of that time cancelled calls may take to clean up, and how often they are checked.
+CLEANUP_S_MAX, CLEANUP_POLL_S = 1.0, 0.005
 
 
 class AsyncCalls:
@@ -459,7 +463,7 @@ class CallThread:
     def close(self) -> None:
         """Stop the thread, if it was started. All calls must already have been cancelled."""
         if self._loop is not None and self._thread is not None:
-            self._loop.call_soon_threadsafe(self._loop.stop)
+            stop_after_cleanup(self._loop)
             # Limit the wait, because a library may block the thread forever.
             self._thread.join(CLOSE_S_MAX)
             self._loop = self._thread = None
@@ -470,6 +474,21 @@ class CallThread:
         self._thread = threading.Thread(target=_serve, args=(loop,), name=self._name, daemon=True)
         self._thread.start()
         return loop
+
+
+def stop_after_cleanup(loop: asyncio.AbstractEventLoop) -> None:
+    """Stop another thread's loop once its cancelled tasks have run their `finally` blocks."""
+    deadline = time.monotonic() + CLEANUP_S_MAX
+
+    def stop_if_done() -> None:
+        is_cleaning = any(task.cancelling() for task in asyncio.all_tasks(loop))
+        if is_cleaning and time.monotonic() < deadline:
+            loop.call_later(CLEANUP_POLL_S, stop_if_done)
+        else:
+            loop.stop()
+
+    # Wait one iteration, because a call that has not started yet is cancelled only then.
+    loop.call_soon_threadsafe(loop.call_soon, stop_if_done)
 
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:

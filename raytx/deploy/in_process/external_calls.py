@@ -10,7 +10,7 @@ import os
 import threading
 from contextlib import suppress
 
-from raytx.actors.runtime.providers.async_calls import CLOSE_S_MAX, CallThread
+from raytx.actors.runtime.providers.async_calls import CLOSE_S_MAX, CallThread, stop_after_cleanup
 from raytx.orchestrator.app_code.threads import interrupt_thread
 from raytx.orchestrator.application.app_loop import leave_loop, lend_app_loop, return_app_loop
 from raytx.orchestrator.compatibility.client_loops import loop_of_clients
@@ -36,8 +36,7 @@ class AppLoopThread(CallThread):
             self._users.discard(user)
             if self._users or self._loop is None or self._thread is None:
                 return
-            # Stop one iteration later, so that cancelled calls can run their `finally` blocks.
-            self._loop.call_soon_threadsafe(self._loop.call_soon, self._loop.stop)
+            stop_after_cleanup(self._loop)
             # Limit the wait, because a library may block the thread forever.
             self._thread.join(CLOSE_S_MAX)
             if self._thread.is_alive():

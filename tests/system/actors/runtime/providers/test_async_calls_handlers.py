@@ -26,6 +26,7 @@ from raytx.actors.runtime.providers.async_calls import AsyncCalls, CallsOnSameLo
 from raytx.actors.runtime.providers.provider import Provider, is_unreachable
 from raytx.actors.runtime.stored_state.store import Retention, Store
 from raytx.actors.service import Call, NotYet, Refused, Service, State
+from raytx.deploy.in_process.external_calls import AppLoopThread
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.errors import DefiniteError
@@ -532,6 +533,33 @@ async def test_a_call_abandoned_while_the_thread_was_blocked_never_starts() -> N
     await thread.run(lambda: asyncio.sleep(0.01))
     assert started == []
     thread.close()
+
+
+@pytest.mark.parametrize("in_process", [False, True])
+async def test_closing_the_thread_lets_a_cancelled_call_clean_up(monkeypatch, in_process) -> None:
+    for limit in ("CLEANUP_S_MAX", "CLOSE_S_MAX"):
+        monkeypatch.setattr(f"raytx.actors.runtime.providers.async_calls.{limit}", 60)
+    monkeypatch.setattr("raytx.deploy.in_process.external_calls.CLOSE_S_MAX", 60)
+    thread = AppLoopThread() if in_process else CallThread("calls-test")
+    started, cleaned = threading.Event(), []
+
+    async def waits() -> None:
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.01)
+            cleaned.append(1)
+
+    call = asyncio.create_task(thread.run(waits))
+    await asyncio.to_thread(started.wait, 10)
+    call.cancel()
+    await asyncio.gather(call, return_exceptions=True)
+    if in_process:
+        thread.leave("the last deployment")
+    else:
+        thread.close()
+    assert cleaned == [1]
 
 
 def test_the_bench_runs_async_handlers() -> None:
