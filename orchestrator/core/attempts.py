@@ -31,6 +31,8 @@ class Attempts:
             self._service_limits.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
             return
         progress.set_waiting(waits=False)
+        if reply.is_excused:
+            progress.excuse_attempt()
         # A commit or rollback must succeed, so its step is eventually parked if the service keeps
         # answering `NotYet`.
         may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked

@@ -193,7 +193,7 @@ class StepProgress(msgspec.Struct, eq=False):
         self.answered_attempt, self.working, self.outside_calls = self.attempt, True, outside_calls
 
     def excuse_attempt(self) -> None:
-        """Do not count the current attempt, because the next one will wait for the same call."""
+        """Do not count the current attempt, as when the next one will wait for the same call."""
         if self.excused_attempt != self.attempt and self.failures:
             self.excused_attempt, self.polls = self.attempt, self.polls + 1
 

@@ -223,6 +223,8 @@ class Reply(Wire, frozen=True):
     # With WORKING or ERROR, whether the step waits for a reason that concerns no other step: its
     # provider has rejected it, or it undoes a call that was probably never made.
     is_set_aside: bool = False
+    # With ERROR, whether the attempt does not count; see `Rejections.is_early`.
+    is_excused: bool = False
 
 
 class CommandBatch(Wire, frozen=True):

@@ -7,6 +7,7 @@ from collections import Counter
 from datetime import timedelta
 from unittest.mock import patch
 
+import httpx2
 import pytest
 from pydantic import BaseModel
 
@@ -140,6 +141,38 @@ def test_a_long_queue_costs_no_attempts_and_no_extra_calls(flow: str) -> None:
     deadline_ms = 0 if flow == "woken" else HOUR_MS
     assert outcomes(burst(cards, flow, 12, deadline_ms=deadline_ms)) == {"COMMITTED": 12}
     assert cards.calls == {"prepare": 12, "commit": 12}
+
+
+class BusyGateway(Gateway):
+    """Answers the first `rejections` calls for each ticket with a `Retry-After` of 5 s."""
+
+    def __init__(self, status: int, rejections: int) -> None:
+        self.status, self.rejections = status, rejections
+        super().__init__()
+
+    async def prepare_charge(self, call: Call, number: int) -> str:
+        self.calls[number] += 1
+        if self.calls[number] <= self.rejections:
+            request = httpx2.Request("POST", "http://cards.example")
+            headers = {"Retry-After": "5"}
+            httpx2.Response(self.status, headers=headers, request=request).raise_for_status()
+        return await super().prepare_charge(call, number)
+
+
+@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize(
+    ("later_s", "rejections", "outcome", "calls"),
+    [(1, 1, "COMMITTED", 2), (1, 9, "ABORTED", 2), (10, 1, "ABORTED", 1)],
+)
+def test_a_call_during_another_steps_retry_after_costs_no_attempt(
+    status: int, later_s: int, rejections: int, outcome: str, calls: int
+) -> None:
+    """Release 0.4.0 held such a call back, so a flow with a single attempt committed."""
+    cards = BusyGateway(status, rejections)
+    later = {"key": "1", "after": timedelta(seconds=later_s)}
+    ended = burst(cards, "once", 1).submitted("once", {"number": 1}, **later).run()
+    assert (ended.outcome("0"), cards.calls[0]) == ("ABORTED", 1)
+    assert (ended.outcome("1"), cards.calls[1]) == (outcome, calls)
 
 
 def test_orders_that_share_a_counter_do_not_keep_replacing_their_calls() -> None:

@@ -307,6 +307,7 @@ class AsyncCalls:
         call = partial(call_outside, operation, command, pending.result)
         pending.begun += 1
         pending.running += 1
+        pending.is_early = self._rejections.is_early(pending.key)
         try:
             async with asyncio.timeout(operation.call_ms_max / 1_000) as limit:
                 found = await self._thread.run(call)
@@ -384,10 +385,10 @@ class AsyncCalls:
             # A call may also exceed its time because the app blocks the event loop.
             if is_unreachable(error) and not isinstance(error, _TooLongError):
                 message = clipped(message + PROVIDER_IS_DOWN)
+            more = {"retry_after_ms": wait_ms, "is_set_aside": delay.is_rejection}
             # The retry of a rejected prepare waits here, so that its shard extends its deadline.
             if delay.is_rejection and command.kind is Kind.PREPARE:
-                wait_ms = 0
-            more = {"retry_after_ms": wait_ms, "is_set_aside": delay.is_rejection}
+                more |= {"retry_after_ms": 0, "is_excused": pending.is_early}
             self._reply(
                 [Handled(w, call_failed(w.command, code, message, **more)) for w in waiting]
             )

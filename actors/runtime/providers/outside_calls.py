@@ -55,6 +55,8 @@ class RunningCall:
     running: int = 0
     # See `Reply.is_set_aside`.
     is_set_aside: bool = False
+    # Whether the latest call began early; see `Rejections.is_early`.
+    is_early: bool = False
     # The waiting messages, their arrival times, and the number of them that have been reported as
     # in progress.
     waiting: list[Work] = field(default_factory=list)

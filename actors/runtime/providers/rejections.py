@@ -42,6 +42,8 @@ class Rejections:
         self._steps: LruCache[Key, _Rejected] = LruCache(STEPS_MAX)
         self._answers = 0
         self._latest: Key | None = None
+        # The loop time at which the last delay that the provider has asked for ends.
+        self._delayed_until_s = 0.0
 
     def note_answer(self, key: Key) -> None:
         self._answers += 1
@@ -65,9 +67,19 @@ class Rejections:
             # The backoff alone must not make an order miss its deadline.
             spare_ms = max(left_ms - delay.ms, 0) // 2 + 1
             wait_ms = delay.ms + (backoff_ms % spare_ms if left_ms else backoff_ms)
-        due_s = asyncio.get_running_loop().time() + wait_ms / 1_000
-        self._steps.put(key, _Rejected(times + 1, answers, due_s))
+        now_s = asyncio.get_running_loop().time()
+        self._delayed_until_s = max(self._delayed_until_s, now_s + delay.ms / 1_000)
+        self._steps.put(key, _Rejected(times + 1, answers, now_s + wait_ms / 1_000))
         return wait_ms
+
+    def is_early(self, key: Key) -> bool:
+        """Whether a step that was never rejected would now call during another step's delay.
+
+        That delay may apply to all calls, so a rejection of this call is not the step's failure.
+        Release 0.4.0 held such a call back, and flows with few attempts rely on that.
+        """
+        is_delayed = asyncio.get_running_loop().time() < self._delayed_until_s
+        return is_delayed and not self._steps.peek(key, _NEVER_REJECTED).times
 
     def wait_s(self, key: Key) -> float:
         """Return how long a step must still wait before its next call."""

@@ -20,6 +20,7 @@ from raytx.actors.runtime.handlers.operation import Call, NotYet, Operation, Ref
 from raytx.actors.runtime.process import ServiceProcess
 from raytx.actors.runtime.providers.async_calls import CallsOnSameLoop, CallThread
 from raytx.actors.runtime.providers.outside_calls import REPORT_AFTER_MS, RunningCall
+from raytx.actors.runtime.providers.provider import requested_delay
 from raytx.actors.runtime.providers.rate_limits import RateLimit, RateLimited
 from raytx.actors.runtime.stored_state.state import State
 from raytx.actors.runtime.stored_state.store import Store
@@ -750,16 +751,17 @@ class _Request:
     def _reject(self, fault: str, delay_ms: int) -> None:
         if self.answer.done():
             return
-        service, step = self._service, (self._command.transaction, self._command.step)
         error: Exception = RateLimited(delay_ms)
         if fault == "limited":
             error = _TooManyRequestsError(delay_s := max(math.ceil(delay_ms / 1_000), 1))
             delay_ms = 1_000 * delay_s
-        delay_ms = min(delay_ms, RETRY_AFTER_MS_MAX)
-        is_for_all = fault == "paused"
+        self._note_rejection(min(delay_ms, RETRY_AFTER_MS_MAX), is_for_all=fault == "paused")
+        self.answer.set_exception(error)
+
+    def _note_rejection(self, delay_ms: int, *, is_for_all: bool) -> None:
+        service, step = self._service, (self._command.transaction, self._command.step)
         service.call_rates.note_rejection(step, service.now_ms, delay_ms, is_for_all=is_for_all)
         service.served_calls.note_rejection(step)
-        self.answer.set_exception(error)
 
     def _settle(self, returned: Any, error: Exception | None) -> None:
         if self.answer.done():
@@ -769,6 +771,9 @@ class _Request:
                 self._service.cluster.outside.answered(self._service.role, self._command)
             self.answer.set_result(returned)
         else:
+            # The app's own stand-in for its provider may reject calls too.
+            if (delay := requested_delay(error)).is_rejection:
+                self._note_rejection(delay.ms, is_for_all=delay.is_for_all)
             self.answer.set_exception(error)
 
 
