@@ -256,7 +256,11 @@ class Loan:
         comes_first = Effect.LOCKS_OUT_WRITERS in effects and not borrower.has_snapshot
         if comes_first and not (self.is_query or self.isolation.startswith("read ")):
             advice = self.lender.isolation_advice.format("READ COMMITTED")
-            self.refuse(_LATE_LOCK.format(self.isolation.upper(), advice))
+            message = _LATE_LOCK.format(self.isolation.upper(), advice)
+            if self.lender.is_request:
+                self.refuse(message)
+            # Services of release 0.4.0 take such locks, and may not depend on the snapshot.
+            self._warn(message)
         borrower.is_open = True
         borrower.has_snapshot |= Effect.QUERIES in effects
         borrower.is_read_only |= Effect.SETS_READ_ONLY in effects

@@ -241,16 +241,17 @@ def test_a_rollback_around_a_commit_is_refused_if_it_may_undo_writes(url, steps_
 
 
 @pytest.mark.parametrize("level", ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
-def test_a_table_lock_is_refused_if_it_comes_after_the_snapshot(url, steps_of, level):
+def test_a_table_lock_after_the_snapshot_causes_a_warning(url, steps_of, level):
+    """Services of release 0.4.0 take such locks, and may not depend on the snapshot."""
     steps = steps_of(service_on(new_engine(url, "psycopg"), transaction_isolation=level))
-    answer = steps.attempt(lambda db: run(db, TENANT("X"), "/* first */ LOCK notes"))
-    if level == "READ COMMITTED":
-        assert isinstance(answer, Answer)
-    else:
-        assert_refused(answer, "LOCK TABLE cannot protect")
     # Without raytx, these would not be protected either.
     steps.run(lambda db: run(db, "SELECT '; lock notes'", "LOCK notes"))
     steps.run(lambda db: run(db, "LOCK notes IN ACCESS SHARE MODE"))
+    assert not steps.shared.warnings
+    steps.run(lambda db: run(db, TENANT("X"), "/* first */ LOCK notes", NOTE("a")))
+    assert steps.commit() == ["aX"]
+    warned = ["LOCK TABLE cannot protect" in warning for warning in steps.shared.warnings]
+    assert warned == ([] if level == "READ COMMITTED" else [True])
 
 
 @pytest.mark.parametrize("error", ["division_by_zero", "lock_not_available"])

@@ -82,6 +82,12 @@ def test_a_stricter_isolation_level_must_be_the_engines(site_of, stack):
     )
 
 
+@pytest.mark.parametrize("stack", ENGINE_STACKS)
+def test_a_table_lock_is_refused_if_it_comes_after_the_snapshot(site_of, stack):
+    site = site_of(stack, {"isolation_level": "SERIALIZABLE"})
+    assert_refused(site, site.attempt(lambda _: site.execute("LOCK notes")), "cannot protect")
+
+
 @pytest.mark.parametrize("stack", DJANGO_STACKS)
 @pytest.mark.parametrize("setting", [{}, {"ATOMIC_REQUESTS": True}, {"CONN_MAX_AGE": None}])
 def test_django_with_and_without_atomic(site_of, stack, setting, monkeypatch):
