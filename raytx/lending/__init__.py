@@ -1,6 +1,6 @@
 """Lends one database transaction to an app's code, which believes that it has its own.
 
-Start with `session.py` (the transaction) and `loan.py` (one handler's use of it).
+docs/contributing/lending.md follows an example through the modules.
 
 The package `raytx-web` contains this folder too, as `raytx_web.lending`. Its modules therefore use
 relative imports, and import nothing else from raytx. Both copies may be loaded in one process, so a

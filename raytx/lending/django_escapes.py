@@ -52,12 +52,12 @@ def watch_other_connections() -> None:
 
 
 def _check(loan: Loan, alias: str, text: str) -> None:
-    effects, is_request = loan.effects_of(text), loan.lender.is_request
+    effects, is_confined = loan.effects_of(text), loan.lender.confines_handler
     writes = Effect.WRITES in effects and Effect.NESTS not in effects
     # Nothing is left to refuse after the end. Services of release 0.4.0 may write outside their
     # steps on purpose, in a thread or on a second connection.
-    if loan.has_ended or not (is_request or _is_asynchronous_orm(loan)):
-        if writes and loan.warn and (is_request or not loan.has_ended):
+    if loan.has_ended or not (is_confined or _is_asynchronous_orm(loan)):
+        if writes and loan.warn and (is_confined or not loan.has_ended):
             loan.warn(_IN_THREAD.format(loan.lender.locate(whole_stack())))
     elif alias == getattr(loan.link, "alias", alias):
         _check_same_rows(loan, text, changes=writes or Effect.LOCKS in effects)

@@ -88,7 +88,7 @@ def _before_commit(connection: Any) -> None:
 
 def _bypassed_loan(connection: Any) -> Loan | None:
     loan = LOAN.get()
-    if loan is None and (watched := WATCHED.get()) and watched.lender.is_request:
+    if loan is None and (watched := WATCHED.get()) and watched.lender.confines_handler:
         loan = watched
     if loan is None or loan.warn is None or connection.invalidated:
         return None
@@ -108,12 +108,12 @@ def _has_written(connection: Any) -> bool:
 def _report(loan: Loan, connection: Any) -> None:
     what = "a handler commits a write outside its step, which an abort would not undo"
     what += loan.lender.locate(whole_stack())
-    is_request = loan.lender.is_request
-    if not loan.has_ended if is_request else getattr(loan.link, "is_named", False):
+    is_confined = loan.lender.confines_handler
+    if not loan.has_ended if is_confined else getattr(loan.link, "is_named", False):
         # SQLAlchemy rolls back after a failed prepare, but not after a failed commit.
         with suppress(connection.dialect.dbapi.ProgrammingError):
             connection.connection.rollback()
-        loan.failure = EscapedWriteError(f"{what}: {_FOR_REQUEST if is_request else _FOR_NAMED}")
+        loan.failure = EscapedWriteError(f"{what}: {_FOR_REQUEST if is_confined else _FOR_NAMED}")
         raise loan.failure
     assert loan.warn is not None
-    loan.warn(f"{what}: {_FOR_REQUEST if is_request else _FOR_UNNAMED}")
+    loan.warn(f"{what}: {_FOR_REQUEST if is_confined else _FOR_UNNAMED}")

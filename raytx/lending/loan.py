@@ -15,18 +15,13 @@ from .app_errors import UnsupportedCodeError, whole_stack
 from .app_savepoints import Borrower, SharedSavepoints
 from .app_tasks import Lineage
 from .constraints import Deferrables
-from .driver_errors import (
-    IN_FAILED_TRANSACTION,
-    RERUN_STATES,
-    database_error,
-    is_permanent,
-    unwrapped,
-)
+from .driver_errors import IN_FAILED_TRANSACTION, database_error, is_permanent, unwrapped
+from .lender import KeyChecks, Lender
 from .link import Link
 from .psycopg_names import DatabaseError, Error, TransactionStatus
 from .session_state import KEEP_LOCKS, Mentions, only_reads
 from .shared_settings import SharedSettings
-from .statements import Effect, effects_of, text_of
+from .statements import Effect, text_of
 
 T = TypeVar("T")
 
@@ -52,31 +47,12 @@ _LATE_LOCK: Final = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Lender:
-    """What differs between a step of a service and a request to the middleware.
-
-    Attributes:
-        locate: describes the app's last line in a stack, as a suffix for a message.
-        misuse: the error for code that has ended the database transaction.
-        isolation_advice: says how to choose the isolation level that takes the place of `{}`.
-        rerun_states: the SQLSTATEs that fail the handler, even if it catches the error.
-        is_request: whether the handler is a whole web app, which has no `db` from raytx.
-    """
-
-    locate: Callable[[traceback.StackSummary], str]
-    misuse: Callable[[str], Exception]
-    isolation_advice: str
-    rerun_states: tuple[str, ...] = RERUN_STATES
-    is_request: bool = False
-
-
 @dataclass(eq=False)
 class Loan:
     """What the adapters of the drivers and ORMs share while a handler runs.
 
     Attributes:
-        mentions: None for a `SqlService`, whose steps leave nothing to a later decision.
+        mentioned: what the transaction's statements may have done to the session.
         isolation: the level of the transaction, in lower case.
         plain: the borrower behind a psycopg connection; None while an ORM is using that connection.
         callbacks: the functions to call after the flow's commit.
@@ -85,7 +61,7 @@ class Loan:
         orm: the handler's `JoinedSessions`, once it has used SQLAlchemy.
         turns: the handler's `TransactionTurns`, once it has used SQLAlchemy.
         early_check: surrounds a statement that fires the deferred triggers.
-        settings: None for a `SqlService`.
+        settings: None unless the lender separates settings.
         unmanaged: stands for the transaction of an ORM that sets its own savepoints.
         line: the task of a request to an ASGI app, whose threads all work for some task.
         closed: the borrowers that have been closed since the last statement.
@@ -95,7 +71,7 @@ class Loan:
     lender: Lender
     link: Link
     savepoints: SharedSavepoints
-    mentions: Mentions | None = None
+    mentioned: Mentions = field(default_factory=Mentions)
     deferrables: Deferrables = field(default_factory=Deferrables)
     isolation: str = "read committed"
     is_pooled: bool = False
@@ -119,22 +95,28 @@ class Loan:
     thread: threading.Thread = field(default_factory=threading.current_thread)
 
     def __post_init__(self) -> None:
-        if self.mentions:
-            self.settings = SharedSettings(self.link, self.savepoints, self.mentions)
+        if self.lender.separates_settings:
+            self.settings = SharedSettings(self.link, self.savepoints, self.mentioned)
+        if self.lender.keeps_locks:
             self.savepoints.only_reads = partial(only_reads, self.link)
+
+    @property
+    def mentions(self) -> bool:
+        """`holds_callbacks`, under the name by which any release of raytx-web asks raytx for it."""
+        return self.lender.holds_callbacks
 
     def run(self, handler: Callable[[], T], keeps: Callable[[T], bool]) -> T:
         """Call the handler. Afterwards, the caller must keep or undo the step."""
-        token = LOAN.set(self)
+        token, is_strict = LOAN.set(self), self.lender.refuses_caught_errors
         try:
             result = handler()
             if self.orm and not self.failure and keeps(result):
                 self.link.call(partial(self.orm.finish, result))
-            if self.mentions and not self.failure and keeps(result) and self._has_failed():
+            if is_strict and not self.failure and keeps(result) and self._has_failed():
                 self.fail_after_error(_CAUGHT)
         except Exception as error:
             is_caught = getattr(unwrapped(error), "sqlstate", None) == IN_FAILED_TRANSACTION
-            if is_caught and self.mentions and not self.failure:
+            if is_caught and is_strict and not self.failure:
                 self.fail_after_error(_CAUGHT)
             if self.failure is None:
                 raise
@@ -178,7 +160,7 @@ class Loan:
         return borrower
 
     def effects_of(self, text: str) -> Effect:
-        return (self.mentions.effects_of if self.mentions else effects_of)(text)
+        return self.mentioned.effects_of(text)
 
     def use(self, borrower: Borrower, effects: Effect = Effect.QUERIES) -> None:
         """Give the connection to a borrower, for statements with these effects."""
@@ -199,7 +181,7 @@ class Loan:
         """Call a cursor's method that sends one of the app's statements."""
         statement = values[0] if values else options.get("query")
         text, parameters = text_of(statement), values[1:]
-        effects = self.mentions.note(statement, parameters) if self.mentions else effects_of(text)
+        effects = self.mentioned.note(statement, parameters)
         if Effect.PREPARES in effects:
             self.refuse_two_phase()
         sender = borrower or self.unmanaged or Borrower()
@@ -213,7 +195,7 @@ class Loan:
             self._read_only() if is_read_only and Effect.NESTS not in effects else nullcontext(),
         ):
             result = self._call(partial(method, *values, **options))
-        if self.mentions and Effect.LOCKS_ADVISORY in effects and not self.postponed:
+        if self.lender.keeps_locks and Effect.LOCKS_ADVISORY in effects and not self.postponed:
             self.link.rows(KEEP_LOCKS)
         if self.settings and (borrower or self.unmanaged) and not self.postponed:
             self.settings.note(sender, effects, text, parameters)
@@ -222,7 +204,7 @@ class Loan:
     def commit(self, borrower: Borrower, execute: Callable[[str], object]) -> None:
         """End a borrower's transaction. As at a real commit, a violated key rolls it back."""
         savepoints = self.current()
-        if self.mentions and savepoints.can_check_keys(borrower) and not self._is_reader(borrower):
+        if savepoints.can_check_keys(borrower) and self._needs_key_check(borrower):
             try:
                 self.check_keys(execute)
             except Exception:
@@ -257,15 +239,15 @@ class Loan:
         if comes_first and not (self.is_query or self.isolation.startswith("read ")):
             advice = self.lender.isolation_advice.format("READ COMMITTED")
             message = _LATE_LOCK.format(self.isolation.upper(), advice)
-            if self.lender.is_request:
+            if self.lender.refuses_late_locks:
                 self.refuse(message)
-            # Services of release 0.4.0 take such locks, and may not depend on the snapshot.
             self._warn(message)
         borrower.is_open = True
         borrower.has_snapshot |= Effect.QUERIES in effects
         borrower.is_read_only |= Effect.SETS_READ_ONLY in effects
         is_first_write = Effect.WRITES in effects and borrower.queries is not None
-        if is_first_write and self.mentions and self.savepoints.has_other_writers(borrower):
+        checks_keys = self.lender.key_checks is not KeyChecks.NONE
+        if is_first_write and checks_keys and self.savepoints.has_other_writers(borrower):
             borrower.has_sound_keys = not self._has_failed() and self._has_sound_keys()
         if Effect.WRITES in effects or len(borrower.queries or ()) >= _QUERIES_MAX:
             borrower.queries = None
@@ -278,16 +260,14 @@ class Loan:
                 "not have outside a step: set what the session needs in the session itself"
             )
 
-    def _is_reader(self, borrower: Borrower) -> bool:
-        """Django commits after every query of a request, and a check of keys has its cost."""
-        if not (self.lender.is_request and self.deferrables.has_deferred_keys and self.mentions):
-            return False
-        return borrower.queries is not None and self.mentions.only_reads(
-            self.link, borrower.queries
-        )
+    def _needs_key_check(self, borrower: Borrower) -> bool:
+        policy, queries = self.lender.key_checks, borrower.queries
+        if policy is KeyChecks.AFTER_WRITES and self.deferrables.has_deferred_keys:
+            return queries is None or not self.mentioned.only_reads(self.link, queries)
+        return policy is not KeyChecks.NONE
 
     def _key_checks(self) -> list[str]:
-        is_changed = bool(self.mentions and self.mentions.sets_constraints)
+        is_changed = self.mentioned.sets_constraints
         return self.deferrables.key_checks(self.link, is_timing_changed=is_changed)
 
     def _has_sound_keys(self) -> bool:
@@ -309,7 +289,7 @@ class Loan:
             return send()
         except BaseException as error:
             self.link.may_have_failed = True
-            if self.mentions and (cause := database_error(error)):
+            if cause := database_error(error):
                 if cause.sqlstate != IN_FAILED_TRANSACTION:
                     self.last_error = cause, whole_stack()
                 # The app's own retry would stay in the same transaction, where it cannot succeed.

@@ -11,8 +11,9 @@ from typing import Final
 
 from .app_savepoints import SharedSavepoints
 from .constraints import Deferrables, declared_timing
+from .lender import Lender
 from .link import Link
-from .loan import Lender, Loan
+from .loan import Loan
 from .own_sql import FORBID_COMMIT, RESET, ROLLBACK, literal
 from .psycopg_names import Error, TransactionStatus
 from .session_state import LOCKS_INTO_TRANSACTION, Mentions, Settings, statement_for, without_own

@@ -81,8 +81,7 @@ class LentConnection(Proxy):
     def commit(self) -> None:
         loan = self.loan
         with self._ending():
-            # PostgreSQL's COMMIT rolls a failed transaction back. A step fails instead.
-            if loan.lender.is_request and loan.current().has_failed(self.borrower):
+            if loan.lender.rolls_back_failed_commits and loan.current().has_failed(self.borrower):
                 loan.rollback(self.borrower)
             else:
                 loan.commit(self.borrower, self._execute)

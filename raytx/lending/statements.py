@@ -1,4 +1,8 @@
-"""Tells from the words of a statement what it may do to the transaction in which it runs."""
+"""Tells from the words of a statement what it may do to the transaction in which it runs.
+
+This is no parser, because raytx-web has no dependencies. If these patterns misjudge some exotic
+SQL, refuse that SQL instead of teaching them more grammar.
+"""
 
 import re
 from enum import Flag, auto

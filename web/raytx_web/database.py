@@ -10,8 +10,9 @@ from typing import Final, Protocol, TypeVar
 from .lending.app_errors import UnsupportedCodeError
 from .lending.constraints import Deferrables
 from .lending.driver_errors import RERUN_STATES
+from .lending.lender import KeyChecks, Lender
 from .lending.link import Link
-from .lending.loan import Lender, Loan
+from .lending.loan import Loan
 from .lending.psycopg_names import Error, TransactionStatus
 from .lending.session import LentSession
 from .reports import app_line, warn_once
@@ -46,8 +47,16 @@ class Database(Protocol):
 class Connection(LentSession):
     def __init__(self, database: Database, loop: Loop) -> None:
         self.loop, self.opened_s = loop, time.monotonic()
-        advice = database.isolation_advice
-        lender = Lender(app_line, _misuse, advice, CONFLICT_STATES, is_request=True)
+        lender = Lender(
+            app_line,
+            _misuse,
+            database.isolation_advice,
+            CONFLICT_STATES,
+            key_checks=KeyChecks.AFTER_WRITES,
+            rolls_back_failed_commits=True,
+            refuses_late_locks=True,
+            confines_handler=True,
+        )
         link = database.open(loop)
         try:
             super().__init__(link, lender, warn_once)

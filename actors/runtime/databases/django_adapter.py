@@ -222,12 +222,11 @@ def _caller_as_of_now(service: Any, wrapper: Any, loan: Loan) -> Callable[..., N
     """Let callbacks use the backend's present attributes and settings, which may name a tenant."""
     backend = {name: vars(wrapper)[name] for name in vars(wrapper).keys() - _djangos_attributes()}
     backend["settings_dict"] = dict(wrapper.settings_dict)
-    assert loan.mentions is not None
     # Behind a pooler, settings last only for a transaction.
     is_local = loan.is_pooled
     if loan.unmanaged:
         loan.use(loan.unmanaged, Effect.NONE)
-    settings = statement_for(without_own(loan.mentions.settings_of(loan.link)), is_local=is_local)
+    settings = statement_for(without_own(loan.mentioned.settings_of(loan.link)), is_local=is_local)
 
     def open_connection(**given: Any) -> psycopg.Connection[Any]:
         others = {name: value for name, value in given.items() if name not in LIBPQ_OPTIONS}

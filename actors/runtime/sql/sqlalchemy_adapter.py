@@ -24,7 +24,7 @@ from sqlalchemy.util import await_only
 
 from raytx.actors.runtime.databases.errors import without_values
 from raytx.actors.runtime.databases.handler_loop import with_time_limit
-from raytx.actors.runtime.databases.lender import SERVICE
+from raytx.actors.runtime.databases.lender import SQL_SERVICE
 from raytx.actors.runtime.handlers.operation import NotYet, Refused
 from raytx.actors.runtime.sql.dropped_writes import report_dropped_writes
 from raytx.lending.app_errors import whole_stack
@@ -50,7 +50,7 @@ def call_with(kind: type, db: Any, handler: Callable[[Any], Any]) -> Any:
         with loan.for_orm():
             loan.orm = loan.orm or StepSessions(loan)
             return loan.link.call(partial(loan.orm.call, kind, handler))
-    loan = Loan(SERVICE, link := PsycopgLink(db), SharedSavepoints(link))
+    loan = Loan(SQL_SERVICE, link := PsycopgLink(db), SharedSavepoints(link))
     try:
         with without_values():
             return loan.run(partial(call_with, kind, db, handler), _is_kept)

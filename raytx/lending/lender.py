@@ -1,0 +1,55 @@
+"""The policies in which a `DatabaseService`, a `SqlService` and the web middleware differ."""
+
+import traceback
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from .driver_errors import RERUN_STATES
+
+
+class KeyChecks(Enum):
+    """Which of the app's commits check the deferred foreign keys and unique constraints."""
+
+    NONE = auto()
+    # Django commits after every query of a request, so checking them all would be slow.
+    AFTER_WRITES = auto()
+    ALL = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Lender:
+    """The defaults are those of a `DatabaseService`.
+
+    Attributes:
+        locate: describes the app's last line in a stack, as a suffix for a message.
+        misuse: the error for code that has ended the database transaction.
+        isolation_advice: says how to choose the isolation level that takes the place of `{}`.
+        rerun_states: the SQLSTATEs that fail the handler, even if it catches the error.
+        key_checks: see `KeyChecks`.
+        refuses_caught_errors: whether a handler fails for good if it continues in a failed
+            transaction.
+        separates_settings: whether each borrower has PostgreSQL settings of its own.
+        keeps_locks: whether advisory locks, and the row locks of a borrower that has not written,
+            may outlast the app's unlock or rollback.
+        holds_callbacks: whether the lender calls `Loan.callbacks` after the flow's commit.
+        rolls_back_failed_commits: whether committing a failed transaction rolls it back, as in
+            PostgreSQL, instead of raising.
+        refuses_late_locks: whether a LOCK TABLE after the snapshot fails the handler. Services of
+            release 0.4.0 take such locks, so they only get a warning.
+        confines_handler: whether all of a handler's threads and connections must stay within the
+            transaction. Services of release 0.4.0 may write outside it on purpose.
+    """
+
+    locate: Callable[[traceback.StackSummary], str]
+    misuse: Callable[[str], Exception]
+    isolation_advice: str
+    rerun_states: tuple[str, ...] = RERUN_STATES
+    key_checks: KeyChecks = KeyChecks.ALL
+    refuses_caught_errors: bool = True
+    separates_settings: bool = True
+    keeps_locks: bool = True
+    holds_callbacks: bool = True
+    rolls_back_failed_commits: bool = False
+    refuses_late_locks: bool = False
+    confines_handler: bool = False
