@@ -168,6 +168,8 @@ class Command(Wire, frozen=True):
     left_ms: int = 0
     # Whether a timer has woken this flow so soon that its caller may still be waiting.
     has_slept_briefly: bool = False
+    # For background work at a provider, the backlog that it belongs to. Backlogs take turns.
+    backlog: str = ""
 
     @property
     def stores_vote(self) -> bool:
@@ -225,6 +227,8 @@ class Reply(Wire, frozen=True):
     is_set_aside: bool = False
     # With ERROR, whether the attempt does not count; see `Rejections.is_early`.
     is_excused: bool = False
+    # With ERROR, whether the provider is available, and has objected to this request alone.
+    is_bad_request: bool = False
 
 
 class CommandBatch(Wire, frozen=True):
