@@ -15,6 +15,7 @@ import re
 import sys
 from collections.abc import Container
 from enum import Enum
+from functools import partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -43,8 +44,9 @@ DOCUMENTED: dict[str, dict[str, list[str] | None]] = {
         "raytx.orchestrator.deploy.drain": ["drain"], "raytx.loadgen.cli": ["main"]},
 }
 DOCUMENTED["f4e22ed"] = DOCUMENTED["2847c9d"] = DOCUMENTED["315714b"] = DOCUMENTED["9ee530c"] = DOCUMENTED["2762885"]
+DOCUMENTED["24ec799"] = DOCUMENTED["f4e22ed"] | {"raytx_web": None}
 # Users get instances of these classes from raytx and never call them
-MADE_BY_RAYTX = frozenset({"Change", "Changes", "Client", "Handle", "QueryHandle", "State", "Ended", "Scenario", "Tx", "AnswerHandle", "Waiting"})
+MADE_BY_RAYTX = frozenset({"Change", "Changes", "Client", "Handle", "QueryHandle", "State", "Ended", "Scenario", "Tx", "AnswerHandle", "Waiting", "Web"})
 # Internal members; the manual uses these words for something else
 INTERNAL = frozenset({"create", "mishaps", "traffic"})
 _VARIADIC = {inspect.Parameter.VAR_POSITIONAL: "*", inspect.Parameter.VAR_KEYWORD: "**"}
@@ -84,7 +86,9 @@ def _assigned_by_init(cls: type) -> list[str]:
 
 def _parameters(function: Any) -> list[dict[str, Any]]:
     try:
-        parameters = inspect.signature(function).parameters.values()
+        # The `__new__` of `Join` only chooses a subclass
+        is_join = getattr(function, "__name__", "") == "Join"
+        parameters = inspect.signature(partial(function.__init__, None) if is_join else function).parameters.values()
     except ValueError:  # an exception without an __init__ of its own
         return []
     return [

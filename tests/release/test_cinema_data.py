@@ -1,7 +1,9 @@
-"""Data written by commits 2847c9d and f4e22ed (releases 0.3.0 and 0.4.0) opens on both engines, and its open work finishes."""
+"""Data written by commits 2847c9d, f4e22ed and 24ec799 (releases 0.3.0 to 0.5.0) opens on both engines, and its open work finishes."""
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -13,12 +15,16 @@ from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.formats import data_version
 from raytx.orchestrator.transaction_log import lost_work
 from raytx.testing.postgres_server import PostgresServer
+from release.arena import till_site
 from release.make_format import KEPT_MS
 from release.postgres_dumps import restore
-from release.reading import OF_2847C9D, OF_F4E22ED, changes, contents, expected, folder, raytx, unpack, wait_until_ended
+from release.reading import OF_24EC799, OF_2847C9D, OF_F4E22ED, changes, contents, expected, folder, raytx, unpack, wait_until_ended
 from release.stored_formats import WAIT_S, lost
+from unit.serve.api import caller
 
 PREPARED = "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()"
+# The version, the format of a directory, and the workers
+WRITTEN_BY = {"cinema": ("0.3.0", 16, {}), "festival": ("0.4.0", 18, {"till": 2}), "arena": ("0.5.0", 20, {})}
 SALES = "SELECT string_agg(guest || ' ' || cents, ', ' ORDER BY guest) FROM sales"
 
 
@@ -28,7 +34,7 @@ def server(postgres_installed):
         yield started
 
 
-@pytest.fixture(params=[*OF_2847C9D, *OF_F4E22ED])
+@pytest.fixture(params=[*OF_2847C9D, *OF_F4E22ED, *OF_24EC799])
 def name(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -39,13 +45,15 @@ def app(name: str) -> str:
 
 
 @pytest.fixture
-def till(name: str, server, monkeypatch: pytest.MonkeyPatch) -> str:
+def till(name: str, server, monkeypatch: pytest.MonkeyPatch):
     schema, *scripts = expected(name)["till"]
     monkeypatch.setenv("RAYTX_TILL_URL", url := new_database(server, schema))
     for script in scripts:
         sql(url, script)
     assert sql(url, PREPARED) == 2
-    return url
+    with till_site() if name in OF_24EC799 else nullcontext("") as address:
+        monkeypatch.setenv("RAYTX_TILL_BASE_URL", address)
+        yield url
 
 
 @pytest.fixture
@@ -56,7 +64,7 @@ def data(name: str, postgres, tmp_path: Path):
 
 def test_stored_data_reads_the_same_and_can_be_settled(name: str, app: str, data: Path, till: str) -> None:
     place = place_at(data)
-    version, first_format, workers = ("0.3.0", 16, {}) if name in OF_2847C9D else ("0.4.0", 18, {"till": 2})
+    version, first_format, workers = WRITTEN_BY[name.removeprefix("sql_")]
     assert (data_version(place), place.record().workers) == ((version, first_format + place.is_shared), workers)
     assert lost(expected(name)["found"], contents(data, every=True)) == []
     assert changes(data, app) == expected(name)["changes"]
@@ -75,10 +83,12 @@ def test_stored_work_finishes_once(name: str, app: str, data: Path, till: str, m
             client.signal("friend_comes", guest == "bob", key=guest).answer(WAIT_S)
         if name in OF_F4E22ED:
             finish_confirmed(client, data)
+        if name in OF_24EC799:
+            finish_started(client)
         wait_until_ended(data, parked_too=True)
         assert client.query("hall", "booked", None).answer() == 9
         assert client.submit("buy", {"guest": "flo", "seats": 12}).outcome(WAIT_S).code == "E_TOO_LITTLE"
-        assert Operator(client).close_loss(who="ann") or name in OF_2847C9D
+        assert Operator(client).close_loss(who="ann") or name not in OF_F4E22ED
     assert sql(till, SALES) == "ann 950, bob 2750, cleo 1850, dan 2750"
     assert raytx(data, "audit")["ok"]
 
@@ -93,3 +103,12 @@ def finish_confirmed(client: Client, data: Path) -> None:
         assert outcome.results == results
     steps = raytx(data, "show", outcome.transaction)["steps"]
     assert {step["step"]: step["state"] for step in steps} == {"next": "COMMITTED", "charge": "ROLLED_BACK", "charge.r1": "COMMITTED"}
+
+
+def finish_started(client: Client) -> None:
+    """The parked order has kept its invoice number, and the route for starts knows the key of the other order."""
+    assert client.lookup(key="season").outcome(WAIT_S).value == [1, 2]
+    outcome = client.lookup(key="started").outcome(WAIT_S)
+    assert outcome.results == {"next": 3}
+    again = asyncio.run(caller(client).post("/v1/sagas/sell/starts", json={"name": "jo"}, headers={"Idempotency-Key": "started"}))
+    assert (again.status_code, again.json()["transaction"]) == (202, outcome.transaction)

@@ -1,0 +1,71 @@
+"""Calls to a web service, with the envelopes and answers that a release has exchanged for them.
+
+From the folder `tests`, with a Python that has a release installed, this stores them in the folder of that release:
+
+    PYTHONPATH=. python release/envelopes.py COMMIT
+"""
+
+import json
+import sys
+import tempfile
+from contextlib import contextmanager
+from pathlib import Path
+
+from raytx.testing.postgres_server import PostgresServer
+from web_services.web_banks import WebBanksRig
+
+
+def linked(web, field="id"):
+    entry = web.earlier(0, "entry", field)
+    requests = [
+        web.build_request("POST", "/entries", json={"account": 3}),
+        web.build_request("POST", ["accounts", entry], json={"amount": entry})]
+    return [response.json() for response in web.send_all(requests)]
+
+
+CALLS = {
+    "read": lambda web: web.get("/accounts/1", params={"note": "a b"}).json(),
+    "write": lambda web: web.post("/accounts/1", json={"amount": 5}).json(),
+    "refusal": lambda web: web.post("/accounts/1", json={"amount": -500}).json(),
+    "references": linked,
+    "missing_field": lambda web: linked(web, "number")}
+
+
+@contextmanager
+def banks_server():
+    with PostgresServer(max_prepared_transactions="64", fsync="off") as server:
+        server.sql("CREATE ROLE finisher LOGIN")
+        server.sql("CREATE ROLE app LOGIN IN ROLE finisher")
+        yield server
+
+
+def result_of(rig: WebBanksRig, name: str) -> list:
+    outcome = rig.call(CALLS[name])
+    return [outcome.code, outcome.value if outcome.committed else None, rig.balances(1)[0]]
+
+
+def recorded(rig: WebBanksRig, name: str) -> dict:
+    found = {}
+
+    def listening(environ, start_response):
+        found["headers"] = {f"webhook-{part}": environ[f"HTTP_WEBHOOK_{part.upper()}"] for part in ("id", "timestamp", "signature")}
+        found["envelope"] = environ["wsgi.input"].getvalue().decode()
+        found["answer"] = b"".join(rig.site.joined(environ, start_response)).decode()
+        return [found["answer"].encode()]
+
+    rig.site.faults.append(lambda deliver: deliver(listening))
+    found["result"] = result_of(rig, name)
+    return found
+
+
+def stored(release: str) -> Path:
+    return Path(__file__).parent / release / "envelopes.json"
+
+
+if __name__ == "__main__":
+    exchanges = {}
+    with banks_server() as running, tempfile.TemporaryDirectory() as scratch:
+        for call in CALLS:
+            with WebBanksRig(running, Path(scratch, call)) as banks:
+                exchanges[call] = recorded(banks, call)
+    stored(sys.argv[1]).write_text(json.dumps(exchanges, indent=1) + "\n")
