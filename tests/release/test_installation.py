@@ -1,0 +1,69 @@
+"""Both packages are complete, whether or not their source has kept its symbolic links."""
+
+import shutil
+import subprocess
+import sys
+import zipfile
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+SOURCES = ("actors", "loadgen", "orchestrator", "raytx", "web")
+PACKAGES = {".": ("raytx", {"actors.py", "loadgen.py", "orchestrator.py"}), "web": ("raytx_web", set())}
+NO_CACHES = shutil.ignore_patterns("__pycache__")
+
+
+def checkout(to: Path, *, has_links: bool) -> Path:
+    for name in SOURCES:
+        shutil.copytree(ROOT / name, to / name, symlinks=True, ignore=NO_CACHES)
+    for name in ("pyproject.toml", "README.md"):
+        shutil.copy(ROOT / name, to)
+    for link in [path for path in to.rglob("*") if path.is_symlink() and not has_links]:
+        target = link.readlink()
+        link.unlink()
+        link.write_text(str(target))
+    return to
+
+
+def build(project: Path, kind: str) -> Path:
+    program = f"import hatchling.build; print(hatchling.build.build_{kind}('dist'))"
+    done = subprocess.run([sys.executable, "-c", program], cwd=project, capture_output=True, text=True, check=True)
+    return project / "dist" / done.stdout.strip()
+
+
+def files_in(folder: Path, prefix: str) -> list[str]:
+    """List the files, also those behind links."""
+    return [
+        name for path in folder.iterdir() if path.name != "__pycache__"
+        for name in (files_in(path, f"{prefix}/{path.name}") if path.is_dir() else [f"{prefix}/{path.name}"])]
+
+
+@pytest.mark.parametrize("project", PACKAGES)
+@pytest.mark.parametrize("has_links", [True, False])
+@pytest.mark.parametrize("through_sdist", [True, False])
+def test_a_wheel_has_every_file_once(project, has_links, through_sdist, tmp_path):
+    source, (package, aliases) = checkout(tmp_path / "source", has_links=has_links) / project, PACKAGES[project]
+    if through_sdist:
+        subprocess.run(["tar", "xf", build(source, "sdist")], cwd=tmp_path, check=True)
+        (source,) = tmp_path.glob("raytx*")
+    with zipfile.ZipFile(build(source, "wheel")) as wheel:
+        found = [name for name in wheel.namelist() if ".dist-info/" not in name]
+    assert sorted(found) == sorted([*files_in(ROOT / project / package, package), *aliases])
+
+
+@pytest.mark.parametrize("project", PACKAGES)
+def test_an_editable_installation_restores_the_links(project, tmp_path):
+    source, (package, _) = checkout(tmp_path, has_links=False) / project, PACKAGES[project]
+    build(source, "editable")
+    assert sorted(files_in(source / package, "")) == sorted(files_in(ROOT / project / package, ""))
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+@pytest.mark.parametrize("kind", ["wheel", "editable"])
+def test_the_web_folder_alone_says_what_to_do(has_links, kind, tmp_path):
+    alone = (checkout(tmp_path / "source", has_links=has_links) / "web").rename(tmp_path / "web")
+    with pytest.raises(subprocess.CalledProcessError) as failed:
+        build(alone, kind)
+    assert "pip wheel --no-deps ./web" in failed.value.stderr
+    assert "Traceback" not in failed.value.stderr
