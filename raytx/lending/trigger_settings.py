@@ -134,12 +134,14 @@ class TriggerSettings:
         if ends_step and not (changes or self._marks):
             return
         if table := self._table:
-            ((row, _),) = self._link.rows(
+            # Since PostgreSQL 18, a trigger may switch the role only if it fires under the role
+            # that queued it. So the step's role returns once the INSERT's privileges are checked.
+            role = literal(settings.get("role", "none"))
+            ((row,),) = self._link.rows(
                 f"{_OWN_ROLE}; SET CONSTRAINTS {table} DEFERRED; "
-                f"WITH mark AS (INSERT INTO {table} VALUES ({len(self._marks)}) RETURNING ctid) "
-                "SELECT ctid::text, "
-                f"pg_catalog.set_config('role', {literal(settings.get('role', 'none'))}, true) "
-                "FROM mark"
+                f"WITH mark AS (INSERT INTO {table} SELECT {len(self._marks)} "
+                f"FROM pg_catalog.set_config('role', {role}, true) RETURNING ctid) "
+                "SELECT ctid::text FROM mark"
             )
         writes = "" if table else self._link.rows(_WRITES)[0][0]
         self._marks.append(_Mark(position, changes, ends_step, row, writes))

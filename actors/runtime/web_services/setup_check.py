@@ -22,11 +22,13 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.postgres.connection import describe
 
 _NO_PRIVILEGE, _NO_TABLE = "42501", "42P01"
+# Since PostgreSQL 16, a member of a role may lack the right to assume it.
+_HAS_SET_OPTION: Final = "SELECT current_setting('server_version_num')::int >= 160000"
 _SEE_THE_GUIDE: Final = "see docs/how-to/web-services.md"
 # The app is among these, because its middleware has just connected.
 _OUTSIDERS: Final = """
 SELECT DISTINCT usename FROM pg_stat_activity
-WHERE datname = current_database() AND NOT pg_has_role(usesysid, current_user, 'MEMBER')"""
+WHERE datname = current_database() AND NOT pg_has_role(usesysid, current_user, '{}')"""
 
 
 class Mistake(NamedTuple):
@@ -97,17 +99,27 @@ def _of_reply(probe: Probe, reply: WebReply, prefix: str) -> list[Mistake]:
     if reply.outcome is WebOutcome.UNCLAIMED:
         remedy = f"point {prefix}_URL at the database of the engine or alias that Join has"
         return [Mistake("the app uses another database than raytx", remedy)]
-    connection = probe.connection
-    is_usable = connection.has_table() and may_use_receipts(connection)
-    if reply.sqlstate == _NO_PRIVILEGE and ((roles := connection.rows(_OUTSIDERS)) or is_usable):
-        login = _quoted(roles[0][0]) if len(roles) == 1 else "APP_ROLE"
-        remedy = f"run GRANT {_quoted(probe.role)} TO {login};"
-        return [Mistake("the app's role is not a member of raytx's role", remedy)]
+    if reply.sqlstate == _NO_PRIVILEGE and (found := _of_membership(probe)):
+        return found
     # The service creates its table at its first start, and `_of_database` has checked the rest.
-    is_explained = reply.sqlstate in (_NO_PRIVILEGE, _NO_TABLE) or not connection.votes_max()
+    is_explained = reply.sqlstate in (_NO_PRIVILEGE, _NO_TABLE) or not probe.connection.votes_max()
     if reply.outcome is WebOutcome.PREPARED or is_explained:
         return []
     return [Mistake(f"the middleware cannot prepare: {reply.message}", "check the app's log")]
+
+
+def _of_membership(probe: Probe) -> list[Mistake]:
+    connection = probe.connection
+    roles = strangers = connection.rows(_OUTSIDERS.format("MEMBER"))
+    if connection.rows(_HAS_SET_OPTION) == [["t"]]:
+        roles = connection.rows(_OUTSIDERS.format("SET"))
+    if not (roles or (connection.has_table() and may_use_receipts(connection))):
+        return []
+    login = _quoted(roles[0][0]) if len(roles) == 1 else "APP_ROLE"
+    grant = f"run GRANT {_quoted(probe.role)} TO {login}"
+    if len(roles) > len(strangers):
+        return [Mistake("the app's role may not assume raytx's role", f"{grant} WITH SET TRUE;")]
+    return [Mistake("the app's role is not a member of raytx's role", f"{grant};")]
 
 
 def _quoted(name: str) -> str:
