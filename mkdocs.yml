@@ -110,6 +110,7 @@ nav:
       - contributing/architecture.md
       - contributing/protocol.md
       - contributing/locking.md
+      - contributing/lending.md
       - contributing/load-control.md
       - contributing/storage.md
       - contributing/design.md
