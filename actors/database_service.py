@@ -63,6 +63,8 @@ class DatabaseService(Service):
             the step is refused with that code.
         transaction_isolation: "READ COMMITTED", "REPEATABLE READ" or "SERIALIZABLE". By default,
             raytx keeps the level that you have configured in SQLAlchemy, Django or PostgreSQL.
+        settings_outlast_commits: if True, a `SET LOCAL` on `db` or in Django lasts until the
+            handler returns. Otherwise it ends at your code's next commit.
         connections_max: how many flows may use the database at once; 16 by default. The service
             opens two more connections for itself.
         workers: how many processes run the handlers, from 1 (the default) to 64. They share
@@ -86,6 +88,7 @@ class DatabaseService(Service):
     engine: Any
     refusals: Any
     transaction_isolation: Any
+    settings_outlast_commits: Any
     queries_max: Any
     workers: Any
     connections_max: int = 16
@@ -174,9 +177,10 @@ class DatabaseService(Service):
     def _raytx_session(
         self, connection: "DatabaseConnection", warn: Callable[[str], None], /
     ) -> "LaneSession":
+        from raytx.actors.runtime.databases.lender import lender_of
         from raytx.actors.runtime.databases.session import AppSession
 
-        return AppSession(connection, warn)
+        return AppSession(connection, warn, lender_of(self))
 
     def _own_url(self) -> object:
         try:

@@ -43,6 +43,8 @@ class Borrower:
         is_bound: whether it would share the connection of the handler's `db` without raytx.
         has_snapshot: whether the transaction would have a snapshot without raytx.
         has_sound_keys: whether no deferred key was violated before the transaction's first write.
+        only_inserts: whether the transaction has changed no existing row.
+        is_overtaken: whether it has given up its turn, although it has writes or a snapshot.
         queries: the transaction's statements, or None if any of them is more than a query.
     """
 
@@ -53,11 +55,13 @@ class Borrower:
     is_bound: bool = False
     has_snapshot: bool = False
     has_sound_keys: bool = False
+    only_inserts: bool = True
+    is_overtaken: bool = False
     queries: set[str] | None = field(default_factory=set)
 
     def end(self) -> None:
         self.is_open = self.is_read_only = self.has_snapshot = self.has_sound_keys = False
-        self.queries = set()
+        self.queries, self.only_inserts, self.is_overtaken = set(), True, False
 
 
 @dataclass(slots=True)
@@ -185,6 +189,9 @@ class SharedSavepoints:
         """End a borrower's transaction, or the nested one with this name, and undo its writes."""
         since, borrower.has_failed = _end_nested(borrower, name), False
         queries = borrower.queries
+        if borrower.is_overtaken and queries is None:
+            # Others may have read its rows.
+            self._note_conflict()
         if name is None:
             borrower.end()
         self._set_failure_aside(borrower)
@@ -195,21 +202,8 @@ class SharedSavepoints:
             for savepoint in self._stack
             if savepoint.owner is borrower and savepoint.number > since
         ]
-        if not own or self.conflict:
-            return
-        if not self._has_failed():
-            self._drop_unwritten(unless_of=borrower)
-        if self._stack[-len(own) :] == own and not any(savepoint.is_mixed for savepoint in own):
-            self._undo(len(own))
-            return
-        while self._stack[-1] in own and not self._stack[-1].is_mixed:
-            self._undo(1)
-        if queries is None or self._has_failed() or not self.only_reads(queries):
-            self._note_conflict()
-        elif name is None:
-            # It has only locked rows, and may keep them.
-            for savepoint in own:
-                savepoint.owner = None
+        if own and not self.conflict:
+            self._undo_own(borrower, own, queries, ends=name is None)
 
     def discard_open(self) -> bool:
         """Roll back the borrowers that have not committed; return whether any had written."""
@@ -233,6 +227,23 @@ class SharedSavepoints:
                 "a second session or connection has written or locked rows, but was neither "
                 f"committed nor closed. {_ONE_TRANSACTION}"
             )
+
+    def _undo_own(
+        self, borrower: Borrower, own: list[_Savepoint], queries: set[str] | None, *, ends: bool
+    ) -> None:
+        if not self._has_failed():
+            self._drop_unwritten(unless_of=borrower)
+        if self._stack[-len(own) :] == own and not any(savepoint.is_mixed for savepoint in own):
+            self._undo(len(own))
+            return
+        while self._stack[-1] in own and not self._stack[-1].is_mixed:
+            self._undo(1)
+        if queries is None or self._has_failed() or not self.only_reads(queries):
+            self._note_conflict()
+        elif ends:
+            # It has only locked rows, and may keep them.
+            for savepoint in own:
+                savepoint.owner = None
 
     def _undo(self, count: int) -> None:
         first = self._stack[-count]

@@ -20,8 +20,9 @@ _WAITING: Final = frozenset({"wait", "wait_for", "TaskGroup.__aexit__"})
 
 
 def new_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
-    """A loop's task factory."""
-    return _noted(plain_task(loop, work, **options))
+    """A loop's task factory. A task with an empty context has left its handler."""
+    task = plain_task(loop, work, **options)
+    return task if _is_empty(options.get("context")) else _noted(task)
 
 
 def plain_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> asyncio.Task[Any]:
@@ -30,6 +31,8 @@ def plain_task(loop: asyncio.AbstractEventLoop, work: Any, **options: Any) -> as
 
 def task_with_threads(create: Callable[..., Any], context: Context | None) -> Any:
     """Create a task whose lineage also applies in the threads that get a copy of its context."""
+    if _is_empty(context):
+        return create(context=context)
     owner: list[Any] = []
     if context is None:
         (context := copy_context()).run(_OWNER.set, owner)
@@ -70,6 +73,10 @@ def is_awaiting(task: Any, line: Lineage) -> bool:
 def stack_of(task: Any) -> traceback.StackSummary:
     """Return where a suspended task is waiting."""
     return traceback.StackSummary.extract((frame, frame.f_lineno) for frame in _frames_of(task))
+
+
+def _is_empty(context: Context | None) -> bool:
+    return context is not None and not context
 
 
 def _noted(task: asyncio.Task[Any]) -> asyncio.Task[Any]:

@@ -16,6 +16,7 @@ from django.db.backends.utils import CursorWrapper
 from .app_errors import whole_stack
 from .loan import LOAN, Loan
 from .session_state import only_reads
+from .stale_reads import OutsideRead
 from .statements import Effect, text_of
 from .watched_threads import WATCHED, watch_threads
 
@@ -28,6 +29,8 @@ _OTHER_ALIAS: Final = (
     "Django would write to the database alias {!r}, which an abort would not undo: do that in a "
     "callback after the commit, or in a service of its own"
 )
+_LOCKS_OUT_READERS: Final = """SELECT 1 FROM pg_locks
+WHERE pid = pg_backend_pid() AND locktype = 'relation' AND mode = 'AccessExclusiveLock'"""
 _IN_THREAD: Final = (
     "a handler's own thread or connection writes outside its step, which an abort would not "
     "undo{}: use the ORM in the handler's own thread, or in an on_commit callback"
@@ -40,18 +43,23 @@ def watch_other_connections() -> None:
     own = CursorWrapper._execute_with_wrappers  # noqa: SLF001 - `execute_wrapper` is per thread
 
     @wraps(own)
-    def execute(cursor: Any, sql: object, *values: Any, **options: Any) -> Any:
-        if loan := WATCHED.get():
-            used = cursor.db.connection
-            if used is not loan.link.driver and not hasattr(used, "borrower"):
-                _check(loan, cursor.db.alias, text_of(sql))
-        return own(cursor, sql, *values, **options)
+    def execute(cursor: Any, sql: object, params: Any, *values: Any, **options: Any) -> Any:
+        loan, used = WATCHED.get(), cursor.db.connection
+        if not loan or used is loan.link.driver or hasattr(used, "borrower"):
+            return own(cursor, sql, params, *values, **options)
+        is_checked = _check(loan, cursor.db.alias, text_of(sql))
+        result = own(cursor, sql, params, *values, **options)
+        if is_checked and cursor.db.vendor == "postgresql" and not options.get("many"):
+            text = sql.as_string(used) if hasattr(sql, "as_string") else text_of(sql)
+            _check_read(OutsideRead(loan, used, text, params), cursor.db.alias)
+        return result
 
     CursorWrapper._execute_with_wrappers = execute  # noqa: SLF001
     watch_threads()
 
 
-def _check(loan: Loan, alias: str, text: str) -> None:
+def _check(loan: Loan, alias: str, text: str) -> bool:
+    """Refuse a write or warn of it, and return whether a read must be checked too."""
     effects, is_confined = loan.effects_of(text), loan.lender.confines_handler
     writes = Effect.WRITES in effects and Effect.NESTS not in effects
     # Nothing is left to refuse after the end. Services of release 0.4.0 may write outside their
@@ -59,10 +67,24 @@ def _check(loan: Loan, alias: str, text: str) -> None:
     if loan.has_ended or not (is_confined or _is_asynchronous_orm(loan)):
         if writes and loan.warn and (is_confined or not loan.has_ended):
             loan.warn(_IN_THREAD.format(loan.lender.locate(whole_stack())))
-    elif alias == getattr(loan.link, "alias", alias):
-        _check_same_rows(loan, text, changes=writes or Effect.LOCKS in effects)
+        return False
+    if _is_lent(loan, alias):
+        _allow_only_queries(loan, text, changes=writes or Effect.LOCKS in effects)
     elif writes:
         loan.refuse(_OTHER_ALIAS.format(alias))
+    return True
+
+
+def _is_lent(loan: Loan, alias: str) -> bool:
+    return alias == getattr(loan.link, "alias", alias)
+
+
+def _check_read(read: OutsideRead, alias: str) -> None:
+    loan = read.loan
+    if not (_is_lent(loan, alias) and (table := read.written_table())):
+        return
+    if not read.has_same_rows(getattr(loan.link, "real", loan.link.driver)):
+        loan.refuse(_ELSEWHERE.format(f"miss the flow's writes to {table}"))
 
 
 def _is_asynchronous_orm(loan: Loan) -> bool:
@@ -74,12 +96,11 @@ def _is_asynchronous_orm(loan: Loan) -> bool:
     return LOAN.get() is loan and hasattr(SyncToAsync.threadlocal, "main_event_loop")
 
 
-def _check_same_rows(loan: Loan, text: str, *, changes: bool) -> None:
-    """Allow only a query that gives the same rows as in the step."""
+def _allow_only_queries(loan: Loan, text: str, *, changes: bool) -> None:
     with loan.link.turn():
         if loan.has_ended:
             return
         if changes or not only_reads(loan.link, {text}):
             loan.refuse(_ELSEWHERE.format("write or lock outside the flow"))
-        if loan.link.rows("SELECT txid_current_if_assigned() IS NULL") != [["t"]]:
-            loan.refuse(_ELSEWHERE.format("miss the flow's writes"))
+        if loan.link.rows(_LOCKS_OUT_READERS):
+            loan.refuse(_ELSEWHERE.format("risk waiting for a table that the flow has locked"))

@@ -21,7 +21,7 @@ from sqlalchemy import Engine, NullPool, event
 from sqlalchemy.util import await_only
 
 from .driver_errors import IN_FAILED_TRANSACTION, ReadOnlySessionError, as_psycopg_errors
-from .greenlets import call_on, is_on
+from .greenlets import call_on, in_greenlet, is_on
 from .link import Link, Note, Psycopg2Link, PsycopgLink, as_text, split_statements
 from .loan import LOAN
 from .proxies import CursorProxy, Proxy
@@ -107,6 +107,9 @@ class EngineLink(Link):
 
     def call(self, function: Callable[[], T]) -> T:
         return call_on(self._loop, function) if self._loop else function()
+
+    def can_call(self) -> bool:
+        return not (self._loop and is_on(self._loop)) or in_greenlet()
 
     @contextmanager
     def turn(self) -> Iterator[None]:

@@ -1,6 +1,7 @@
 """SQLAlchemy's bridge to asynchronous drivers. A Django app need not have SQLAlchemy."""
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import Any, TypeVar
@@ -34,6 +35,11 @@ def call_on(loop: asyncio.AbstractEventLoop, function: Callable[[], T]) -> T:
 
     asyncio.run_coroutine_threadsafe(run(), loop).result()
     return outcome.result()
+
+
+def in_greenlet() -> bool:
+    """Whether the running code may use `await_only`."""
+    return sys.modules["greenlet"].getcurrent().parent is not None
 
 
 def is_on(loop: asyncio.AbstractEventLoop) -> bool:

@@ -30,6 +30,10 @@ class Lender:
         refuses_caught_errors: whether a handler fails for good if it continues in a failed
             transaction.
         separates_settings: whether each borrower has PostgreSQL settings of its own.
+        settings_outlast_commits: whether a SET LOCAL on the handler's `db` lasts until the handler
+            returns. With None it does not, and a statement that may rely on it causes a warning.
+        overlaps_writers: whether idle writers give up their turns when many tasks are waiting.
+            The lender must run the handler again without this policy if it then fails.
         keeps_locks: whether advisory locks, and the row locks of a borrower that has not written,
             may outlast the app's unlock or rollback.
         holds_callbacks: whether the lender calls `Loan.callbacks` after the flow's commit.
@@ -48,6 +52,8 @@ class Lender:
     key_checks: KeyChecks = KeyChecks.ALL
     refuses_caught_errors: bool = True
     separates_settings: bool = True
+    settings_outlast_commits: bool | None = None
+    overlaps_writers: bool = True
     keeps_locks: bool = True
     holds_callbacks: bool = True
     rolls_back_failed_commits: bool = False

@@ -64,6 +64,10 @@ class Link(ABC):
         """Call a function in the thread in which the connection may be used."""
         return function()
 
+    def can_call(self) -> bool:
+        """Whether the running code can wait for the connection."""
+        return True
+
     @contextmanager
     def turn(self) -> Iterator[None]:
         """Keep a handler's other threads and tasks from sending statements."""

@@ -41,6 +41,15 @@ _TWO_PHASE: Final = (
     "a step cannot run a two-phase commit of its own: use an ordinary transaction, and give each "
     "database a service of its own"
 )
+_BORROWED_SETTING: Final = (
+    "a session runs with the {} of the handler's `db`, which it would not have outside a step: set "
+    "what the session needs in the session itself"
+)
+_ENDED_SETTING: Final = (
+    "a statement runs without the local setting {}, which a commit has ended: set the service's "
+    "settings_outlast_commits to True to keep it until the handler returns, or to False if this is "
+    "intended"
+)
 _LATE_LOCK: Final = (
     "LOCK TABLE cannot protect a step at {}, because raytx's own queries have already fixed the "
     "snapshot: {}, or lock a row instead"
@@ -63,6 +72,7 @@ class Loan:
         early_check: surrounds a statement that fires the deferred triggers.
         settings: None unless the lender separates settings.
         unmanaged: stands for the transaction of an ORM that sets its own savepoints.
+        has_violated_key: whether a transaction of that ORM has failed its check of deferred keys.
         line: the task of a request to an ASGI app, whose threads all work for some task.
         closed: the borrowers that have been closed since the last statement.
         last_error: the error of the latest statement that has failed, and its stack.
@@ -83,6 +93,7 @@ class Loan:
     postponed: Borrower | None = None
     is_query: bool = False
     has_ended: bool = False
+    has_violated_key: bool = False
     is_used: bool = False
     line: Lineage = ()
     is_sending: bool = False
@@ -96,7 +107,10 @@ class Loan:
 
     def __post_init__(self) -> None:
         if self.lender.separates_settings:
-            self.settings = SharedSettings(self.link, self.savepoints, self.mentioned)
+            outlast = self.lender.settings_outlast_commits
+            self.settings = SharedSettings(
+                self.link, self.savepoints, self.mentioned, outlast_commits=outlast
+            )
         if self.lender.keeps_locks:
             self.savepoints.only_reads = partial(only_reads, self.link)
 
@@ -224,6 +238,22 @@ class Loan:
         for check in self._key_checks():
             self._call(partial(execute, check))
 
+    def has_sound_keys(self) -> bool:
+        """Whether deferred keys are known to hold. Unlike `check_keys`, this changes nothing."""
+        if self.link.status() is not TransactionStatus.INTRANS:
+            return False
+        if not (checks := self._key_checks()):
+            return True
+        try:
+            self.link.rows("; ".join(["SAVEPOINT raytx_keys", *checks]))
+        except DatabaseError as error:
+            if not (error.sqlstate or "").startswith("23"):
+                raise
+            return False
+        finally:
+            self.link.rows("ROLLBACK TO raytx_keys; RELEASE raytx_keys")
+        return True
+
     @contextmanager
     def for_orm(self) -> Iterator[None]:
         """Leave the transactions on the psycopg connection to an ORM."""
@@ -248,17 +278,23 @@ class Loan:
         is_first_write = Effect.WRITES in effects and borrower.queries is not None
         checks_keys = self.lender.key_checks is not KeyChecks.NONE
         if is_first_write and checks_keys and self.savepoints.has_other_writers(borrower):
-            borrower.has_sound_keys = not self._has_failed() and self._has_sound_keys()
+            borrower.has_sound_keys = self.has_sound_keys()
         if Effect.WRITES in effects or len(borrower.queries or ()) >= _QUERIES_MAX:
             borrower.queries = None
         elif borrower.queries is not None:
             borrower.queries.add(text)
-        is_checked = self.settings and not (borrower.is_bound or effects & Effect.SETS)
-        if is_checked and self.settings and (names := self.settings.borrowed_names(borrower)):
-            self._warn(
-                f"a session runs with the {', '.join(names)} of the handler's `db`, which it would "
-                "not have outside a step: set what the session needs in the session itself"
-            )
+        borrower.only_inserts &= Effect.WRITES not in effects or Effect.ONLY_INSERTS in effects
+        if self.settings and not effects & Effect.SETS:
+            self._check_settings(self.settings, borrower, effects)
+
+    def _check_settings(
+        self, settings: SharedSettings, borrower: Borrower, effects: Effect
+    ) -> None:
+        if not borrower.is_bound and (names := settings.borrowed_names(borrower)):
+            self._warn(_BORROWED_SETTING.format(", ".join(names)))
+        is_query = Effect.QUERIES in effects and Effect.NESTS not in effects
+        if is_query and (names := settings.take_ended_names(borrower)):
+            self._warn(_ENDED_SETTING.format(", ".join(names)))
 
     def _needs_key_check(self, borrower: Borrower) -> bool:
         policy, queries = self.lender.key_checks, borrower.queries
@@ -269,19 +305,6 @@ class Loan:
     def _key_checks(self) -> list[str]:
         is_changed = self.mentioned.sets_constraints
         return self.deferrables.key_checks(self.link, is_timing_changed=is_changed)
-
-    def _has_sound_keys(self) -> bool:
-        if not (checks := self._key_checks()):
-            return True
-        try:
-            self.link.rows("; ".join(["SAVEPOINT raytx_keys", *checks]))
-        except DatabaseError as error:
-            if not (error.sqlstate or "").startswith("23"):
-                raise
-            return False
-        finally:
-            self.link.rows("ROLLBACK TO raytx_keys; RELEASE raytx_keys")
-        return True
 
     def _call(self, send: Callable[[], T]) -> T:
         self.is_sending = True

@@ -34,7 +34,7 @@ class LentSession:
     """Methods may raise `psycopg.Error`. The owner keeps `deferrables` up to date."""
 
     def __init__(self, link: Link, lender: Lender, warn: Callable[[str], None] | None) -> None:
-        self.link, self._lender, self._warn = link, lender, warn
+        self.link, self.lender, self._warn = link, lender, warn
         self.deferrables = Deferrables()
         ((pid, isolation),) = link.rows(
             "SELECT pg_backend_pid(), current_setting('default_transaction_isolation')"
@@ -91,7 +91,7 @@ class LentSession:
         link, position = self.link, max(self._steps)
         savepoints = SharedSavepoints(link, len(self._steps.keys() | {0}) + 1, f"raytx_{position}")
         loan = Loan(
-            self._lender, link, savepoints, self._mentions, self.deferrables, self._isolation
+            self.lender, link, savepoints, self._mentions, self.deferrables, self._isolation
         )
         loan.is_pooled, loan.warn, loan.is_query = self._is_pooled, self._warn, is_query
         loan.callbacks = self._steps[position]

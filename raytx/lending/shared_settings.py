@@ -47,8 +47,18 @@ class SharedSettings:
             them later.
     """
 
-    def __init__(self, link: Link, savepoints: SharedSavepoints, mentions: Mentions) -> None:
+    def __init__(
+        self,
+        link: Link,
+        savepoints: SharedSavepoints,
+        mentions: Mentions,
+        *,
+        outlast_commits: bool | None,
+    ) -> None:
         self._link, self._savepoints, self._mentions = link, savepoints, mentions
+        self._outlast_commits = outlast_commits
+        # The values that a commit of `db` has ended, although the service has chosen no rule.
+        self._ended: dict[str, str | None] = {}
         self.of_step: list[Borrower] = []
         self.mark: Callable[[Settings], None] | None = None
         # The settings before the first change, and the present ones as of `_undos` rollbacks.
@@ -94,6 +104,8 @@ class SharedSettings:
         for name, value in (difference(before, self._present) | named).items():
             is_local = bool(effects & Effect.SETS_LOCAL) and name.lower() not in lasting
             self._own[borrower].changes.append(_Change(name, value, is_local, within))
+            if self._shares_db(borrower):
+                self._ended.pop(name, None)
 
     def note_undo(self, borrower: Borrower) -> None:
         """Forget the changes that a borrower has rolled back with a savepoint of its own."""
@@ -107,9 +119,17 @@ class SharedSettings:
                 del changes[at]
 
     def commit(self, borrower: Borrower) -> None:
+        outlast = self._shares_db(borrower) and self._outlast_commits
         if own := self._own.get(borrower):
+            made = own.made()
             own.committed.update({one.name: one.value for one in own.changes if not one.is_local})
+            if outlast:
+                own.committed.update(made)
+            elif outlast is None:
+                self._ended.update(made.items() - own.committed.items())
         self.rollback(borrower)
+        if outlast and borrower.is_bound:
+            self.close(borrower, heir=self.of_step[-1])
 
     def rollback(self, borrower: Borrower, nested: int = 0) -> None:
         """End a borrower's transaction, or the nested one with this number."""
@@ -138,6 +158,20 @@ class SharedSettings:
         if self._base is None or borrower in self.of_step:
             return []
         return sorted(self._steps_own().keys() - self._own[borrower].made().keys())
+
+    def take_ended_names(self, borrower: Borrower) -> list[str]:
+        """Return the settings that a borrower lacks because `db` has committed, each only once."""
+        names = [
+            name
+            for name, value in self._ended.items()
+            if self._wanted(borrower).get(name) != value and name not in self._own[borrower].made()
+        ]
+        for name in names:
+            del self._ended[name]
+        return sorted(names)
+
+    def _shares_db(self, borrower: Borrower) -> bool:
+        return borrower.is_bound or borrower in self.of_step
 
     def _steps_own(self) -> Changes:
         return {name: value for db in self.of_step for name, value in self._own[db].made().items()}

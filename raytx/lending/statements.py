@@ -26,6 +26,8 @@ class Effect(Flag):
     NESTS = auto()
     UNDOES = auto()
     PREPARES = auto()
+    # It adds rows, and changes no others.
+    ONLY_INSERTS = auto()
     SETS = SETS_LOCAL | SETS_SESSION
 
 
@@ -56,6 +58,7 @@ _PATTERNS: Final = {
     Effect.FIRES_TRIGGERS: "^set constraints all immediate",
     Effect.NESTS: r"(?:^|;)\s*(?:savepoint|release|rollback)\s",
     Effect.PREPARES: r"(?:^|;)\s*prepare transaction\b(?!\s*(?:as\b|\())",
+    Effect.ONLY_INSERTS: r"^insert (?!.*(?:;.|\bon conflict\b))",
     Effect.UNDOES: r"(?:^|;)\s*rollback\s",
 }
 _TESTS: Final = [(effect, re.compile(pattern).search) for effect, pattern in _PATTERNS.items()]
@@ -81,6 +84,10 @@ def effects_of(text: str, parameters: object = None) -> Effect:
         is_local = scope.startswith("true") or (is_open and "False" not in repr(parameters))
         effects |= Effect.SETS_LOCAL if is_local else Effect.SETS_SESSION
     return effects
+
+
+def is_one_query(text: str) -> bool:
+    return bool(re.fullmatch(r"[ (]*(?:select|with|table)\b[^;]*;?", _code_of(text)))
 
 
 def calls_in(text: str) -> set[str]:

@@ -4,6 +4,9 @@ They share one database transaction, in which a lock keeps nobody out. A task th
 another one has a transaction open, unless that task is waiting for it. Nothing shows whether a task
 waits through a queue or an event. If a turn does not come, the tasks go on side by side, but never
 beside an explicit lock.
+
+If the waiting tasks would take too long one by one, idle writers are overtaken. That is harmless
+for a writer that then only commits, or that has only inserted rows. Any other fails the handler.
 """
 
 import asyncio
@@ -25,6 +28,10 @@ from .watched_threads import running_job
 # How long the connection may be idle before a turn is given up, without and with a lock.
 IDLE_S_MAX, LOCKED_IDLE_S_MAX = 1.0, 5.0
 STRAGGLER_S_MAX = 1.0
+# How much idle time the waiting transactions may be expected to add, before writers are overtaken.
+QUEUE_S_MAX = 10.0
+# A shorter pause is no sign of waiting for something else.
+_PAUSE_S_MIN: Final = 0.03
 _TICK_S: Final = 0.01
 _WAITS: Final = frozenset({"wait", "join", "_wait_for_tstate_lock", "select", "_worker"})
 _WAITING_MODULES: Final = ("threading", "selectors", "concurrent.futures.thread")
@@ -38,8 +45,13 @@ _NOT_AWAITED: Final = (
     "that task"
 )
 _OUTLASTS: Final = (
-    "a step has kept its locks for {:g} s longer, because its handler has left a task running{}: "
-    "move that work into a tx.after_commit step"
+    "a step keeps its locks for up to {:g} s longer, because it waits for the task {}, which has "
+    "not used the database{}: start that work after the commit, or pass "
+    "context=contextvars.Context() to create_task"
+)
+_LONG_QUEUE: Final = (
+    "many tasks of a handler wait for each other, because their sessions share one connection{}: "
+    "commit before you await something slow"
 )
 
 
@@ -53,6 +65,7 @@ class _Claim:
     wake: Any = None
     is_granted: bool = False
     gives_way: bool = False
+    idle_s: float = 0.0
     thread: threading.Thread = field(default_factory=threading.current_thread)
     job: threading.Event | None = field(default_factory=running_job)
 
@@ -69,12 +82,16 @@ class TransactionTurns:
         self._lock, self._timer = threading.RLock(), False
         self._idle_s, self._ticked_s, self._is_patient = 0.0, 0.0, True
         # Unlike `_idle_s`, this adds up over all turns.
-        self._all_idle_s = 0.0
+        self._all_idle_s, self._ended = 0.0, 0
+        self._is_queue_long = self.has_overtaken = False
 
     def take(self, borrower: Borrower, *, locks: bool = False) -> None:
         """Wait until a borrower may send a statement. `locks` says that it takes a lock."""
         if self._loan.is_query:
             return
+        is_read_committed = self._loan.isolation == "read committed"
+        if borrower.is_overtaken and not (borrower.only_inserts and is_read_committed):
+            self._loan.refuse(_LONG_QUEUE.format(""))
         line = (
             (lineage() or self._loan.line)
             if self._has_tasks
@@ -97,7 +114,7 @@ class TransactionTurns:
     def end(self, borrower: Borrower) -> None:
         with self._lock:
             if self._open.pop(borrower, None):
-                self._idle_s = 0.0
+                self._idle_s, self._ended = 0.0, self._ended + 1
                 self._admit()
 
     def forget(self, borrower: Borrower) -> None:
@@ -106,15 +123,21 @@ class TransactionTurns:
 
     async def await_stragglers(self) -> None:
         """Give the tasks that the handler has not awaited some time to finish their writes."""
-        if self._has_tasks and (tasks := unfinished_tasks()):
-            await asyncio.wait(tasks, timeout=STRAGGLER_S_MAX)
-            tasks = unfinished_tasks()
-            if task := next(iter(self._users.intersection(tasks)), None):
-                raise UnsupportedCodeError(_NOT_AWAITED, stack_of(task))
-            if tasks and self._loan.warn:
-                self._loan.warn(
-                    _OUTLASTS.format(STRAGGLER_S_MAX, self._loan.lender.locate(stack_of(tasks[0])))
-                )
+        if not (self._has_tasks and (tasks := unfinished_tasks())):
+            return
+        await asyncio.wait(tasks, timeout=min(_PAUSE_S_MIN, STRAGGLER_S_MAX))
+        if not (slow := {task: self._delay_by(task) for task in unfinished_tasks()}):
+            return
+        await asyncio.wait(slow, timeout=STRAGGLER_S_MAX)
+        tasks = unfinished_tasks()
+        if task := next(iter(self._users.intersection(tasks)), None):
+            raise UnsupportedCodeError(_NOT_AWAITED, stack_of(task))
+        if self._loan.warn and (tasks or self._users.isdisjoint(slow)):
+            self._loan.warn(self._delay_by(tasks[0]) if tasks else next(iter(slow.values())))
+
+    def _delay_by(self, task: asyncio.Task[Any]) -> str:
+        name = getattr(task.get_coro(), "__qualname__", "of a library")
+        return _OUTLASTS.format(STRAGGLER_S_MAX, name, self._loan.lender.locate(stack_of(task)))
 
     def _wait(self, claim: _Claim) -> None:
         try:
@@ -149,6 +172,7 @@ class TransactionTurns:
                 self._all_idle_s += passed_s
                 if self._all_idle_s > IDLE_S_MAX and self._loan.isolation == "read committed":
                     self._pass_readers()
+                self._pass_writers(passed_s)
             holds_lock = any(claim.locks for claim in list(self._open.values()))
             if self._idle_s > IDLE_S_MAX and not holds_lock:
                 self._is_patient = False
@@ -160,7 +184,26 @@ class TransactionTurns:
     def _pass_readers(self) -> None:
         """Stop waiting for idle transactions that have only read. They have no snapshot to keep."""
         for claim in list(self._open.values()):
-            claim.gives_way = not claim.locks and claim.borrower.queries is not None
+            claim.gives_way |= not claim.locks and claim.borrower.queries is not None
+
+    def _pass_writers(self, passed_s: float) -> None:
+        loan = self._loan
+        for claim in [claim for claim in list(self._open.values()) if not claim.gives_way]:
+            claim.idle_s += passed_s
+            if claim.idle_s < _PAUSE_S_MIN or not (self._is_patient and self._has_long_queue()):
+                continue
+            if loan.lender.overlaps_writers and not claim.locks:
+                # `_pass_readers` lets the others go without any condition.
+                if claim.borrower.queries is None or loan.isolation != "read committed":
+                    claim.gives_way = claim.borrower.is_overtaken = self.has_overtaken = True
+            elif loan.warn and self._has_tasks:
+                loan.warn(_LONG_QUEUE.format(loan.lender.locate(stack_of(claim.line[0]))))
+
+    def _has_long_queue(self) -> bool:
+        expected_s = len(self._waiting) * self._all_idle_s / (self._ended + 1)
+        # The first tenth of that time shows how long a turn takes.
+        self._is_queue_long |= min(expected_s, 10 * self._all_idle_s) > QUEUE_S_MAX
+        return self._is_queue_long and bool(self._waiting)
 
     def _admit(self) -> None:
         for claim in [claim for claim in self._waiting if self._grant(claim)]:

@@ -153,6 +153,23 @@ def test_a_bound_session_that_is_closed_with_writes_is_found(check, server, tmp_
     assert "test_raytx_test.py, line" in finding.told
 
 
+@pytest.mark.parametrize(
+    ("first", "words"),
+    [("LOCK entries", "LOCK TABLE cannot"), ("SET LOCAL my.tenant = 1", "outlast_commits")],
+)
+def test_a_warning_about_a_handler_is_reported(check, server, tmp_path, first, words):
+    class Doubtful(Teller):
+        transaction_isolation = "SERIALIZABLE"
+
+        def transact_run(self, db: Session, statements: list[str]) -> None:
+            for statement in (first, *statements):
+                db.execute(text(statement))
+                db.commit()
+
+    notes = report_on(server, tmp_path, Doubtful("postgresql:///unused")).notes
+    assert any(words in note and "test_raytx_test.py, line" in note for note in notes)
+
+
 def test_the_search_path_of_the_address_applies(server, tmp_path):
     (tmp_path / "east.sql").write_text(f"CREATE SCHEMA shop; SET search_path = shop; {SCHEMA}")
     east = Bank("east", "postgresql:///unused?options=-csearch_path%3Dshop")

@@ -53,6 +53,8 @@ class Connection(LentSession):
             database.isolation_advice,
             CONFLICT_STATES,
             key_checks=KeyChecks.AFTER_WRITES,
+            settings_outlast_commits=False,
+            overlaps_writers=False,
             rolls_back_failed_commits=True,
             refuses_late_locks=True,
             confines_handler=True,

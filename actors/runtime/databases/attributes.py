@@ -22,6 +22,11 @@ def isolation_of(service: object) -> str:
     return level if level in ISOLATION_LEVELS else ""
 
 
+def settings_outlast_commits_of(service: object) -> bool | None:
+    given = getattr(service, "settings_outlast_commits", None)
+    return given if isinstance(given, bool) else None
+
+
 def queries_max_of(service: object) -> int:
     given = getattr(service, "queries_max", None)
     return given if type(given) is int and given > 0 else QUERIES_MAX
@@ -55,6 +60,8 @@ def ignored_attributes(service: object) -> Iterator[str]:
             yield f"`refusals` ignores {kind.__name__}: give it a code such as 'SOLD_OUT'"
     if type(count := getattr(service, "queries_max", None)) is int and count < 1:
         yield "`queries_max` is ignored, because it must be at least 1"
+    if not isinstance(getattr(service, "settings_outlast_commits", None), bool | None):
+        yield "`settings_outlast_commits` is ignored, because it must be True or False"
     if problem := _read_workers(service)[1]:
         yield f"`workers` is ignored, because {problem}; rename it if it has another purpose"
 

@@ -8,9 +8,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, SupportsIndex
 
+from psycopg import IntegrityError
 from psycopg.pq import TransactionStatus
 
 from raytx.lending.app_savepoints import Borrower
+from raytx.lending.lender import KeyChecks
 from raytx.lending.loan import Loan
 
 
@@ -57,10 +59,19 @@ class OutermostBlocks(list[Any]):
         if savepoint == self._unchecked and self.is_outside and not self._loan.has_ended:
             # After this error, Django rolls the block back, and calls this method again.
             with self._wrapper.wrap_database_errors:
-                self._loan.check_keys(self._loan.link.rows)
+                self._check_keys()
         release(savepoint)
         if savepoint == self._savepoint and self.is_outside:
             self._end()
+
+    def _check_keys(self) -> None:
+        loan = self._loan
+        try:
+            if loan.lender.key_checks is not KeyChecks.NONE:
+                loan.check_keys(loan.link.rows)
+        except IntegrityError:
+            loan.has_violated_key = True
+            raise
 
     def _undo(self, undo: Callable[[str], None], savepoint: str) -> None:
         undo(savepoint)

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from contextvars import copy_context
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final, Protocol, TypeVar
 
 import psycopg
@@ -21,6 +22,8 @@ from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.errors import is_nowait
 from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
 from raytx.actors.runtime.databases.requirements import without_votes
+from raytx.actors.runtime.databases.second_runs import with_second_run
+from raytx.actors.runtime.databases.session import AppSession
 from raytx.actors.runtime.handlers.invocation import (
     RefusedRequest,
     encode_result,
@@ -296,6 +299,15 @@ class PostgresLane:
         return None
 
     def _run(self, run: jobs.Run) -> Answer | Failure:
+        session, attempt = self._current(), partial(self._attempt, run)
+        result = with_second_run(session, attempt) if isinstance(session, AppSession) else attempt()
+        if isinstance(result, jobs.StepFailedError):
+            return result.failure
+        if isinstance(result, BaseException):
+            return self._failure_of(run.command, unwrapped(result))
+        return result
+
+    def _attempt(self, run: jobs.Run) -> Answer | BaseException:
         session, command = self._current(), run.command
         session.deferrables = self._shared.deferrables
         session.enter_step(run)
@@ -307,10 +319,10 @@ class PostgresLane:
         except BaseException as error:  # noqa: BLE001 - a handler may raise anything
             session.undo(command.position)
             if isinstance(error, jobs.StepFailedError):
-                return error.failure
+                return error
             if (refusal := self._refusal_for(error)) is not None:
                 return Answer(b"", refusal.code, refusal.message)
-            return self._failure_of(command, unwrapped(error))
+            return error
         finally:
             self._is_handling = False
         if answer.code:

@@ -3,6 +3,7 @@
 from dataclasses import replace
 from typing import Final
 
+from raytx.actors.runtime.databases.attributes import settings_outlast_commits_of
 from raytx.lending.lender import KeyChecks, Lender
 from raytx.orchestrator.app_code.user_code import app_line
 from raytx.orchestrator.storage.postgres.app_transaction import TransactionMisusedError
@@ -17,6 +18,11 @@ SQL_SERVICE: Final = replace(
     key_checks=KeyChecks.NONE,
     refuses_caught_errors=False,
     separates_settings=False,
+    overlaps_writers=False,
     keeps_locks=False,
     holds_callbacks=False,
 )
+
+
+def lender_of(service: object) -> Lender:
+    return replace(SERVICE, settings_outlast_commits=settings_outlast_commits_of(service))

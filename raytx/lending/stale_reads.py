@@ -1,0 +1,106 @@
+"""Finds out whether a query on another connection has missed writes of the lent transaction.
+
+The transaction's locks show which tables it has written. The query's plan shows which tables it has
+read, also through views and partitions. Of a stored function, only the text can be searched.
+"""
+
+# ruff: noqa: S608 - the statements contain only quoted literals and the app's own query
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from typing import Any, Final, TypeVar
+
+from .loan import Loan
+from .own_sql import literal
+from .psycopg_names import TransactionStatus
+from .statements import calls_in, is_one_query
+
+T = TypeVar("T")
+# A schema and a name.
+_Table = tuple[str, str]
+
+_TABLES: Final = """SELECT current_database()::text, c.oid::text, nspname::text, relname::text
+FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace WHERE relkind IN ('r', 'p') AND"""
+_WRITTEN: Final = f"""{_TABLES} txid_current_if_assigned() IS NOT NULL AND c.oid = ANY(ARRAY(
+    SELECT relation FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'))"""
+_SUBSCRIBED: Final = f"{_TABLES} c.oid IN (SELECT srrelid FROM pg_subscription_rel)"
+_IN_FUNCTIONS: Final = """
+SELECT regexp_split_to_table(lower(pg_get_functiondef(oid)), '[^[:alnum:]_]+')
+FROM pg_proc WHERE oid >= 16384 AND prokind = 'f' AND lower(proname) IN ({})"""
+_DIGEST: Final = "SELECT sum(hashtextextended(raytx_row::text, 0))::text FROM ({}\n) raytx_row"
+
+
+@dataclass(frozen=True, slots=True)
+class OutsideRead:
+    """A statement that has succeeded on `connection`, a DB-API connection to PostgreSQL."""
+
+    loan: Loan
+    connection: Any
+    text: str
+    parameters: Any
+
+    def written_table(self) -> str:
+        """Return the name of a table that it has read and the flow has written, or ""."""
+        if not is_one_query(self.text):
+            return ""
+        written = self._in_flow(lambda: self.loan.link.rows(_WRITTEN))
+        if not (written and (tables := self._copies_of(written))):
+            return ""
+        explain = f"EXPLAIN (VERBOSE, FORMAT JSON) {self.text}"
+        ((plan,),) = _rows(self.connection, explain, self.parameters)
+        read = set(_tables_in(json.loads(plan) if isinstance(plan, str) else plan))
+        calls = ", ".join(map(literal, calls_in(self.text)))
+        words = _rows(self.connection, _IN_FUNCTIONS.format(calls)) if calls else []
+        return min(
+            (one[1] for one in tables if one in read or (one[1].lower(),) in words), default=""
+        )
+
+    def has_same_rows(self, lent: Any) -> bool:
+        """Repeat the query there and on `lent`, the loan's connection of the same driver."""
+        digest, loan = _DIGEST.format(self.text.rstrip("; \n")), self.loan
+
+        def repeat() -> list[tuple[Any, ...]]:
+            # The statement is raytx's own, and belongs to no borrower.
+            loan.is_sending = True
+            try:
+                return _rows(lent, digest, self.parameters)
+            finally:
+                loan.is_sending = False
+
+        return self._in_flow(repeat) == _rows(self.connection, digest, self.parameters)
+
+    def _copies_of(self, written: list[list[str]]) -> set[_Table]:
+        """Return those that the other connection has too. An equal name alone proves nothing."""
+        names = ", ".join(literal(row[-1]) for row in written)
+        theirs = _rows(self.connection, f"{_TABLES} relname IN ({names})")
+        same = [row for row in theirs if list(row) in written]
+        if theirs and not same:
+            same = _rows(self.connection, _SUBSCRIBED)
+        return {(row[2], row[3]) for row in same} & {(row[2], row[3]) for row in written}
+
+    def _in_flow(self, ask: Callable[[], T]) -> T | None:
+        link = self.loan.link
+
+        def in_turn() -> T | None:
+            with link.turn():
+                is_usable = not self.loan.has_ended and link.status() is TransactionStatus.INTRANS
+                return ask() if is_usable else None
+
+        return link.call(in_turn) if link.can_call() else None
+
+
+def _rows(connection: Any, text: str, parameters: Any = None) -> list[tuple[Any, ...]]:
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(text, parameters)
+        return [tuple(row) for row in cursor.fetchall()]
+
+
+def _tables_in(plan: object) -> Iterator[_Table]:
+    if isinstance(plan, dict):
+        if "Relation Name" in plan:
+            yield plan["Schema"], plan["Relation Name"]
+        plan = list(plan.values())
+    for part in plan if isinstance(plan, list) else ():
+        yield from _tables_in(part)
