@@ -10,7 +10,12 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any
 
 from raytx.actors.database_service import DatabaseService
-from raytx.actors.runtime.web_services.definition import base_url_of, check_definition, signer_of
+from raytx.actors.runtime.web_services.definition import (
+    base_url_of,
+    check_definition,
+    signer_of,
+    tls_of,
+)
 from raytx.orchestrator.errors import config_error
 
 if TYPE_CHECKING:
@@ -55,6 +60,8 @@ class WebService(DatabaseService):
             RAYTX_NAME_SECRET.
         url: the PostgreSQL URL of the web app's database. The user in this URL needs no rights on
             the web app's tables. The default is the variable RAYTX_NAME_URL.
+        tls_certificate_files: the paths of a client certificate and its key, or of one file with
+            both. The default is the variable RAYTX_NAME_TLS_CERTIFICATE_FILES, as CERTIFICATE:KEY.
         refusals: maps statuses from 400 to 499, or exception classes, to refusal codes.
         connections_max: how many flows may use the web app at once; 16 by default.
         workers: how many of raytx's processes run the handlers, as for a `DatabaseService`.
@@ -70,6 +77,7 @@ class WebService(DatabaseService):
     raytx_prepares_early = True
     base_url: Any = None
     secret: Any = None
+    tls_certificate_files: Any = None
     refusals: Mapping[Any, str] = MappingProxyType({})
     statement_timeout_ms: int = 10_000
 
@@ -102,7 +110,9 @@ class WebService(DatabaseService):
         """
         from raytx.actors.runtime.web_services.envelope import WebEndpoint
 
-        return WebEndpoint(base_url_of(self), signer_of(self), self.statement_timeout_ms)
+        return WebEndpoint(
+            base_url_of(self), signer_of(self), self.statement_timeout_ms, tls_of(self)
+        )
 
     def _raytx_session(self, connection: DatabaseConnection, _warn: object, /) -> LaneSession:
         from raytx.actors.runtime.web_services.session import WebSession

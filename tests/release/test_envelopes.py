@@ -1,7 +1,6 @@
 """Either raytx or a web app's middleware may still be that of commit 24ec799 (release 0.5.0)."""
 
 import json
-import re
 
 import httpx2
 import psycopg
@@ -37,6 +36,9 @@ def test_the_middleware_answers_a_released_envelope_as_before(rig, name):
         db.execute("SELECT pg_advisory_lock(%s)", [envelope["claim"]])
         response = httpx2.post(f"{rig.site.url}/_raytx/v1", content=then["envelope"], headers=then["headers"], trust_env=False)
         assert (response.headers["raytx-version"], response.headers["raytx-claim"]) == ("1", str(envelope["claim"]))
+        # That release ignores the responses of a refusal.
+        if answer["outcome"] == "refused":
+            del answer["responses"]
         assert lost(answer, response.json()) == []
         if answer["outcome"] == "prepared":
             db.execute(f"COMMIT PREPARED '{envelope['prepare']['name']}'")
@@ -49,7 +51,10 @@ def test_raytx_sends_the_released_fields_and_understands_a_released_answer(rig, 
     then = RECORDED[name]
     rig.site.faults.append(lambda deliver: (*deliver()[:2], then["answer"].encode()))
     assert result_of(rig, name) == then["result"]
-    before = json.loads(re.sub(r"127\.0\.0\.1:\d+", rig.site.url.removeprefix("http://"), then["envelope"]))
+    before = json.loads(then["envelope"])
+    # Every middleware takes a missing Host from the envelope itself.
+    for request in before["requests"]:
+        request["headers"] = [header for header in request["headers"] if header[0] != "Host"]
     (now,) = rig.site.envelopes
     assert lost(types_of(before), types_of(now)) == []
     assert lost(before["requests"], now["requests"]) == []

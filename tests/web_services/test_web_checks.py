@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack, closing
+from functools import cache
 from pathlib import Path
 from types import ModuleType
 from uuid import uuid4
@@ -25,6 +26,7 @@ from manual import EXAMPLES, block_with
 from providers.loyalty import BUNDLED_NODE
 from raytx import Abort, App, Flow, Tx, Web, WebService, connect
 from raytx.actors.runtime.databases.connection import RECEIPTS_TABLE
+from raytx.actors.runtime.databases.lane import Shared
 from raytx.actors.runtime.web_services.envelope import WebRequest
 from raytx.actors.runtime.web_services.probe import Probe
 from raytx.cli.main import cli
@@ -48,6 +50,7 @@ class Notes(WebService):
     name = "notes"
 
     def transact_add(self, web: Web, note: Note) -> int:
+        web.headers["Idempotency-Key"] = note.text
         add, number = web.build_request("POST", "/notes", json=dict(note)), web.earlier(0, "id")
         reply = web.build_request("POST", ["notes", number, "replies"], json={"note": number})
         return web.send_all([add, reply])[0].json()["id"]
@@ -60,7 +63,7 @@ async def add(tx: Tx, note: Note) -> int:
     return number
 
 
-def flask_app(engine, *, escapes=False):
+def flask_app(engine, *, escapes=False, caches=False):
     def insert(note):
         with engine.begin() as db:
             add = text("INSERT INTO notes (text) VALUES (:note) RETURNING id")
@@ -73,7 +76,7 @@ def flask_app(engine, *, escapes=False):
         return insert(request.json["text"])
 
     app = Flask(__name__)
-    app.post("/notes")(add_note)
+    app.post("/notes")(cache(add_note) if caches else add_note)
     app.post("/notes/<int:note>/replies", endpoint="reply")(lambda note: insert(f"to {note}"))
     app.post("/items/<sku>/take", endpoint="take")(lambda sku: insert(f"took {sku}"))
     return app
@@ -238,10 +241,10 @@ def test_a_correct_service_passes_and_keeps_no_row(site):
 
 def test_the_guides_flow_passes(site, monkeypatch):
     site.serve()
-    site.set("STOCK", URL=site.url_of(site.role), SECRET=SECRET)
-    monkeypatch.setitem(sys.modules, "web_stock", module := ModuleType("web_stock"))
     address = os.environ["RAYTX_NOTES_BASE_URL"]
-    exec(EXAMPLES["web_stock"].replace("http://stock.internal", address), vars(module))
+    site.set("STOCK", URL=site.url_of(site.role), SECRET=SECRET, BASE_URL=address)
+    monkeypatch.setitem(sys.modules, "web_stock", module := ModuleType("web_stock"))
+    exec(EXAMPLES["web_stock"], vars(module))
     ended = run_test("web_stock:flow")
     assert ended.exit_code == 0, ended.output
     assert "accepted no request" not in ended.output
@@ -258,6 +261,21 @@ def test_a_write_that_survives_the_rollback_is_reported(site):
     (finding,) = site.report().findings
     assert (finding.rule, finding.operation) == (Rule.CONFINED, "add")
     assert finding.told.startswith("POST /notes or POST /notes/")
+
+
+def test_an_app_that_caches_its_answers_is_reported(site):
+    site.serve(caches=True)
+    assert any("Idempotency-Key" in finding.told for finding in site.report().findings)
+
+
+@pytest.mark.parametrize("attribute", ["base_url", "url"])
+def test_two_addresses_stop_a_test_and_make_a_deployment_warn(site, monkeypatch, attribute):
+    other = {"base_url": "http://127.0.0.1:2", "url": "postgresql://127.0.0.1:2/live"}[attribute]
+    monkeypatch.setattr(Notes, attribute, other)
+    words, ended = f"RAYTX_NOTES_{attribute.upper()} is ignored", run_test()
+    assert (ended.exit_code, words in " ".join(ended.output.split())) == (2, True)
+    (warning,) = Shared(Notes(), "store", {}).warnings
+    assert words in warning
 
 
 def is_always_claimed(envelope, connection, begin=participant._begin):

@@ -104,7 +104,7 @@ class _Server(WSGIServer):
 class Site(ExitStack):
     """A bank's app. Each function in `faults` takes the place of `deliver` for one envelope."""
 
-    def __init__(self, url: str, workers: int = 8) -> None:
+    def __init__(self, url: str, workers: int = 8, tls=None) -> None:
         super().__init__()
         login = make_conninfo(url, user="app")
         self.engine = engine = sqlalchemy.create_engine(
@@ -117,10 +117,12 @@ class Site(ExitStack):
         self.callback(self.joined.close)
         server = self.enter_context(_Server(("127.0.0.1", 0), _Quiet))
         server.workers = self.enter_context(ThreadPoolExecutor(workers))
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
         server.set_app(self._serve)
         threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
         self.callback(server.shutdown)
-        self.url = f"http://127.0.0.1:{server.server_port}"
+        self.url = f"http{'s' if tls else ''}://127.0.0.1:{server.server_port}"
 
     @property
     def requests(self) -> list[str]:

@@ -16,11 +16,13 @@ from typing import Any, Final, TypeVar
 PATH: Final = "/_raytx/v1"
 BYTES_MAX: Final = 4 << 20
 DURATION_MS_MAX: Final = 60_000
-REQUESTS_MAX: Final = 100
+# Each request keeps a savepoint, which takes an entry in the server's shared table of locks.
+REQUESTS_MAX: Final = 1_000
 SECRET_BYTES_MIN: Final = 24
 
 _TOKEN: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _TARGET: Final = re.compile(r"/[!-~]*")
+_BASE_URL: Final = re.compile(r"https?://[!-~]+")
 _HEADER_VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
 _SQL_TEXT: Final = re.compile(r"[^\x00\ud800-\udfff]*")
 _NUMBER: Final = re.compile(r"[0-9]{1,19}")
@@ -36,8 +38,24 @@ class MalformedError(Exception):
     """A signed envelope does not follow the protocol. Nothing has run."""
 
 
+class Reason(enum.StrEnum):
+    """The refusals that raytx treats in a way of their own."""
+
+    MISSING_FIELD = "missing_field"
+    UNUSED = "unused"
+    REPLAYED = "replayed"
+
+
 class CannotJoinError(Exception):
     """A request cannot be part of a flow, and sending it again would not help."""
+
+    def __init__(self, message: str, reason: Reason | None = None) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class ConflictError(Exception):
+    """A request must run again once another transaction has ended."""
 
 
 class Outcome(enum.StrEnum):
@@ -59,12 +77,29 @@ class Reference:
 
 
 @dataclass(frozen=True, slots=True)
+class CookieRules:
+    """`base_url` is the app's address for raytx. `fixed` names the cookies that must not change."""
+
+    base_url: str
+    fixed: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
 class Request:
     method: str
     target: str
     headers: Headers
     body: bytes
     references: Sequence[Reference] = ()
+    cookies: CookieRules | None = None
+
+    @property
+    def is_read(self) -> bool:
+        return self.method in ("GET", "HEAD")
+
+    @property
+    def url(self) -> str:
+        return (self.cookies.base_url if self.cookies else "") + self.target
 
     def __str__(self) -> str:
         """The query is left out, because it may contain credentials."""
@@ -100,6 +135,7 @@ class Envelope:
     timeout_ms: int
     prepare: Prepare | None
     requests: Sequence[Request]
+    checks_keys: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,13 +144,16 @@ class Answer:
     message: str = ""
     sqlstate: str = ""
     responses: Sequence[Response] = ()
+    reason: Reason | None = None
+    is_read: bool = False
+    has_written: bool = False
 
     def as_response(self, claim: int) -> Response:
         responses = [
             {"status": one.status, "headers": one.headers, "body": _base64(one.body)}
             for one in self.responses
         ]
-        fields = {"outcome": self.outcome, "message": self.message, "sqlstate": self.sqlstate}
+        fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
         body = json.dumps({**fields, "responses": responses}).encode()
         return _own_response(200, "application/json", body, ("Raytx-Claim", str(claim)))
 
@@ -155,7 +194,9 @@ def parse(body: bytes) -> Envelope:
         raise MalformedError("the envelope is not JSON") from None
     requests = _typed(fields.get("requests"), list, "requests")
     if len(requests) > REQUESTS_MAX:
-        raise MalformedError(f"requests has more than {REQUESTS_MAX} elements")
+        raise MalformedError(
+            f"one call may have at most {REQUESTS_MAX:,} requests, not {len(requests):,}"
+        )
     return Envelope(
         _number(fields.get("claim"), "claim", 0, 2**63 - 1),
         _text(fields.get("session"), _SQL_TEXT, "session"),
@@ -163,6 +204,7 @@ def parse(body: bytes) -> Envelope:
         _number(fields.get("timeout_ms"), "timeout_ms", 1, _INT_MAX),
         None if fields.get("prepare") is None else _prepare(fields["prepare"]),
         [_request(request, at) for at, request in enumerate(requests)],
+        fields.get("checks_keys") is True,
     )
 
 
@@ -194,13 +236,21 @@ def _request(value: object, at: int) -> Request:
         [_header(header, f"{name}.headers") for header in headers],
         body,
         [_reference(reference, at, f"{name}.references") for reference in references],
+        None if fields.get("cookies") is None else _cookies(fields["cookies"], f"{name}.cookies"),
     )
+
+
+def _cookies(value: object, name: str) -> CookieRules:
+    fields = _typed(value, dict, name)
+    fixed = [_typed(one, str, name) for one in _typed(fields.get("fixed"), list, f"{name}.fixed")]
+    return CookieRules(_text(fields.get("base_url"), _BASE_URL, f"{name}.base_url"), fixed)
 
 
 def _header(value: object, name: str) -> tuple[str, str]:
     match value:
         case [key, text]:
-            return _text(key, _TOKEN, name).lower(), _text(text, _HEADER_VALUE, name)
+            key = _text(key, _TOKEN, f"a name in {name}").lower()
+            return key, _text(text, _HEADER_VALUE, f"the header {key} in {name}")
     raise MalformedError(f"{name} must contain pairs of a name and a value")
 
 

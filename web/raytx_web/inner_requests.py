@@ -21,8 +21,8 @@ AsgiApp = Callable[
     Awaitable[None],
 ]
 
-# A proxy adds these to the envelope, and would have added them to the request itself.
-_FROM_PROXY: Final = ("host", "forwarded", "x-real-ip", "x-request-id")
+# The envelope's other headers come from a proxy, which would have added them to a plain request.
+_NOT_INHERITED: Final = ("content-", "webhook-", "connection", "keep-alive", "upgrade", "trailer")
 # These describe the envelope's connection. A compressed response could not be referred to.
 _NOT_PASSED: Final = ("content-length", "transfer-encoding", "expect", "accept-encoding")
 _OF_THE_ENVELOPE: Final = ("HTTP_", "CONTENT_", "wsgi.file_wrapper", "werkzeug.request")
@@ -176,7 +176,7 @@ def _headers(outer: Headers, request: Request) -> Headers:
     added = [
         (name, value)
         for name, value in outer
-        if (name in _FROM_PROXY or name.startswith("x-forwarded-")) and name not in names
+        if not (name in names or name in _NOT_PASSED or name.startswith(_NOT_INHERITED))
     ]
     return [*own, *added, ("content-length", str(len(request.body)))]
 

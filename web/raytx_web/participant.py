@@ -5,10 +5,22 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from . import receipts
+from . import footprint, receipts
+from .cookies import Cookies
 from .database import CONFLICT_STATES, ENDED, Connection, Connections, Database, Loop
 from .decisions import Decisions, Undecided
-from .envelope import Answer, CannotJoinError, Envelope, Outcome, Prepare, Request, Response
+from .envelope import (
+    Answer,
+    CannotJoinError,
+    ConflictError,
+    Envelope,
+    Outcome,
+    Prepare,
+    Reason,
+    Request,
+    Response,
+)
+from .idempotency_keys import KeyedWrites
 from .inner_requests import Budget, OverdueError
 from .lending.app_errors import UnsupportedCodeError
 from .lending.driver_errors import database_error, text_of
@@ -23,7 +35,6 @@ from .reports import LOGGER, app_line
 # Runs one request through the app, and returns when the app has finished.
 Call = Callable[[Request, Budget, Loan], Response]
 
-_READS: Final = ("GET", "HEAD")
 # The name is taken, or all of `max_prepared_transactions` are in use.
 _BUSY_STATES: Final = (*CONFLICT_STATES, "42710", "53200")
 # PREPARE does not support something that the app has used, or a deferred constraint is violated.
@@ -54,7 +65,7 @@ class Participant:
             answer = self._answer(envelope, call, loop)
         except Exception as error:  # noqa: BLE001 - every failure has an outcome
             answer = _failure(error)
-        if answer.outcome in (Outcome.REFUSED, Outcome.ERROR):
+        if answer.outcome in (Outcome.REFUSED, Outcome.ERROR) and not answer.reason:
             LOGGER.warning("a request could not join its flow: %s", answer.message)
         return answer.as_response(envelope.claim)
 
@@ -68,11 +79,7 @@ class Participant:
         try:
             if not is_claimed:
                 return Answer(Outcome.UNCLAIMED, "nobody holds the claim in the app's database")
-            responses = self._run_all(connection, envelope, call, budget)
-            if envelope.prepare is None or not all(one.is_success for one in responses):
-                return Answer(Outcome.ROLLED_BACK, responses=responses)
-            self._prepare(connection, envelope.prepare, budget)
-            return Answer(Outcome.PREPARED, responses=responses)
+            return self._outcome(connection, envelope, call, budget)
         except OverdueError:
             # One of the app's threads may still be using it.
             connection.close()
@@ -87,22 +94,62 @@ class Participant:
                 connection.rollback()
             self._connections.give_back(connection)
 
-    def _run_all(
+    def _outcome(
         self, connection: Connection, envelope: Envelope, call: Call, budget: Budget
-    ) -> list[Response]:
-        responses: list[Response] = []
-        is_used = False
-        for position, request in enumerate(envelope.requests):
+    ) -> Answer:
+        link, responses = connection.link, list[Response]()
+        try:
+            self._run_all(connection, envelope, call, budget, responses)
+        except ConflictError as error:
+            return Answer(Outcome.CONFLICT, str(error))
+        except CannotJoinError as error:
+            if error.reason is None:
+                raise
+            return Answer(Outcome.REFUSED, str(error), responses=responses, reason=error.reason)
+        if envelope.prepare is None:
+            return Answer(Outcome.ROLLED_BACK, responses=responses)
+        has_written = link.status() is TransactionStatus.INTRANS and footprint.has_written(link)
+        if not all(one.is_success for one in responses):
+            return Answer(Outcome.ROLLED_BACK, responses=responses, has_written=has_written)
+        # A read is prepared too, because only PREPARE reveals a pending NOTIFY.
+        is_read = not (has_written or connection.callbacks or footprint.has_locks(link))
+        self._prepare(connection, envelope.prepare, budget)
+        return Answer(Outcome.PREPARED, responses=responses, is_read=is_read)
+
+    def _run_all(
+        self,
+        connection: Connection,
+        envelope: Envelope,
+        call: Call,
+        budget: Budget,
+        responses: list[Response],
+    ) -> None:
+        """Append to `responses`, up to the first that is not 2xx."""
+        documents, cookies, keys, is_used = dict[int, object](), Cookies(), None, False
+        if envelope.prepare and envelope.checks_keys:
+            outside = partial(self._outside, connection.loop)
+            keys = KeyedWrites(connection.link, envelope.prepare, outside)
+        for position, given in enumerate(envelope.requests):
             connection.enter(position)
-            loan = connection.new_loan()
-            responses.append(self._run(loan, partial(call, resolved(request, responses), budget)))
+            loan, request = (
+                connection.new_loan(),
+                cookies.added_to(resolved(given, responses, documents)),
+            )
+            run = partial(self._run, loan, partial(call, request, budget))
+            responses.append(response := keys.checked(given, run) if keys else run())
             is_used |= loan.is_used
-            if not responses[-1].is_success:
-                return responses
-        write = next((one for one in envelope.requests if one.method not in _READS), None)
+            if not response.is_success:
+                return
+            cookies.note(request, response)
+        write = next((one for one in envelope.requests if not one.is_read), None)
         if write and not is_used:
-            raise CannotJoinError(_UNUSED.format(write))
-        return responses
+            reason = None if connection.callbacks else Reason.UNUSED
+            raise CannotJoinError(_UNUSED.format(write), reason)
+
+    def _outside(self, loop: Loop, statements: str) -> list[list[str]]:
+        connection, rows = self._connections.take(loop, lambda one: one.link.rows(statements))
+        self._connections.give_back(connection)
+        return rows
 
     def _run(self, loan: Loan, call: Callable[[Loan], Response]) -> Response:
         def handle() -> Response:

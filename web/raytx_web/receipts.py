@@ -11,7 +11,7 @@ def insertion(prepare: Prepare) -> str:
     """Return the last statements before PREPARE. Only the role at that moment can finish it."""
     values = ", ".join(map(literal, prepare.receipt))
     return (
-        f"{_assume_role(prepare)}; INSERT INTO {_table(prepare)} "
+        f"{assume_role(prepare)}; INSERT INTO {table(prepare)} "
         f"(store, identity, txn, execution, number, steps) VALUES ({values}, '')"
     )
 
@@ -29,18 +29,18 @@ def is_committed(link: Link, prepare: Prepare, xid: int) -> bool | None:
         return None
     store, identity = map(literal, prepare.receipt[:2])
     rows = link.rows(
-        f"BEGIN ISOLATION LEVEL READ COMMITTED; {_assume_role(prepare)}; "
-        f"SELECT xmin::text FROM {_table(prepare)} WHERE store = {store} AND identity = {identity}"
+        f"BEGIN ISOLATION LEVEL READ COMMITTED; {assume_role(prepare)}; "
+        f"SELECT xmin::text FROM {table(prepare)} WHERE store = {store} AND identity = {identity}"
     )
     link.rows("ROLLBACK")
     return rows == [[str(xid)]]
 
 
-def _assume_role(prepare: Prepare) -> str:
+def assume_role(prepare: Prepare) -> str:
     return f"SET LOCAL ROLE {_name(prepare.role)}"
 
 
-def _table(prepare: Prepare) -> str:
+def table(prepare: Prepare) -> str:
     return f"{_name(prepare.schema)}.raytx_receipts"
 
 

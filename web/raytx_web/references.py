@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 from urllib.parse import quote
 
-from .envelope import CannotJoinError, Place, Reference, Request, Response
+from .envelope import CannotJoinError, Place, Reason, Reference, Request, Response
 
 
 class _Number(str):
@@ -15,50 +15,65 @@ class _Number(str):
     __slots__ = ()
 
 
-def resolved(request: Request, responses: Sequence[Response]) -> Request:
-    """Return the request without references; raises `CannotJoinError` if one leads nowhere."""
-    target, body = request.target, request.body
+def resolved(
+    request: Request, responses: Sequence[Response], documents: dict[int, object] | None = None
+) -> Request:
+    """Return the request without references; raises `CannotJoinError` if one leads nowhere.
+
+    `documents` keeps the parsed responses for later requests.
+    """
+    path, mark, query = request.target.partition("?")
+    segments, values, documents = path.split("/"), {}, {} if documents is None else documents
     for reference in request.references:
-        value = _value(request, reference, responses[reference.response])
-        if isinstance(reference.into, int):
-            target = _with_segment(request, target, reference.into, value)
+        value = _value(request, reference, responses, documents)
+        if not isinstance(reference.into, int):
+            values[reference.into] = value
+        elif reference.into + 1 < len(segments):
+            segments[reference.into + 1] = _segment(request, value)
         else:
-            body = _with_value(request, body, reference.into, value)
-    return replace(request, target=target, body=body, references=())
+            raise CannotJoinError(f"{request} has no path segment {reference.into}")
+    body = _with_values(request, values) if values else request.body
+    return replace(request, target="/".join(segments) + mark + query, body=body, references=())
 
 
-def _value(request: Request, reference: Reference, response: Response) -> Any:
+def _value(
+    request: Request,
+    reference: Reference,
+    responses: Sequence[Response],
+    documents: dict[int, object],
+) -> object:
     try:
-        return _at(_decode(response.body), reference.field)
+        if (at := reference.response) not in documents:
+            documents[at] = _decode(responses[at].body)
+        return _at(documents[at], reference.field)
     except (ValueError, LookupError):
         raise CannotJoinError(
             f"{request} refers to the field {list(reference.field)} of response "
-            f"{reference.response}, which is not JSON or has no such field"
+            f"{reference.response}, which is not JSON or has no such field",
+            Reason.MISSING_FIELD,
         ) from None
 
 
-def _with_segment(request: Request, target: str, at: int, value: object) -> str:
+def _segment(request: Request, value: object) -> str:
     # Servers decode %2F before they route, so a slash would lead to another endpoint.
     if type(value) not in (str, int) or value in ("", ".", "..") or "/" in str(value):
         raise CannotJoinError(
             f"{request}: a field that goes into the path must be an integer, or text that is one "
-            "path segment: send it in the JSON body instead"
+            "path segment: send it in the JSON body instead",
+            Reason.MISSING_FIELD if value in (None, "") else None,
         )
-    path, mark, query = target.partition("?")
-    segments = path.split("/")
-    if at + 1 >= len(segments):
-        raise CannotJoinError(f"{request} has no path segment {at}")
-    segments[at + 1] = quote(str(value), safe="", errors="replace")
-    return "/".join(segments) + mark + query
+    return quote(str(value), safe="", errors="replace")
 
 
-def _with_value(request: Request, body: bytes, place: Place, value: object) -> bytes:
+def _with_values(request: Request, values: dict[Place, object]) -> bytes:
+    place = next(iter(values))
     try:
-        root, path = [_decode(body)], (0, *place)
-        _at(root, path)
+        root = [_decode(request.body)]
+        for place, value in values.items():
+            _at(root, path := (0, *place))
+            _at(root, path[:-1])[path[-1]] = value
     except (ValueError, LookupError):
         raise CannotJoinError(f"{request} has no JSON body with the field {list(place)}") from None
-    _at(root, path[:-1])[path[-1]] = value
     return _encode(root[0]).encode()
 
 

@@ -374,7 +374,7 @@ class DatabaseCore:
         self._tell(entry, entry.note_answer(answer or _DONE))
 
     def _fail(self, entry: SqlEntry, failure: Failure) -> None:
-        (cause, code, message), work = failure, entry.works[len(entry.answers)]
+        (cause, code, message, retry_after_ms), work = failure, entry.works[len(entry.answers)]
         command, is_seal = work.command, work.command.operation == SEAL
         if cause is FailureCause.LOCKED and command.has_called and not is_seal:
             # A rerun might replace the call, so `_advance` repeats the step in this transaction.
@@ -395,7 +395,7 @@ class DatabaseCore:
             self.reruns.append(Handled(work, reply))
         else:
             status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
-            self._reply(work, status, code, message)
+            self._reply(work, status, code, message, retry_after_ms=retry_after_ms)
         is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT) and not is_seal
         if not (is_usable and entry.works):
             self.drop(entry)

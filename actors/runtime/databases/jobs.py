@@ -78,6 +78,7 @@ class Failure(NamedTuple):
     cause: FailureCause
     code: str
     message: str
+    retry_after_ms: int = 0
 
 
 class StepFailedError(Exception):

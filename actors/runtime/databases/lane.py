@@ -31,6 +31,7 @@ from raytx.actors.runtime.handlers.invocation import (
     read_request,
 )
 from raytx.actors.runtime.handlers.operation import Operation, Refused
+from raytx.actors.runtime.web_services.addresses import ignored_variables
 from raytx.lending.app_errors import UnsupportedCodeError
 from raytx.lending.constraints import Deferrables
 from raytx.lending.driver_errors import chain_of, database_error, is_permanent, unwrapped
@@ -143,7 +144,7 @@ class Shared:
 
     def __post_init__(self) -> None:
         self.connector, self.lock = Connector(self.service), threading.Lock()
-        for text in ignored_attributes(self.service):
+        for text in (*ignored_attributes(self.service), *ignored_variables(self.service)):
             self.warn(text)
 
     @property

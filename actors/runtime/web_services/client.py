@@ -1,16 +1,24 @@
 """`Web`: the HTTP client that a `WebService`'s handlers receive."""
 
+import logging
 from collections.abc import Callable, Iterable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from enum import Enum
 from json import dumps
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias
 from urllib.parse import quote, urlsplit
 
 import httpx2
 
 from raytx.actors.runtime.handlers.invocation import RefusedRequest
-from raytx.actors.runtime.web_services.envelope import READS, Reference, WebRequest, WebResponse
+from raytx.actors.runtime.web_services.envelope import (
+    READS,
+    CookieRules,
+    Reference,
+    WebRequest,
+    WebResponse,
+)
 from raytx.orchestrator.errors import ErrorCode
 
 # Runs requests in one transaction, and returns the responses up to the first that is not 2xx.
@@ -22,10 +30,26 @@ _REFERENCES: Final = "raytx_references"
 # References are looked up in the plain JSON of a response.
 _HEADERS: Final = {"accept-encoding": "identity", "user-agent": "raytx"}
 _OF_THE_CONNECTION: Final = (b"connection", b"transfer-encoding")
+# The Cookie header as the client has built it, and the names of the request's own `cookies=`.
+_COOKIES: Final = "raytx_cookies"
+_IS_SENDING: Final = ContextVar("raytx_web_is_sending", default=False)
 
 
 class StatusError(httpx2.HTTPStatusError):
     """The app has not answered 2xx. Unlike that of httpx2, the message has no query string."""
+
+
+class MissingFieldError(Exception):
+    """A field that `Web.earlier` names is missing, so the call's writes were discarded.
+
+    Attributes:
+        responses: the responses to the requests that have run.
+    """
+
+    def __init__(self, message: str, received: Sequence[WebResponse] = ()) -> None:
+        super().__init__(message)
+        self.received = received
+        self.responses: list[httpx2.Response] = []
 
 
 class _Mark(Enum):
@@ -54,13 +78,14 @@ class Web(httpx2.Client):
     the step with E_INVALID_INPUT. End the list with `Web.SLASH` for a trailing slash.
 
     A response other than 2xx raises `httpx2.HTTPStatusError`, and the request's writes are
-    discarded. So are those of a GET or HEAD. After any other request has succeeded, the flow can
+    discarded. So are those of a GET or HEAD. After any other request has written, the flow can
     send nothing more to this service: read first, and send all writes together with `send_all`.
 
     The client's requests join the flow. Each step gets a new client.
     """
 
     SLASH: Final = _Mark.SLASH
+    MissingFieldError: TypeAlias = MissingFieldError
 
     def __init__(self, base_url: str, exchange: Exchange) -> None:
         self._exchange, self._mount = exchange, httpx2.URL(f"{base_url}/")
@@ -95,6 +120,8 @@ class Web(httpx2.Client):
         Raises:
             httpx2.HTTPStatusError: a response was not 2xx. The later requests have not run, and
                 the writes of all are discarded.
+            Web.MissingFieldError: the same, because a response lacks a field that `earlier` names.
+                The error's `responses` has the responses so far.
         """
         if self.is_closed:
             raise RuntimeError("the step of this client has ended")
@@ -110,7 +137,11 @@ class Web(httpx2.Client):
 
     def send(self, request: httpx2.Request, **options: Any) -> httpx2.Response:
         """Send one request, and raise `httpx2.HTTPStatusError` unless its response is 2xx."""
-        response = super().send(request, **options)
+        token = _IS_SENDING.set(True)
+        try:
+            response = super().send(request, **options)
+        finally:
+            _IS_SENDING.reset(token)
         # A redirect can turn a write into a read, whose success would hide the discarded write.
         writes = [one for one in (*response.history, response) if one.request.method not in READS]
         return _checked(writes[-1] if writes and request.method not in READS else response)
@@ -130,6 +161,11 @@ class Web(httpx2.Client):
         options["json"] = _without_placeholders(options.get("json"), (), references)
         request = super().build_request(method, url, **options)
         request.extensions[_REFERENCES] = references
+        if not any(
+            "cookie" in httpx2.Headers(one) for one in (self.headers, options.get("headers"))
+        ):
+            own = list(httpx2.Cookies(options.get("cookies")))
+            request.extensions[_COOKIES] = request.headers.get("cookie"), own
         return request
 
     if TYPE_CHECKING:
@@ -139,8 +175,12 @@ class Web(httpx2.Client):
         head = options = post = put = patch = delete = get
 
     def _send_together(self, requests: list[httpx2.Request]) -> list[httpx2.Response]:
-        responses = self._exchange([self._packed(*pair) for pair in enumerate(requests)])
-        return [_unpacked(*pair) for pair in zip(responses, requests, strict=False)]
+        try:
+            responses = self._exchange([self._packed(*pair) for pair in enumerate(requests)])
+        except MissingFieldError as error:
+            error.responses = list(map(_unpacked, error.received, requests))
+            raise
+        return list(map(_unpacked, responses, requests))
 
     def _packed(self, position: int, request: httpx2.Request) -> WebRequest:
         url, mount = request.url, self._mount
@@ -153,13 +193,35 @@ class Web(httpx2.Client):
                 f"{request.method} {url.path} uses web.earlier for a request that does not come "
                 "before it in the same web.send_all; positions begin at 0"
             )
+        # The app should see the envelope's Host, which a proxy may have changed.
         headers = [
             (name.decode("latin-1"), value.decode("latin-1"))
             for name, value in request.headers.raw
             if name.lower() not in _OF_THE_CONNECTION
+            and (name.lower(), value) != (b"host", mount.netloc)
         ]
         target = url.raw_path[len(mount.raw_path) - 1 :].decode()
-        return WebRequest(request.method, target, headers, request.read(), references)
+        return WebRequest(
+            request.method, target, headers, request.read(), references, self._cookie_rules(request)
+        )
+
+    def _cookie_rules(self, request: httpx2.Request) -> CookieRules | None:
+        """As in httpx2, a Cookie header that the handler has written is sent unchanged."""
+        built, own = request.extensions.get(_COOKIES, ("", []))
+        is_built = built == request.headers.get("cookie")
+        return CookieRules(str(self._mount).rstrip("/"), own) if is_built else None
+
+
+def _without_query(record: logging.LogRecord) -> bool:
+    """httpx2 logs the URL of each request, whose query may contain credentials."""
+    if _IS_SENDING.get() and isinstance(record.args, tuple):
+        record.args = tuple(
+            one.copy_with(query=None) if isinstance(one, httpx2.URL) else one for one in record.args
+        )
+    return True
+
+
+logging.getLogger("httpx2").addFilter(_without_query)
 
 
 def _unpacked(response: WebResponse, request: httpx2.Request) -> httpx2.Response:

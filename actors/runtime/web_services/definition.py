@@ -1,7 +1,9 @@
 """Checks the definition of a `WebService`, and reads its address and secret."""
 
 import os
+import ssl
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
@@ -53,6 +55,28 @@ def signer_of(service: Any) -> Signer:
         return Signer(secret)
     except DefiniteError as error:
         raise config_error(f"service {service.name!r}: {error.message}", "secret") from None
+
+
+def tls_of(service: Any) -> ssl.SSLContext | None:
+    """Return a context with the client's certificate, or None if the service has none."""
+    name = "tls_certificate_files"
+    files = getattr(service, name) or os.environ.get(f"RAYTX_{service.name}_{name}".upper())
+    if not files:
+        return None
+    import httpx2  # noqa: PLC0415 - it is optional
+
+    context = httpx2.create_ssl_context()
+    try:
+        paths = files if isinstance(files, list | tuple) else os.fspath(files).split(os.pathsep)
+        # Without a password, OpenSSL would ask for one on the terminal.
+        partial(context.load_cert_chain, password="")(*paths)
+    except (OSError, TypeError) as error:
+        raise config_error(
+            f"service {service.name!r} cannot load its `{name}` ({error}): give the paths of a "
+            "PEM certificate and of its unencrypted key",
+            name,
+        ) from None
+    return context
 
 
 def _problem_of(cls: type, name: str, method: Any) -> str:

@@ -12,6 +12,8 @@ class EarlyWrite(NamedTuple):
 
     command: Command
     proof: str
+    # Whether it has written, locked and deferred nothing, so that a later request may replace it.
+    is_read: bool = False
 
     @property
     def vote(self) -> Vote:
@@ -40,6 +42,9 @@ class EarlyVote:
             raise StepFailedError(
                 Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
             )
+
+    def take_read(self) -> EarlyWrite | None:
+        return self.take() if self._write and self._write.is_read else None
 
     def note_prepared(self, write: EarlyWrite) -> None:
         assert self._write is None

@@ -14,7 +14,7 @@ from typing import Final
 import httpx2
 import msgspec
 
-from raytx.orchestrator.rpc.http_connections import CONNECT_S_MAX, Signer, proxy_for
+from raytx.orchestrator.rpc.http_connections import CONNECT_S_MAX, HttpAnswer, Signer, proxy_for
 
 PATH: Final = "/_raytx/v1"
 READS: Final = ("GET", "HEAD")
@@ -23,6 +23,10 @@ REPLY_BYTES_MAX: Final = 32 << 20
 GRACE_MS: Final = 1_000
 # Web servers close an idle connection after 2 s or more. A request that crosses the close is lost.
 _IDLE_S_MAX: Final = 1.0
+_NOT_FOUND: Final = (
+    "check that every replica has `raytx_web.Join`, and that `base_url` leaves out any prefix of "
+    "the app's own routes, such as /api"
+)
 
 
 class WebOutcome(StrEnum):
@@ -34,6 +38,14 @@ class WebOutcome(StrEnum):
     ERROR = "error"
 
 
+class WebReason(StrEnum):
+    """The refusals that raytx treats in a way of their own. A later middleware may know more."""
+
+    MISSING_FIELD = "missing_field"
+    UNUSED = "unused"
+    REPLAYED = "replayed"
+
+
 class Reference(msgspec.Struct, frozen=True, omit_defaults=True):
     """Copies a field of an earlier response to a segment of the path, or into the JSON body."""
 
@@ -41,6 +53,13 @@ class Reference(msgspec.Struct, frozen=True, omit_defaults=True):
     field: tuple[str | int, ...]
     segment: int | None = None
     json: tuple[str | int, ...] | None = None
+
+
+class CookieRules(msgspec.Struct, frozen=True):
+    """Asks for the cookies that the envelope's earlier responses set, except the `fixed` ones."""
+
+    base_url: str
+    fixed: list[str]
 
 
 class WebRequest(msgspec.Struct, frozen=True):
@@ -51,6 +70,7 @@ class WebRequest(msgspec.Struct, frozen=True):
     headers: list[tuple[str, str]] = []
     body: bytes = b""
     references: list[Reference] = []
+    cookies: CookieRules | None = None
 
     @property
     def writes(self) -> bool:
@@ -79,6 +99,7 @@ class WebEnvelope(msgspec.Struct, frozen=True):
     timeout_ms: int
     prepare: Prepare | None
     requests: list[WebRequest]
+    checks_keys: bool = False
 
 
 class WebResponse(msgspec.Struct, frozen=True):
@@ -92,14 +113,17 @@ class WebReply(msgspec.Struct, frozen=True):
     message: str = ""
     sqlstate: str = ""
     responses: list[WebResponse] = []
+    reason: str | None = None
+    is_read: bool = False
+    has_written: bool = False
 
 
 class EndpointError(Exception):
     """The middleware has not answered an envelope. `status` is 0 if there was no response."""
 
-    def __init__(self, message: str, status: int = 0) -> None:
+    def __init__(self, message: str, status: int = 0, retry_after_ms: int = 0) -> None:
         super().__init__(message)
-        self.status = status
+        self.status, self.retry_after_ms = status, retry_after_ms
 
 
 class CannotConnectError(EndpointError):
@@ -128,13 +152,16 @@ _REPLY: Final = msgspec.json.Decoder(WebReply)
 class WebEndpoint:
     """The middleware at a base URL. The connection is kept alive until `close`."""
 
-    def __init__(self, base_url: str, signer: Signer, timeout_ms: int) -> None:
+    def __init__(
+        self, base_url: str, signer: Signer, timeout_ms: int, tls: ssl.SSLContext | None = None
+    ) -> None:
+        self.tls = tls
         self.base_url, self.signer, self.timeout_ms = base_url.rstrip("/"), signer, timeout_ms
         self._url = httpx2.URL(self.base_url + PATH)
         self._limit_s = limit_s = (timeout_ms + GRACE_MS) / 1_000
         self._timeout = httpx2.Timeout(limit_s, connect=min(limit_s, CONNECT_S_MAX)).as_dict()
         self._transport = httpx2.HTTPTransport(
-            verify=_tls(is_used=self._url.scheme == "https"),
+            verify=tls or _tls(is_used=self._url.scheme == "https"),
             limits=httpx2.Limits(keepalive_expiry=_IDLE_S_MAX),
             proxy=proxy_for(base_url),
         )
@@ -147,7 +174,7 @@ class WebEndpoint:
         headers |= {"traceparent": traceparent} if traceparent else {}
         response, content = self._exchange(headers, body)
         if response.headers.get("raytx-claim") != claim:
-            raise self._error_of(response)
+            raise self._error_of(response, content)
         try:
             return _REPLY.decode(content)
         except msgspec.DecodeError as error:
@@ -176,17 +203,22 @@ class WebEndpoint:
             raise NoAnswerError(f"{self._url} gave no whole answer: {error}") from None
         return response, content
 
-    def _error_of(self, response: httpx2.Response) -> EndpointError:
+    def _error_of(self, response: httpx2.Response, content: bytearray) -> EndpointError:
         status = response.status_code
         answered = f"{self._url} answered {status}"
         if "raytx-claim" in response.headers:
             return NoAnswerError(f"{answered} for another request: check for a cache", status)
         if "raytx-version" not in response.headers:
-            remedy = "check `base_url`, and that every replica is running and has `raytx_web.Join`"
-            return NoMiddlewareError(f"{answered}, but not from the middleware: {remedy}", status)
+            remedy = "check that the app is running" if response.is_server_error else _NOT_FOUND
+            message = f"{answered}, but not from the middleware: {remedy}"
+            return NoMiddlewareError(message, status, retry_after_ms(response))
         if status == HTTPStatus.UNAUTHORIZED:
             return WrongSecretError(f"{answered}: give raytx and the app the same secret", status)
-        return RejectedError(f"{answered} {response.reason_phrase}", status)
+        return RejectedError(f"{answered}: {content.decode(errors='replace')}", status)
+
+
+def retry_after_ms(response: httpx2.Response) -> int:
+    return HttpAnswer(response.status_code, response.headers, b"").retry_after_ms
 
 
 @cache

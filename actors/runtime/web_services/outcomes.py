@@ -5,14 +5,17 @@ from http import HTTPStatus
 from typing import Any, Final
 
 from raytx.actors.runtime.databases.jobs import Failure, FailureCause
+from raytx.actors.runtime.web_services.client import StatusError
 from raytx.actors.runtime.web_services.envelope import (
     CannotConnectError,
     EndpointError,
     NoAnswerError,
+    RejectedError,
     WebEnvelope,
     WebOutcome,
     WebReply,
     WebRequest,
+    retry_after_ms,
 )
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -20,6 +23,8 @@ from raytx.orchestrator.values.redaction import redact
 
 # These statuses say nothing about the request itself, so a later attempt may succeed.
 _RETRIED: Final = (401, 403, 408, 425, 429)
+# With these redirects, an app says that it has carried a request out.
+_AFTER_A_FORM: Final = (302, 303)
 _REQUEST_CHARS_MAX: Final = 200
 _LOCK_NOT_AVAILABLE, _SERIALIZATION_FAILURE = "55P03", "40001"
 _UNCLAIMED: Final = "the app does not see raytx's lock: check that both use the same database"
@@ -31,17 +36,30 @@ def refusal_code(status: int, refusals: Mapping[Any, str]) -> str:
     return refusals.get(status) or (f"HTTP_{status}" if is_final and status not in _RETRIED else "")
 
 
+def failure_of_status(error: StatusError, *, has_written: bool) -> Failure:
+    """Classify a response of the app that does not refuse the step."""
+    response = error.response
+    if has_written and response.status_code in _AFTER_A_FORM and response.has_redirect_location:
+        message = f"{error}, so its writes were rolled back: call an endpoint that answers with 2xx"
+        return failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)
+    return failure(
+        FailureCause.RAISED, ErrorCode.SERVICE_ERROR, str(error), retry_after_ms(response)
+    )
+
+
 def failure_of_error(error: EndpointError) -> Failure:
     """Classify a missing reply. A gateway's 5xx may hide a request that the app has run."""
     if error.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
         message = f"{error}: send less, or raise the limit of the middleware or the gateway"
         return failure(FailureCause.MISFIT, ErrorCode.TOO_LARGE, message)
+    if isinstance(error, RejectedError) and error.status == HTTPStatus.BAD_REQUEST:
+        return failure(FailureCause.MISFIT, ErrorCode.INVALID_INPUT, str(error))
     is_turned_away = HTTPStatus.MULTIPLE_CHOICES <= error.status < HTTPStatus.INTERNAL_SERVER_ERROR
     is_definite = isinstance(error, CannotConnectError) or (
         is_turned_away and not isinstance(error, NoAnswerError)
     )
     cause = FailureCause.RAISED if is_definite else FailureCause.LOST
-    return failure(cause, ErrorCode.UNAVAILABLE, str(error))
+    return failure(cause, ErrorCode.UNAVAILABLE, str(error), error.retry_after_ms)
 
 
 def failure_of_reply(
@@ -80,8 +98,8 @@ def summaries(requests: list[WebRequest], reply: WebReply | None) -> list[str]:
     ]
 
 
-def failure(cause: FailureCause, code: str, message: str) -> Failure:
-    return Failure(cause, code, clipped(redact(message)))
+def failure(cause: FailureCause, code: str, message: str, retry_after_ms: int = 0) -> Failure:
+    return Failure(cause, code, clipped(redact(message)), retry_after_ms)
 
 
 def _conflict_cause(sqlstate: str, *, may_repeat: bool) -> FailureCause:

@@ -23,7 +23,7 @@ from raytx.actors.runtime.databases.jobs import (
     Vote,
 )
 from raytx.actors.runtime.handlers.operation import Refused
-from raytx.actors.runtime.web_services.client import StatusError, Web
+from raytx.actors.runtime.web_services.client import MissingFieldError, StatusError, Web
 from raytx.actors.runtime.web_services.early_vote import EarlyVote, EarlyWrite
 from raytx.actors.runtime.web_services.envelope import (
     EndpointError,
@@ -31,6 +31,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WebEndpoint,
     WebEnvelope,
     WebOutcome,
+    WebReason,
     WebReply,
     WebRequest,
     WebResponse,
@@ -39,6 +40,7 @@ from raytx.actors.runtime.web_services.outcomes import (
     failure,
     failure_of_error,
     failure_of_reply,
+    failure_of_status,
     refusal_code,
     summaries,
 )
@@ -55,6 +57,11 @@ CLAIM_BITS: Final = 52
 # The server frees the claim of a frozen process this long after the request's time limit.
 _CLAIM_GRACE_MS: Final = 5_000
 _BEGIN: Final = "BEGIN ISOLATION LEVEL READ COMMITTED"
+# PREPARE TRANSACTION always flushes, but a commit does so only if the database is set to.
+_FLUSHED: Final = (
+    "SELECT set_config('synchronous_commit', 'on', true) "
+    "WHERE current_setting('synchronous_commit') = 'off'"
+)
 _OWNER: Final = """
 SELECT current_user, nspname FROM pg_class JOIN pg_namespace ON pg_namespace.oid = relnamespace
 WHERE pg_class.oid = 'raytx_receipts'::regclass"""
@@ -87,6 +94,10 @@ class WebSession:
         self._ticket, self._timeouts, self._began = 0, Timeouts(0, 0), Began(None, 0)
         # What has ended the running step, whether or not its handler has caught it.
         self._error: Exception | None = None
+        # Whether one of the step's calls has written before it failed.
+        self._has_written = False
+        # The refusal of a POST that has not used the database, until a later call does use it.
+        self._unused = ""
 
     def begin(self, ticket: int, identity: str, timeouts: Timeouts, _isolation: str) -> Began:
         if not self._is_pooled:
@@ -99,23 +110,29 @@ class WebSession:
         raise TypeError("a WebService has no queries")
 
     def enter_step(self, run: Run) -> None:
-        self._run, self._error = run, None
+        self._run, self._error, self._has_written, self._unused = run, None, False, ""
 
     def call(self, handler: Callable[[Any], T]) -> T | Refused:
         endpoint = self._endpoint = self._endpoint or self._service.endpoint()
         try:
             with Web(endpoint.base_url, self._exchange) as web:
-                return handler(web)
+                result = handler(web)
         except StatusError as error:
             if code := refusal_code(error.response.status_code, self._service.refusals):
                 return Refused(code, error.response.text or str(error))
-            retried = failure(FailureCause.RAISED, ErrorCode.SERVICE_ERROR, str(error))
-            raise StepFailedError(retried) from None
+            raise StepFailedError(failure_of_status(error, has_written=self._has_written)) from None
+        except MissingFieldError as error:
+            if code := self._service.refusals.get(MissingFieldError, ""):
+                return Refused(code, error.responses[-1].text)
+            raise _misfit(f"{error}: catch Web.MissingFieldError to see the responses") from None
         finally:
             # A thread of the handler may still be sending.
             with self._sending:
                 if self._error is not None:
                     raise self._error
+        if self._unused and not isinstance(result, Refused):
+            raise _misfit(self._unused)
+        return result
 
     def keep(self) -> None:
         """The app has checked its constraints before it prepared."""
@@ -134,7 +151,7 @@ class WebSession:
             connection.rows(f"{begin}; {self._naming()}; {insert}; PREPARE TRANSACTION {gid}")
             return []
         insert = connection.insertion(answers_row(receipt))
-        if self._proof(f"{begin}; {insert}; COMMIT") != write.proof:
+        if self._proof(f"{begin}; {_FLUSHED}; {insert}; COMMIT") != write.proof:
             raise TransactionLostError("lost its prepared transaction")
         return []
 
@@ -157,6 +174,8 @@ class WebSession:
         with self._sending:
             if self._error is None:
                 try:
+                    if read := self._vote.take_read():
+                        self.connection.finish(read.vote, commits=False)
                     self._vote.check_may_send(requests[0].describe())
                     return self._send(requests)
                 except StepFailedError as error:
@@ -176,12 +195,18 @@ class WebSession:
             self._log(requests, reply)
             proof = self._proof("ROLLBACK")
         waited_ms = int((time.monotonic() - began_s) * 1_000)
-        if failed := failure_of_reply(
+        self._has_written |= reply.has_written
+        if reply.reason == WebReason.MISSING_FIELD:
+            raise MissingFieldError(reply.message, reply.responses)
+        if reply.reason == WebReason.UNUSED:
+            self._unused = reply.message
+        elif failed := failure_of_reply(
             envelope, reply, is_prepared=bool(proof), waited_ms=waited_ms
         ):
             raise StepFailedError(failed)
         if reply.outcome is WebOutcome.PREPARED:
-            self._vote.note_prepared(EarlyWrite(self._run.command, proof))
+            self._vote.note_prepared(EarlyWrite(self._run.command, proof, reply.is_read))
+            self._unused = ""
         return reply.responses
 
     def _claimed(self, requests: list[WebRequest]) -> WebEnvelope:
@@ -194,7 +219,7 @@ class WebSession:
             f"SELECT pg_advisory_xact_lock({claim:d})"
         )
         session = self.connection.session_of(self._ticket)
-        return WebEnvelope(claim, session, lock_ms, timeout_ms, prepare, requests)
+        return WebEnvelope(claim, session, lock_ms, timeout_ms, prepare, requests, checks_keys=True)
 
     def _prepare(self) -> Prepare:
         connection, command, old = self.connection, self._run.command, self._began.receipt
@@ -247,6 +272,10 @@ class WebSession:
         endpoint, self._endpoint = self._endpoint, None
         if endpoint is not None:
             endpoint.close()
+
+
+def _misfit(message: str) -> StepFailedError:
+    return StepFailedError(failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message))
 
 
 def _traced(request: WebRequest, traceparent: str) -> WebRequest:

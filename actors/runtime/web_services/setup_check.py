@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import closing
 from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
 import psycopg
 from psycopg.sql import Identifier
@@ -86,10 +87,13 @@ def _of_middleware(probe: Probe, prefix: str) -> list[Mistake]:
         return [Mistake(str(error), f"start the app, or correct `base_url` or {prefix}_BASE_URL")]
     except WrongSecretError:
         remedy = f"give Join the secret that is in {prefix}_SECRET"
-        return [Mistake("the middleware has another secret", remedy)]
+        return [Mistake("the middleware has another secret than raytx", remedy)]
     except NoMiddlewareError as error:
         found = f"{probe.endpoint.base_url} has no middleware, and answers {error.status}"
-        return [Mistake(found, "wrap the app in raytx_web.Join, and serve the result")]
+        remedy = "wrap the app in raytx_web.Join, and serve the result"
+        if path := urlsplit(probe.endpoint.base_url).path:
+            remedy += f"; if the app's own routes begin with {path}, leave that out of `base_url`"
+        return [Mistake(found, remedy)]
     except EndpointError as error:
         return [Mistake(str(error), "check the app's log, and any proxy in between")]
     return _of_reply(probe, reply, prefix)

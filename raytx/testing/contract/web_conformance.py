@@ -17,6 +17,7 @@ from raytx.actors.runtime.web_services.envelope import (
     WebEndpoint,
     WebEnvelope,
     WebOutcome,
+    WebReason,
     WebRequest,
     WrongSecretError,
 )
@@ -51,6 +52,13 @@ def protocol_checks(probe: Probe, requests: Sequence[WebRequest]) -> Iterator[tu
         expected, found = (outcomes, outcomes.count("prepared")), (act(), probe.roll_back())
         problem = "expected {} with {} prepared under raytx's role, but got {} with {}"
         yield case, "" if found == expected else problem.format(*expected, *found)
+
+
+def cached_answer(probe: Probe, requests: Sequence[WebRequest]) -> str:
+    """Repeat requests that were rolled back, and describe a replayed answer if there is one."""
+    reply = probe.send(replace(probe.envelope(requests), checks_keys=True))
+    probe.roll_back()
+    return reply.message if reply.reason == WebReason.REPLAYED else ""
 
 
 def commits_outside(probe: Probe, requests: Sequence[WebRequest]) -> bool | None:
@@ -112,7 +120,7 @@ def _wrongly_signed(probe: Probe, envelope: WebEnvelope) -> str:
 
 def _signed_by(probe: Probe, signer: Signer, envelope: WebEnvelope) -> str:
     with closing(
-        WebEndpoint(probe.endpoint.base_url, signer, probe.endpoint.timeout_ms)
+        WebEndpoint(probe.endpoint.base_url, signer, probe.endpoint.timeout_ms, probe.endpoint.tls)
     ) as endpoint:
         return _outcome(endpoint, envelope)
 

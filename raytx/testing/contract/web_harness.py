@@ -10,6 +10,7 @@ from typing import Any
 from raytx.actors.runtime.databases.connection import literal
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.lane import Shared
+from raytx.actors.runtime.web_services.addresses import ignored_variables
 from raytx.actors.runtime.web_services.envelope import (
     WebEndpoint,
     WebEnvelope,
@@ -24,7 +25,7 @@ from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.contract.lane_harness import LaneHarness
 from raytx.testing.contract.report import ContractReport, Rule
-from raytx.testing.contract.web_conformance import commits_outside, protocol_checks
+from raytx.testing.contract.web_conformance import cached_answer, commits_outside, protocol_checks
 
 _ESCAPED = (
     "{} commits a write that stays if the flow aborts: write through the engine or alias that "
@@ -39,6 +40,9 @@ _UNCHECKED = (
 @contextmanager
 def web_harnesses(services: Iterable[Any]) -> Iterator[dict[str, WebHarness]]:
     """Raise E_CONFIG if a service is not set up."""
+    services = list(services)
+    if ignored := [text for service in services for text in ignored_variables(service)]:
+        raise config_error(f"the test might reach a live service: {'; '.join(ignored)}")
     with ExitStack() as stack:
         found = {}
         for service in services:
@@ -55,8 +59,9 @@ class WebHarness(LaneHarness):
 
     def __init__(self, service: Any, probe: Probe) -> None:
         self._probe, self._operation = probe, ""
-        # For each operation, the first requests that the app has prepared.
+        # For each operation, the first requests that have written, or else some that were prepared.
         self._writes: dict[str, list[WebRequest]] = {}
+        self._have_written: set[str] = set()
         settings = copy(service)
         vars(settings)["endpoint"] = lambda: self._recording(service.endpoint())
         core = DatabaseCore(service.name, 1, 1, 0, prepares_early=True)
@@ -71,6 +76,11 @@ class WebHarness(LaneHarness):
 
     def report(self) -> ContractReport:
         notes = self._notes_on_coverage("the test instance")
+        for operation, requests in list(self._writes.items()):
+            problem = cached_answer(self._probe, requests)
+            self._verdicts.expect(Rule.CONFINED, not problem, operation, problem)
+            if problem:
+                del self._writes[operation]
         for case, problem in protocol_checks(self._probe, next(iter(self._writes.values()), [])):
             self._verdicts.expect(Rule.CONFORMS, not problem, case, problem)
         for operation, requests in self._writes.items():
@@ -93,8 +103,11 @@ class WebHarness(LaneHarness):
         post = endpoint.post
 
         def record(envelope: WebEnvelope, traceparent: str = "") -> WebReply:
-            if (reply := post(envelope, traceparent)).outcome is WebOutcome.PREPARED:
-                self._writes.setdefault(self._operation, envelope.requests)
+            reply = post(envelope, traceparent)
+            if reply.outcome is WebOutcome.PREPARED and self._operation not in self._have_written:
+                self._writes[self._operation] = envelope.requests
+                if not reply.is_read:
+                    self._have_written.add(self._operation)
             return reply
 
         vars(endpoint)["post"] = record

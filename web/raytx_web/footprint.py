@@ -1,0 +1,19 @@
+"""Tells what a transaction would leave behind, to distinguish a POST that only reads."""
+
+from typing import Final
+
+from .lending.link import Link
+
+# Any statement takes one of these modes on its tables, even if it finds no row.
+_OWN_LOCKS: Final = """
+SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype IN ('advisory', 'relation')
+AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock', 'SIReadLock')"""
+
+
+def has_written(link: Link) -> bool:
+    """A lock on a row counts too, and so does a write that was rolled back to a savepoint."""
+    return link.rows("SELECT txid_current_if_assigned() IS NOT NULL") == [["t"]]
+
+
+def has_locks(link: Link) -> bool:
+    return bool(link.rows(_OWN_LOCKS))
