@@ -114,7 +114,9 @@ class WebService(DatabaseService):
             base_url_of(self), signer_of(self), self.statement_timeout_ms, tls_of(self)
         )
 
-    def _raytx_session(self, connection: DatabaseConnection, _warn: object, /) -> LaneSession:
+    def _raytx_session(
+        self, connection: DatabaseConnection, warn: Callable[[str], None], /
+    ) -> LaneSession:
         from raytx.actors.runtime.web_services.session import WebSession
 
-        return WebSession(connection, self)
+        return WebSession(connection, self, warn)

@@ -7,11 +7,17 @@ from raytx.orchestrator.application.app import App
 def examine_web_services(app: App) -> list[Diagnosis]:
     if not app.web_services:
         return []
-    from raytx.actors.runtime.web_services.setup_check import mistakes_of  # noqa: PLC0415 - psycopg is an extra
+    from raytx.actors.runtime.web_services import setup_check  # noqa: PLC0415 - psycopg is an extra
 
     findings = []
     for name, service in app.web_services.items():
         check = f"web service {name}"
-        mistakes = [Diagnosis(check, Health.BAD, *mistake) for mistake in mistakes_of(service)]
+        mistakes = [
+            Diagnosis(check, Health.BAD, *mistake) for mistake in setup_check.mistakes_of(service)
+        ]
         findings += mistakes or [Diagnosis(check, Health.OK, "its middleware is set up")]
+        if not mistakes:
+            findings += [
+                Diagnosis(check, Health.WARN, *one) for one in setup_check.warnings_of(service)
+            ]
     return findings

@@ -45,6 +45,10 @@ def lineage() -> Lineage:
         task = asyncio.current_task()
     except RuntimeError:
         task = next(iter(_OWNER.get()), None)
+    return lineage_of(task)
+
+
+def lineage_of(task: Any) -> Lineage:
     return (task, *_ANCESTORS.get(task, ())) if task else ()
 
 

@@ -18,7 +18,7 @@ from .loan import LOAN, Loan
 from .session_state import only_reads
 from .stale_reads import OutsideRead
 from .statements import Effect, text_of
-from .watched_threads import WATCHED, watch_threads
+from .watched_threads import WATCHED, refuse_abandoned_work, watch_threads
 
 _ELSEWHERE: Final = (
     "Django uses another connection than the step's, in a thread or through its asynchronous ORM, "
@@ -28,6 +28,10 @@ _ELSEWHERE: Final = (
 _OTHER_ALIAS: Final = (
     "Django would write to the database alias {!r}, which an abort would not undo: do that in a "
     "callback after the commit, or in a service of its own"
+)
+_STALE: Final = (
+    "Django reads the table {} through the alias {!r}, which cannot see the flow's writes to it: "
+    "give Join alias={}"
 )
 _LOCKS_OUT_READERS: Final = """SELECT 1 FROM pg_locks
 WHERE pid = pg_backend_pid() AND locktype = 'relation' AND mode = 'AccessExclusiveLock'"""
@@ -62,6 +66,8 @@ def _check(loan: Loan, alias: str, text: str) -> bool:
     """Refuse a write or warn of it, and return whether a read must be checked too."""
     effects, is_confined = loan.effects_of(text), loan.lender.confines_handler
     writes = Effect.WRITES in effects and Effect.NESTS not in effects
+    if writes and loan.is_abandoned:
+        refuse_abandoned_work()
     # Nothing is left to refuse after the end. Services of release 0.4.0 may write outside their
     # steps on purpose, in a thread or on a second connection.
     if loan.has_ended or not (is_confined or _is_asynchronous_orm(loan)):
@@ -76,13 +82,15 @@ def _check(loan: Loan, alias: str, text: str) -> bool:
 
 
 def _is_lent(loan: Loan, alias: str) -> bool:
-    return alias == getattr(loan.link, "alias", alias)
+    return alias in getattr(loan.link, "aliases", [alias])
 
 
 def _check_read(read: OutsideRead, alias: str) -> None:
     loan = read.loan
-    if not (_is_lent(loan, alias) and (table := read.written_table())):
+    if not (table := read.written_table()):
         return
+    if not _is_lent(loan, alias):
+        loan.refuse(_STALE.format(table, alias, [*vars(loan.link)["aliases"], alias]))
     if not read.has_same_rows(getattr(loan.link, "real", loan.link.driver)):
         loan.refuse(_ELSEWHERE.format(f"miss the flow's writes to {table}"))
 

@@ -13,11 +13,11 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from sqlalchemy import Engine, NullPool, event
+from sqlalchemy import Engine, NullPool, Pool, event
 from sqlalchemy.util import await_only
 
 from .driver_errors import IN_FAILED_TRANSACTION, ReadOnlySessionError, as_psycopg_errors
@@ -64,7 +64,10 @@ def open_engine_link(
 
 
 class EngineLink(Link):
-    """A link outside the engine's pool. `real` is the connection as SQLAlchemy sees it."""
+    """A link outside the engine's pool. `real` is the connection as SQLAlchemy sees it.
+
+    `engines` are those to which it is lent: its own, and any replicas that its owner adds.
+    """
 
     def __init__(
         self,
@@ -77,6 +80,7 @@ class EngineLink(Link):
         super().__init__()
         self._loop, self._describe = loop, describe
         self.engine, self.is_named, self.is_async = engine, is_named, engine.dialect.is_async
+        self.engines, self._pools = [engine], dict[Engine, NullPool]()
         pool = NullPool(engine.pool._creator, dialect=engine.dialect, reset_on_return=None)
         opened: Any = pool.connect()
         self.real, self._native = opened.dbapi_connection, opened.driver_connection
@@ -86,15 +90,10 @@ class EngineLink(Link):
         self._take_over()
         _detect_silence(self._adopt())
 
-    @cached_property
-    def pool(self) -> NullPool:
-        """The pool that takes the place of the engine's own during a step."""
-        # The garbage collector may return a connection in the middle of another statement.
-        pool = NullPool(self._lend, dialect=self.engine.dialect, reset_on_return=None)
-        event.listen(pool, "connect", lambda _, record: record.info.update(self._record.info))
-        event.listen(pool, "checkout", self._check_out)
-        event.listen(pool, "checkin", self._check_in)
-        return pool
+    def pool_for(self, own: Pool) -> NullPool | None:
+        """Return the pool that takes the place of an engine's own during a step, if any does."""
+        engine = next((one for one in self.engines if one.pool is own), None)
+        return engine and (self._pools.get(engine) or self._add_pool(engine))
 
     def set_up(self, note: Note, /) -> str:
         with ExitStack() as stack, as_psycopg_errors(self._describe):
@@ -159,20 +158,34 @@ class EngineLink(Link):
         if self._native.cursor_factory is noting:
             self._native.cursor_factory = before
 
-    def _lend(self) -> Any:
+    def _add_pool(self, engine: Engine) -> NullPool:
+        # The garbage collector may return a connection in the middle of another statement.
+        pool = NullPool(lambda: self._lend(engine), dialect=engine.dialect, reset_on_return=None)
+        event.listen(pool, "connect", lambda _, record: record.info.update(self._record.info))
+        event.listen(pool, "checkout", partial(self._check_out, engine))
+        event.listen(pool, "checkin", partial(self._check_in, engine))
+        return self._pools.setdefault(engine, pool)
+
+    def _lend(self, engine: Engine) -> Any:
         loan = LOAN.get()
         assert loan is not None
         if self._loop and not is_on(self._loop):
             loan.refuse("an AsyncEngine needs an `async def` handler that awaits its code")
-        return LentConnection(loan, self.real, autocommit=self._autocommits)
+        if engine is self.engine:
+            return LentConnection(loan, self.real, autocommit=self._autocommits)
+        level = getattr(engine.dialect, "_on_connect_isolation_level", None)
+        is_other = engine.url.database != self.engine.url.database
+        return LentConnection(
+            loan, self.real, autocommit=level == "AUTOCOMMIT", only_reads=is_other
+        )
 
-    def _check_out(self, lent: Any, record: Any, proxy: Any) -> None:
-        self.engine.pool.dispatch.checkout(lent, record, proxy)
+    def _check_out(self, engine: Engine, lent: Any, record: Any, proxy: Any) -> None:
+        engine.pool.dispatch.checkout(lent, record, proxy)
 
-    def _check_in(self, lent: Any, record: Any) -> None:
+    def _check_in(self, engine: Engine, lent: Any, record: Any) -> None:
         # As for an invalidated connection, listeners get None if they can no longer use it.
         is_usable = lent is not None and not (lent.loan.has_ended or lent.loan.is_sending)
-        self.engine.pool.dispatch.checkin(lent if is_usable else None, record)
+        engine.pool.dispatch.checkin(lent if is_usable else None, record)
 
 
 class _LibpqLink(EngineLink):

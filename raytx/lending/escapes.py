@@ -1,4 +1,7 @@
-"""Notices a write that a handler commits through a SQLAlchemy engine outside its step."""
+"""Notices a write that a handler commits through a SQLAlchemy engine outside its step.
+
+If the handler is confined, this also refuses a read that misses the flow's writes.
+"""
 
 import re
 import sys
@@ -9,7 +12,8 @@ from weakref import WeakSet
 
 from .app_errors import whole_stack
 from .loan import LOAN, Loan
-from .watched_threads import WATCHED
+from .stale_reads import OutsideRead
+from .watched_threads import WATCHED, refuse_abandoned_work
 
 # Only PostgreSQL says whether a transaction has written, and it cannot do so in autocommit mode.
 _WRITE: Final = re.compile(
@@ -23,6 +27,15 @@ _FOR_UNNAMED: Final = "name the engine in the attribute `engine` of a DatabaseSe
 _FOR_REQUEST: Final = (
     "use the engine that Join has received, hand work to threads with asyncio.to_thread or "
     "contextvars.copy_context().run, or postpone it with raytx_web.after_commit"
+)
+_OTHER_ENGINE: Final = (
+    "the app reads the table {} through another engine, which cannot see the flow's writes to it: "
+    "give Join both, as in engine=[primary, replica]"
+)
+_OTHER_THREAD: Final = (
+    "the app reads the table {} on a connection that cannot see the flow's writes to it: connect "
+    "within the request, and hand work to threads with asyncio.to_thread or "
+    "contextvars.copy_context().run"
 )
 _WRITERS: Final[WeakSet[Any]] = WeakSet()
 _LISTENED: Final[WeakSet[Any]] = WeakSet()
@@ -52,6 +65,7 @@ def _listen() -> None:
         if may_bypass and connection not in _LISTENED and _bypassed_loan(connection):
             _LISTENED.add(connection)
             event.listen(connection, "before_cursor_execute", _before_statement)
+            event.listen(connection, "after_cursor_execute", _after_statement, named=True)
             event.listen(connection, "commit", _before_commit)
             event.listen(connection, "prepare_twophase", _before_prepare)
             event.listen(connection, "rollback", _before_rollback)
@@ -70,6 +84,21 @@ def _before_statement(connection: Any, _cursor: Any, statement: str, *_: Any) ->
         _WRITERS.add(connection)
     elif commits:
         _before_commit(connection)
+
+
+def _after_statement(conn: Any, statement: str, parameters: Any, **details: Any) -> None:
+    loan = _bypassed_loan(conn)
+    if not loan or loan.has_ended or not loan.lender.confines_handler or details["executemany"]:
+        return
+    if getattr(details["context"], "no_parameters", False):
+        parameters = parameters or None
+    read, link = OutsideRead(loan, conn.connection, statement, parameters), vars(loan.link)
+    if conn.dialect.name != "postgresql" or not (table := read.written_table()):
+        return
+    if all(engine.pool is not conn.engine.pool for engine in link.get("engines", ())):
+        loan.refuse(_OTHER_ENGINE.format(table))
+    if not read.has_same_rows(link["real"]):
+        loan.refuse(_OTHER_THREAD.format(table))
 
 
 def _before_rollback(connection: Any) -> None:
@@ -109,10 +138,13 @@ def _report(loan: Loan, connection: Any) -> None:
     what = "a handler commits a write outside its step, which an abort would not undo"
     what += loan.lender.locate(whole_stack())
     is_confined = loan.lender.confines_handler
-    if not loan.has_ended if is_confined else getattr(loan.link, "is_named", False):
+    is_refused = not loan.has_ended if is_confined else getattr(loan.link, "is_named", False)
+    if is_refused or loan.is_abandoned:
         # SQLAlchemy rolls back after a failed prepare, but not after a failed commit.
         with suppress(connection.dialect.dbapi.ProgrammingError):
             connection.connection.rollback()
+        if loan.is_abandoned:
+            refuse_abandoned_work()
         loan.failure = EscapedWriteError(f"{what}: {_FOR_REQUEST if is_confined else _FOR_NAMED}")
         raise loan.failure
     assert loan.warn is not None

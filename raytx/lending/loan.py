@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -30,6 +31,9 @@ HAS_RETURNED: Final = (
     "the handler that received this connection has returned: do not keep a session, a connection "
     "or their engine, and await the tasks that use them"
 )
+ABANDONED: Final = "the flow has given this request up, and has rolled its writes back"
+# A thread that outlives its handler for longer is probably working for other requests.
+ABANDONED_S_MAX: Final = 600
 _QUERIES_MAX: Final = 1_000
 # The end of a savepoint also ends the read-only mode that was set in it.
 _READ_ONLY: Final = "SAVEPOINT raytx_read_only; SET TRANSACTION READ ONLY"
@@ -94,6 +98,7 @@ class Loan:
     is_query: bool = False
     has_ended: bool = False
     has_violated_key: bool = False
+    abandoned_until_s: float = 0.0
     is_used: bool = False
     line: Lineage = ()
     is_sending: bool = False
@@ -119,6 +124,11 @@ class Loan:
         """`holds_callbacks`, under the name by which any release of raytx-web asks raytx for it."""
         return self.lender.holds_callbacks
 
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the handler's threads may commit nothing, although the loan has ended."""
+        return time.monotonic() < self.abandoned_until_s
+
     def run(self, handler: Callable[[], T], keeps: Callable[[T], bool]) -> T:
         """Call the handler. Afterwards, the caller must keep or undo the step."""
         token, is_strict = LOAN.set(self), self.lender.refuses_caught_errors
@@ -129,6 +139,8 @@ class Loan:
             if is_strict and not self.failure and keeps(result) and self._has_failed():
                 self.fail_after_error(_CAUGHT)
         except Exception as error:
+            if self.lender.confines_handler:
+                self.abandon()
             is_caught = getattr(unwrapped(error), "sqlstate", None) == IN_FAILED_TRANSACTION
             if is_caught and is_strict and not self.failure:
                 self.fail_after_error(_CAUGHT)
@@ -144,7 +156,14 @@ class Loan:
             raise self.failure
         return result
 
+    def abandon(self, failure: Exception | None = None) -> None:
+        """End the loan without a result, although the handler's threads may still be running."""
+        self.abandoned_until_s = time.monotonic() + ABANDONED_S_MAX
+        self.failure, self.has_ended = self.failure or failure, True
+
     def current(self) -> SharedSavepoints:
+        if self.is_abandoned:
+            raise RuntimeError(ABANDONED)
         if self.has_ended:
             self._warn(HAS_RETURNED)
             raise RuntimeError(HAS_RETURNED)

@@ -21,19 +21,29 @@ _PROPERTIES: Final = ("autocommit", "isolation_level", "read_only", "readonly", 
 _PSYCOPG2_LEVELS: Final = {0: "autocommit", 2: "repeatable read", 3: "serializable"}
 _NESTING: Final = re.compile(r"(RELEASE |ROLLBACK TO |)SAVEPOINT (sa_savepoint_\d+)")
 _CREATING: Final = threading.Lock()
+_OTHER_DATABASE: Final = (
+    "the app writes through an engine or alias whose database has another name than the first one "
+    "that Join has received: give Join only the primary, followed by its replicas"
+)
 _SESSIONS_COMMIT: Final = "commit of a bound session"
 
 
 class LentConnection(Proxy):
-    """The step's connection, with a transaction of its own that consists of savepoints."""
+    """The step's connection, with a transaction of its own that consists of savepoints.
+
+    `only_reads` says that it stands for a database with another name, which may be no replica.
+    """
 
     loan: Loan
     borrower: Borrower
 
-    def __init__(self, loan: Loan, real: Any, *, autocommit: bool = False) -> None:
+    def __init__(
+        self, loan: Loan, real: Any, *, autocommit: bool = False, only_reads: bool = False
+    ) -> None:
         loan.current()
         super().__init__(real, loan=loan, borrower=Borrower(), autocommit=autocommit)
         vars(self).update(_level="", _turns=turns_of(loan), _blocks=0, _is_in_session=bool)
+        vars(self).update(_only_reads=only_reads)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("set_") and name[4:] in _PROPERTIES:
@@ -171,7 +181,10 @@ class LentConnection(Proxy):
     ) -> Any:
         loan, borrower = self.loan, self.borrower
         text = text_of(values[0] if values else None)
-        self._turns.take(borrower, locks=Effect.LOCKS in loan.effects_of(text))
+        effects = loan.effects_of(text)
+        if self._only_reads and Effect.WRITES in effects and Effect.NESTS not in effects:
+            loan.refuse(_OTHER_DATABASE)
+        self._turns.take(borrower, locks=Effect.LOCKS in effects)
         with self._ending() if commits else loan.link.turn():
             savepoints = loan.current()
             self._check(self._level)

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable
 from functools import cache, partial, wraps
+from inspect import getattr_static
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -10,6 +11,7 @@ from sqlalchemy import Connection, Pool, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from .app_savepoints import Borrower
+from .callback_objects import CallbackObjects, let_sessions_take_over
 from .engine_links import EngineLink
 from .loan import LOAN, Loan
 
@@ -25,6 +27,7 @@ class JoinedSessions:
         self._joined: WeakSet[Session] = WeakSet()
         # A session that the app drops must go away, unless it still has a transaction.
         self._busy: dict[Session, Borrower | None] = {}
+        self._objects = CallbackObjects()
 
     def join(self, session: Session, borrower: Borrower | None = None) -> None:
         self._joined.add(session)
@@ -34,6 +37,19 @@ class JoinedSessions:
 
     def leave(self, session: Session) -> None:
         self._busy.pop(session, None)
+
+    def keep_objects(self) -> None:
+        """Let the callback with the current context read the objects that are in a session now."""
+        for session in list(self._joined):
+            self._objects.keep(session)
+
+    def has_uncommitted(self, candidate: object) -> bool:
+        """Whether a value is a session with changes that `finish` would discard."""
+        for session, borrower in list(self._busy.items()):
+            if session is candidate or session is getattr_static(candidate, "sync_session", None):
+                has_sent = borrower and borrower.queries is None
+                return bool(has_sent or session.new or session.dirty or session.deleted)
+        return False
 
     def finish(self, _result: object, /) -> None:
         loan = self._loan
@@ -55,6 +71,15 @@ class JoinedSessions:
             used = self._used()
         for db in used:
             db.close()
+        if self._objects.kept:
+            self._loan.callbacks[:] = self._objects.attach, *self._loan.callbacks, self._release
+
+    def _release(self) -> None:
+        if self._loan.link.call(self._objects.release) and self._loan.warn:
+            self._loan.warn(
+                "a callback has changed an object whose session was closed before the flow's "
+                "commit: to store the change, add the object to a session, and commit that"
+            )
 
     def _used(self) -> list[Session | Connection]:
         return list(self._joined)
@@ -73,9 +98,9 @@ def _install_hooks(kind: _Kind) -> None:
     @wraps(own_connect)
     def connect(pool: Pool) -> Any:
         loan = LOAN.get()
-        if loan and isinstance(loan.link, EngineLink) and pool is loan.link.engine.pool:
+        if loan and isinstance(loan.link, EngineLink) and (lent := loan.link.pool_for(pool)):
             _sessions_of(loan, kind)
-            pool = loan.link.pool
+            pool = lent
         return own_connect(pool)
 
     # Copies of an engine share its pool, and `dispose` replaces the pool, so the class is changed.
@@ -83,6 +108,7 @@ def _install_hooks(kind: _Kind) -> None:
     event.listen(Session, "after_transaction_create", partial(_on_transaction, kind))
     event.listen(Session, "after_begin", partial(_on_connection, kind))
     event.listen(Session, "after_transaction_end", _on_end)
+    let_sessions_take_over()
 
 
 def _on_transaction(kind: _Kind, session: Session, _transaction: SessionTransaction) -> None:
@@ -90,7 +116,7 @@ def _on_transaction(kind: _Kind, session: Session, _transaction: SessionTransact
         return
     link = loan.link
     binds = filter(None, (session.bind, *getattr(session, "binds", {}).values()))
-    if isinstance(link, EngineLink) and any(bind.engine.pool is link.engine.pool for bind in binds):
+    if isinstance(link, EngineLink) and any(link.pool_for(bind.engine.pool) for bind in binds):
         _sessions_of(loan, kind).join(session)
 
 

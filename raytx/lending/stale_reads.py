@@ -15,7 +15,8 @@ from typing import Any, Final, TypeVar
 from .loan import Loan
 from .own_sql import literal
 from .psycopg_names import TransactionStatus
-from .statements import calls_in, is_one_query
+from .session_state import only_reads
+from .statements import Effect, calls_in, is_one_query
 
 T = TypeVar("T")
 # A schema and a name.
@@ -69,7 +70,11 @@ class OutsideRead:
             finally:
                 loan.is_sending = False
 
-        return self._in_flow(repeat) == _rows(self.connection, digest, self.parameters)
+        if loan.effects_of(self.text) & (Effect.WRITES | Effect.LOCKS):
+            return False
+        if self._in_flow(lambda: only_reads(loan.link, {self.text})) is False:
+            return False
+        return self._in_flow(repeat) in (None, _rows(self.connection, digest, self.parameters))
 
     def _copies_of(self, written: list[list[str]]) -> set[_Table]:
         """Return those that the other connection has too. An equal name alone proves nothing."""

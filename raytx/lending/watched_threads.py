@@ -4,14 +4,15 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from functools import cache, partial, wraps
-from threading import Event, Thread, local
-from typing import Any, Final
+from threading import Event, Thread, current_thread, local
+from typing import Any, Final, NoReturn
 
-from .loan import Loan
+from .loan import ABANDONED, LOAN, Loan
 
 # Unlike `LOAN`, this also reaches threads that get no copy of the handler's context.
 WATCHED: Final[ContextVar[Loan | None]] = ContextVar("raytx_watched", default=None)
 _THREAD: Final = local()
+_MAY_SERVE_OTHERS: Final = "raytx_may_serve_others"
 
 
 @cache
@@ -22,17 +23,19 @@ def watch_threads() -> None:
 
     @wraps(own_start)
     def start(thread: Any) -> None:
-        if (loan := WATCHED.get()) and not loan.has_ended:
+        if (loan := _inherited()) and (loan.is_abandoned or not loan.has_ended):
+            if thread.daemon:
+                vars(thread)[_MAY_SERVE_OTHERS] = True
             # A subclass may be the worker of a pool, which runs one job after another.
             thread.run = partial(_as_job if type(thread) is Thread else watching, loan, thread.run)
         own_start(thread)
 
     @wraps(own_submit)
     def submit(pool: Any, job: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
-        if (loan := WATCHED.get()) is None:
+        if WATCHED.get() is None:
             return own_submit(pool, job, *values, **options)
         # The pool may start a thread now, which will also run the jobs of other code.
-        return watching(None, own_submit, pool, _as_job, loan, job, *values, **options)
+        return watching(None, own_submit, pool, _as_job, _inherited(), job, *values, **options)
 
     Thread.start = start  # type: ignore[method-assign,assignment]
     ThreadPoolExecutor.submit = submit  # type: ignore[method-assign]
@@ -46,12 +49,29 @@ def watching(loan: Loan | None, call: Callable[..., Any], /, *values: Any, **opt
         WATCHED.reset(token)
 
 
+def refuse_abandoned_work() -> NoReturn:
+    """Raise in a thread of an abandoned loan, but only once if it may have other work."""
+    if _may_serve_others():
+        WATCHED.set(None)
+    raise RuntimeError(ABANDONED)
+
+
 def running_job() -> Event | None:
     """Return an event that is set when the work that a handler has given to this thread ends."""
     return getattr(_THREAD, "job", None)
 
 
-def _as_job(loan: Loan, call: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+def _may_serve_others() -> bool:
+    """A daemon thread may be a scheduler or a queue's worker, which a handler has only started."""
+    return hasattr(current_thread(), _MAY_SERVE_OTHERS) and LOAN.get() is None
+
+
+def _inherited() -> Loan | None:
+    loan = WATCHED.get()
+    return None if loan and loan.is_abandoned and _may_serve_others() else loan
+
+
+def _as_job(loan: Loan | None, call: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
     _THREAD.job = ended = Event()
     try:
         return watching(loan, call, *values, **options)

@@ -43,17 +43,31 @@ class OnLoop(httpx2.BaseTransport):
 class Site(ExitStack):
     """Its `run`, `commit` and `abort` work like those of `Steps`. `app` may get more routes."""
 
-    def __init__(self, stack: str, url: str, engine_options=(), **options) -> None:
+    def __init__(
+        self,
+        stack: str,
+        url: str,
+        engine_options=(),
+        *,
+        replica=None,
+        lends_replica=False,
+        **options,
+    ) -> None:
         super().__init__()
         self.framework, self.driver = stack.split()
         self.works, self.found, self.loop = [], None, None
         if self.framework == "django":
-            self.app, options["alias"] = self._django(), "east"
+            self.app, options["alias"] = (
+                self._django(),
+                ["east", "west"] if lends_replica else "east",
+            )
             self.callback(connections.close_all)
         else:
             address = url.replace("postgres@", "shop@")
-            options["engine"] = self.engine = new_engine(
-                address, self.driver, **dict(engine_options)
+            self.engine = new_engine(address, self.driver, **dict(engine_options))
+            self.replica = replica or new_engine(address, self.driver)
+            options.setdefault(
+                "engine", [self.engine, self.replica] if lends_replica else self.engine
             )
             self.app = getattr(self, f"_{self.framework}")()
         self.join = Join(self.app, secret=SECRET, **options)

@@ -3,6 +3,7 @@
 import base64
 import json
 from contextlib import suppress
+from unittest.mock import MagicMock
 
 import fastapi
 import flask
@@ -88,7 +89,11 @@ def test_either_secret_works_during_a_rotation(url):
         ({"alias": "east"}, "either `engine`"),
         ({"engine": None, "alias": "north"}, "not in Django's DATABASES"),
         ({"engine": "postgresql://"}, "must be a SQLAlchemy Engine"),
-        ({"engine": sa.create_engine("sqlite://")}, "only PostgreSQL"),
+        (
+            {"engine": sa.create_engine("mysql+pymysql://", module=MagicMock(paramstyle="format"))},
+            "only PostgreSQL",
+        ),
+        ({"engine": []}, "either `engine`"),
         ({"engine": new_engine("postgresql://", "asyncpg")}, "needs an ASGI app"),
         ({"bytes_max": 0}, "`bytes_max` must be"),
         ({"app": "shop:app"}, "`app` must be"),

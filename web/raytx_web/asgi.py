@@ -10,39 +10,82 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor, Future
 from contextvars import Context, copy_context
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
-from .envelope import Envelope, Request, Response
+from .blocked_loop import BLOCKED, LoopPause, SharedLoop
+from .database import Database, refuse_outer_sessions
+from .envelope import PATH, Answer, Envelope, Outcome, Request, Response
 from .inner_requests import AsgiApp, Budget, Message, call_asgi
 from .lending.app_tasks import lineage, plain_task, task_with_threads
+from .lending.greenlets import is_on
 from .lending.loan import LOAN, Loan
 from .lending.sqlalchemy_connection import turns_of
+from .own_threads import fulfil, hook_into_executor, use_own_threads
 from .participant import Participant
 from .reception import Reception
 
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 
+_LOCK_TIMEOUT: Final = "55P03"
+
 
 class AsgiEndpoint:
     def __init__(
-        self, app: AsgiApp, reception: Reception, participant: Participant, *, is_django: bool
+        self,
+        app: AsgiApp,
+        reception: Reception,
+        participant: Participant,
+        database: Database,
+        *,
+        is_django: bool,
     ) -> None:
         self._app, self._reception, self._participant = app, reception, participant
-        self._is_django = is_django
+        self._database, self._is_django = database, is_django
+        # Its attribute `shared` has the loop of this thread, once that has served an envelope.
+        self._thread = threading.local()
+        self._front: _Front | None = None
 
-    async def serve(self, scope: Message, receive: Receive, send: Send) -> None:
+    async def handle(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Take any call that reaches Join."""
+        if self._front is None and _is_middleware(scope):
+            whole = scope["app"]
+            whole.middleware_stack = self._front = _Front(whole.middleware_stack, self._route)
+        if scope["type"] == "lifespan":
+            await self._lifespan(scope, receive, send)
+        elif self._front is None:
+            await self._route(self._app, scope, receive, send)
+        elif _is_envelope(scope):
+            # This one has passed the outer middlewares, for example as the app's very first call.
+            await self._serve(self._front.app, scope, receive, send)
+        else:
+            await self._app(scope, receive, send)
+
+    async def _route(self, app: AsgiApp, scope: Message, receive: Receive, send: Send) -> None:
+        if _is_envelope(scope):
+            await self._serve(app, scope, receive, send)
+        elif scope["type"] == "http" and (shared := self._stalled_loop()) and not LOAN.get():
+            async with shared.between_envelopes():
+                await app(scope, receive, send)
+        else:
+            await app(scope, receive, send)
+
+    async def _serve(self, app: AsgiApp, scope: Message, receive: Receive, send: Send) -> None:
         headers = {
             name.decode("latin-1"): text.decode("latin-1") for name, text in scope["headers"]
         }
         body = await _read(receive, self._reception.bytes_max + 1)
         found = self._reception.admit(scope["method"], lambda name: headers.get(name, ""), body)
-        response = await self._answer(scope, found) if isinstance(found, Envelope) else found
-        encoded = [(name.lower().encode(), value.encode()) for name, value in response.headers]
-        await send({"type": "http.response.start", "status": response.status, "headers": encoded})
-        await send({"type": "http.response.body", "body": response.body})
+        if not isinstance(found, Envelope):
+            await _reply(send, found)
+        elif shared := self._stalled_loop():
+            busy = Answer(Outcome.CONFLICT, BLOCKED, _LOCK_TIMEOUT).as_response(found.claim)
+            async with shared.alone(found.lock_timeout_ms / 1_000) as has_turn:
+                await _reply(send, await self._answer(app, scope, found) if has_turn else busy)
+        else:
+            await _reply(send, await self._answer(app, scope, found))
 
-    async def lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
+    async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
         """Delay the shutdown until the callbacks have run, even if the app has no lifespan."""
         is_supported = False
 
@@ -62,8 +105,9 @@ class AsgiEndpoint:
             for _ in ("startup", "shutdown"):
                 await send({"type": f"{(await received())['type']}.complete"})
 
-    async def _answer(self, scope: Message, envelope: Envelope) -> Response:
-        loop, run = asyncio.get_running_loop(), partial(self._run, scope)
+    async def _answer(self, app: AsgiApp, scope: Message, envelope: Envelope) -> Response:
+        shared = self._shared_loop()
+        loop, run = shared.loop, partial(_run, app, scope)
         if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory or plain_task))
         answer = partial(self._participant.answer, envelope)
@@ -76,18 +120,34 @@ class AsgiEndpoint:
             return response
 
         def call(request: Request, budget: Budget, loan: Loan) -> Response:
-            return asyncio.run_coroutine_threadsafe(run(request, budget, loan), loop).result()
+            work = asyncio.run_coroutine_threadsafe(run(request, budget, loan), loop)
+            shared.wait_for(work, loan.link, loan)
+            return work.result()
 
-        return await asyncio.wrap_future(
-            _NewThread().submit(copy_context().run, answer, call, loop)
-        )
+        pause = LoopPause(shared)
+        answered = _NewThread().submit(copy_context().run, answer, call, loop, pause.begin)
+        return await pause.result_of(answered)
 
-    async def _run(self, scope: Message, request: Request, budget: Budget, loan: Loan) -> Response:
-        loan.line = lineage()
-        response = await call_asgi(self._app, scope, request, budget)
-        if response.is_success:
-            await turns_of(loan).await_stragglers()
-        return response
+    def _shared_loop(self) -> SharedLoop:
+        loop, shared = asyncio.get_running_loop(), getattr(self._thread, "shared", None)
+        if shared is None or shared.loop is not loop:
+            hook_into_executor(loop)
+            shared = self._thread.shared = SharedLoop(loop, lambda: self._database.blocks_loop)
+        return shared
+
+    def _stalled_loop(self) -> SharedLoop | None:
+        shared: SharedLoop | None = getattr(self._thread, "shared", None)
+        return shared if shared and shared.has_stalled and is_on(shared.loop) else None
+
+
+class _Front:
+    """Precedes all middlewares of a Starlette app, so that they see requests and no envelopes."""
+
+    def __init__(self, app: AsgiApp, route: Callable[..., Awaitable[None]]) -> None:
+        self.app, self._route = app, route
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        await self._route(self.app, scope, receive, send)
 
 
 class _TaskFactory:
@@ -113,15 +173,38 @@ class _NewThread(Executor):
     def submit(self, job: Callable[..., Any], /, *values: Any, **options: Any) -> Future[Any]:
         outcome: Future[Any] = Future()
         outcome.set_running_or_notify_cancel()
-
-        def run() -> None:
-            try:
-                outcome.set_result(job(*values, **options))
-            except BaseException as error:  # noqa: BLE001 - the caller gets it
-                outcome.set_exception(error)
-
+        run = partial(fulfil, outcome, partial(job, *values, **options))
         threading.Thread(target=run, name="raytx-envelope", daemon=True).start()
         return outcome
+
+
+def _is_middleware(scope: Message) -> bool:
+    """Whether a Starlette app has called Join as a middleware, and not as one of its routes."""
+    app = scope.get("app")
+    return getattr(app, "middleware_stack", None) is not None and scope.get("endpoint", app) is app
+
+
+def _is_envelope(scope: Message) -> bool:
+    paths = PATH, scope.get("root_path", "").rstrip("/") + PATH
+    return scope["type"] == "http" and scope["path"] in paths and LOAN.get() is None
+
+
+async def _run(
+    app: AsgiApp, scope: Message, request: Request, budget: Budget, loan: Loan
+) -> Response:
+    loan.line, inherited = lineage(), [*scope.get("state", {}).values(), *copy_context().values()]
+    use_own_threads()
+    response = await call_asgi(app, scope, request, budget)
+    if response.is_success:
+        await turns_of(loan).await_stragglers()
+        refuse_outer_sessions(loan, inherited)
+    return response
+
+
+async def _reply(send: Send, response: Response) -> None:
+    encoded = [(name.lower().encode(), value.encode()) for name, value in response.headers]
+    await send({"type": "http.response.start", "status": response.status, "headers": encoded})
+    await send({"type": "http.response.body", "body": response.body})
 
 
 async def _read(receive: Receive, bytes_max: int) -> bytes:

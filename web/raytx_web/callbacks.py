@@ -9,7 +9,7 @@ from inspect import isawaitable
 from typing import Any, Final
 
 from .lending.loan import LOAN, Loan
-from .lending.watched_threads import WATCHED
+from .lending.watched_threads import WATCHED, refuse_abandoned_work
 
 # The SQLAlchemy sessions that the running callbacks have used.
 USED_SESSIONS: Final[ContextVar[set[Any] | None]] = ContextVar("raytx_sessions", default=None)
@@ -31,13 +31,19 @@ def after_commit(function: Callable[[], object]) -> None:
             f"after_commit needs a function, not a {type(function).__name__}: write "
             "after_commit(lambda: send(email))"
         )
+    if (watched := WATCHED.get()) and watched.is_abandoned:
+        refuse_abandoned_work()
     if loan := _current_loan():
         loan.current()
-        loop = loan.line[0].get_loop() if loan.line else _running_loop()
-        loan.callbacks.append(partial(_call_in, _without_loan(), loop, function))
+        context = _without_loan()
+        # The loan may belong to raytx 0.5.0, which keeps no objects.
+        if hasattr(loan.orm, "keep_objects"):
+            context.run(loan.orm.keep_objects)
+        loop = loan.line[0].get_loop() if loan.line else running_loop()
+        loan.callbacks.append(partial(_call_in, context, loop, function))
     elif not isawaitable(result := function()):
         return
-    elif _running_loop():
+    elif running_loop():
         _TASKS.add(task := asyncio.ensure_future(result))
         task.add_done_callback(_TASKS.discard)
     else:
@@ -45,13 +51,14 @@ def after_commit(function: Callable[[], object]) -> None:
 
 
 def hold_background_tasks() -> None:
-    """Hook into Starlette's background tasks, if the app has imported them."""
-    if "starlette.background" in sys.modules:
-        _hook_into_starlette()
+    """Hook into the background tasks of the frameworks that the app has imported."""
+    for name in ("starlette.background", "litestar.background_tasks"):
+        if module := sys.modules.get(name):
+            _hook_into(module)
 
 
 @cache
-def _hook_into_starlette() -> None:
+def _hook_into(module: Any) -> None:
     def held(own: Callable[[Any], Any]) -> Callable[[Any], Any]:
         @wraps(own)
         async def call(task: Any) -> None:
@@ -62,7 +69,6 @@ def _hook_into_starlette() -> None:
 
         return call
 
-    module = sys.modules["starlette.background"]
     for kind in (module.BackgroundTask, module.BackgroundTasks):
         kind.__call__ = held(kind.__call__)
 
@@ -105,7 +111,7 @@ async def _awaited(awaitable: Any) -> None:
     await awaitable
 
 
-def _running_loop() -> asyncio.AbstractEventLoop | None:
+def running_loop() -> asyncio.AbstractEventLoop | None:
     try:
         return asyncio.get_running_loop()
     except RuntimeError:

@@ -3,10 +3,12 @@
 import os
 import time
 from asyncio import AbstractEventLoop
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
-from typing import Final, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
+from .blocked_loop import gevent_warning
+from .envelope import CannotJoinError
 from .lending.app_errors import UnsupportedCodeError
 from .lending.constraints import Deferrables
 from .lending.driver_errors import RERUN_STATES
@@ -15,11 +17,13 @@ from .lending.link import Link
 from .lending.loan import Loan
 from .lending.psycopg_names import Error, TransactionStatus
 from .lending.session import LentSession
-from .reports import app_line, warn_once
+from .reports import Warnings, app_line
 
 T = TypeVar("T")
 # None under WSGI.
 Loop = AbstractEventLoop | None
+# Returns when an envelope may prepare its transaction.
+Ready = Callable[[Link], None] | None
 
 CONFLICT_STATES: Final = (*RERUN_STATES, "55P03")
 ENDED: Final = (
@@ -33,6 +37,8 @@ CONNECTION_AGE_S_MAX: Final = 60
 
 class Database(Protocol):
     isolation_advice: str
+    # Whether a synchronous driver has run a statement on an event loop.
+    blocks_loop: bool
 
     def open(self, loop: Loop) -> Link:
         """Open a connection with the app's settings, outside the app's pool."""
@@ -45,8 +51,9 @@ class Database(Protocol):
 
 
 class Connection(LentSession):
-    def __init__(self, database: Database, loop: Loop) -> None:
+    def __init__(self, database: Database, loop: Loop, warn: Callable[[str], None]) -> None:
         self.loop, self.opened_s = loop, time.monotonic()
+        self.ready: Ready = None
         lender = Lender(
             app_line,
             _misuse,
@@ -61,7 +68,9 @@ class Connection(LentSession):
         )
         link = database.open(loop)
         try:
-            super().__init__(link, lender, warn_once)
+            super().__init__(link, lender, warn)
+            if text := gevent_warning(link):
+                warn(text)
             self.deferrables = Deferrables.of(link)
         except BaseException:
             link.close()
@@ -80,12 +89,13 @@ class Connections:
     def __init__(self, database: Database) -> None:
         self._database, self._pid = database, os.getpid()
         self._idle: list[Connection] = []
+        self.warnings = Warnings()
 
     def take(self, loop: Loop, first: Callable[[Connection], T]) -> tuple[Connection, T]:
         """Call `first` with a connection, and again with another one if that was broken."""
         while True:
             idle = self._take_idle(loop)
-            connection = idle or Connection(self._database, loop)
+            connection = idle or Connection(self._database, loop, self.warnings.add)
             try:
                 return connection, first(connection)
             except BaseException as error:
@@ -118,6 +128,19 @@ class Connections:
                     return found
                 found.close()
         return None
+
+
+def refuse_outer_sessions(loan: Loan, inherited: Iterable[object]) -> None:
+    """`inherited` has the values that code around Join has passed to a finished request."""
+    if loan.orm and any(map(loan.orm.has_uncommitted, inherited)):
+        raise CannotJoinError(
+            "a middleware around Join has opened the request's session, and would commit it too "
+            "late: put Join around that middleware, or add it to the outermost app"
+        )
+
+
+def as_list(given: Any) -> list[Any]:
+    return list(given) if isinstance(given, list | tuple) else [given]
 
 
 def _misuse(_: str) -> Exception:

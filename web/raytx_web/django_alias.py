@@ -1,11 +1,11 @@
-"""Lends an envelope's transaction to one of Django's database aliases.
+"""Lends an envelope's transaction to a database alias of Django, and to those of its replicas.
 
 A request gets a database wrapper of its own, whose connections are `LentConnection`s. Django
 therefore manages autocommit, `atomic()` and reconnections as it does in any other request.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -13,6 +13,8 @@ from django.db import connections
 
 from .callbacks import after_commit
 from .database import Loop
+from .envelope import CannotJoinError
+from .lending.django_caches import without_query_cache
 from .lending.django_escapes import watch_other_connections
 from .lending.driver_errors import ReadOnlySessionError, as_psycopg_errors
 from .lending.link import Link, Note, Psycopg2Link, PsycopgLink
@@ -30,29 +32,29 @@ _REPLACED: Final = (
 
 class DjangoAlias:
     isolation_advice = "set the isolation_level in the database's OPTIONS to {}"
+    blocks_loop = False
 
-    def __init__(self, alias: str) -> None:
-        if alias not in connections:
-            raise ValueError(
-                f"Join: the `alias` {alias!r} is not in Django's DATABASES: choose one of "
-                f"{', '.join(connections)}"
-            )
-        if (wrapper := connections.create_connection(alias)).vendor != "postgresql":
-            raise ValueError(
-                f"Join: the `alias` {alias!r} is a {wrapper.display_name} database, but only "
-                "PostgreSQL can take part"
-            )
-        self._alias = alias
+    def __init__(self, aliases: Sequence[str]) -> None:
+        for alias in aliases:
+            if alias not in connections:
+                raise ValueError(
+                    f"Join: the `alias` {alias!r} is not in Django's DATABASES: choose one of "
+                    f"{', '.join(connections)}"
+                )
+        self._aliases = list(dict.fromkeys(aliases))
+        # The app's own tests may run on SQLite, where they need no flows.
+        self._check_vendors(ValueError, "postgresql", "sqlite")
         watch_other_connections()
 
     def open(self, _loop: Loop, /) -> Link:
-        wrapper = _without_pool(self._alias)
+        self._check_vendors(CannotJoinError, "postgresql")
+        wrapper = _without_pool(self._aliases[0])
         with as_psycopg_errors(repr):
             real = wrapper.connection = wrapper.get_new_connection(wrapper.get_connection_params())
             real.autocommit = True
             # Otherwise, every request would have to change this setting.
             wrapper.ensure_timezone()
-        link = _AliasLink(wrapper)
+        link = _AliasLink(wrapper, self._aliases)
         if link.rows("SHOW transaction_read_only") == [["on"]]:
             link.close()
             raise ReadOnlySessionError("the session is read-only")
@@ -60,25 +62,13 @@ class DjangoAlias:
 
     @contextmanager
     def lending(self, loan: Loan) -> Iterator[None]:
-        alias, link = self._alias, loan.link
-        assert isinstance(link, _AliasLink)
-        before, wrapper = connections[alias], _without_pool(alias)
-        vars(wrapper).update(
-            isolation_level=link.level,
-            get_new_connection=lambda _: LentConnection(loan, link.real),
-            # Django would build a server-side cursor on the driver's own connection.
-            chunked_cursor=wrapper.cursor,
-            on_commit=partial(_on_commit, wrapper),
-            run_and_clear_commit_hooks=partial(_hold_hooks, wrapper),
-        )
-        connections[alias] = wrapper
-        try:
+        with ExitStack() as stack:
+            for alias in self._aliases:
+                stack.enter_context(_lent_to(alias, loan))
+            # A cached answer would hide a read through an alias that is not lent.
+            for alias in connections:
+                stack.enter_context(without_query_cache(loan, alias))
             yield
-        finally:
-            connections[alias] = before
-            wrapper.close()
-        if loan.callbacks:
-            loan.callbacks.insert(0, partial(_use_for_callbacks, wrapper))
 
     @contextmanager
     def calling_back(self, _loop: Loop, /) -> Iterator[None]:
@@ -88,15 +78,20 @@ class DjangoAlias:
             # No request ever ends in this thread, so Django would never close them.
             connections.close_all()
 
+    def _check_vendors(self, error: type[Exception], *allowed: str) -> None:
+        for alias in self._aliases:
+            if (wrapper := connections.create_connection(alias)).vendor not in allowed:
+                raise error(
+                    f"Join: the `alias` {alias!r} is a {wrapper.display_name} database, but only "
+                    "PostgreSQL can take part"
+                )
+
 
 class _AliasLink(Link):
-    def __init__(self, wrapper: Any) -> None:
+    def __init__(self, wrapper: Any, aliases: list[str]) -> None:
         super().__init__()
-        self.alias, self.real, self.level = (
-            wrapper.alias,
-            wrapper.connection,
-            wrapper.isolation_level,
-        )
+        self.aliases, self.name = aliases, wrapper.settings_dict["NAME"]
+        self.real, self.level = wrapper.connection, wrapper.isolation_level
         self._has_level = wrapper.settings_dict["OPTIONS"].get("isolation_level") is not None
         kind = Psycopg2Link if wrapper.Database.__name__ == "psycopg2" else PsycopgLink
         self._plain: Link = kind(self.real)
@@ -113,6 +108,30 @@ class _AliasLink(Link):
 
     def close(self) -> None:
         self._plain.close()
+
+
+@contextmanager
+def _lent_to(alias: str, loan: Loan) -> Iterator[None]:
+    link = loan.link
+    assert isinstance(link, _AliasLink)
+    before, wrapper = connections[alias], _without_pool(alias)
+    is_other = alias != link.aliases[0] and wrapper.settings_dict["NAME"] != link.name
+    vars(wrapper).update(
+        isolation_level=link.level,
+        get_new_connection=lambda _: LentConnection(loan, link.real, only_reads=is_other),
+        # Django would build a server-side cursor on the driver's own connection.
+        chunked_cursor=wrapper.cursor,
+        on_commit=partial(_on_commit, wrapper),
+        run_and_clear_commit_hooks=partial(_hold_hooks, wrapper),
+    )
+    connections[alias] = wrapper
+    try:
+        yield
+    finally:
+        connections[alias] = before
+        wrapper.close()
+    if loan.callbacks:
+        loan.callbacks.insert(0, partial(_use_for_callbacks, wrapper))
 
 
 def _without_pool(alias: str) -> Any:

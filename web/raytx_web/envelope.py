@@ -147,6 +147,7 @@ class Answer:
     reason: Reason | None = None
     is_read: bool = False
     has_written: bool = False
+    warnings: Sequence[str] = ()
 
     def as_response(self, claim: int) -> Response:
         responses = [

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from .asgi import AsgiEndpoint
 from .callbacks import hold_background_tasks
-from .database import Database
+from .database import Database, as_list
 from .envelope import BYTES_MAX, DURATION_MS_MAX, PATH, Secrets
 from .lending.escapes import watch_engines
 from .lending.watched_threads import watch_threads
@@ -21,21 +21,25 @@ _WRAPPERS_MAX: Final = 16
 class Join:
     """Wraps a WSGI or ASGI app, so that a flow's requests commit or roll back with the flow.
 
-    The middleware answers `POST /_raytx/v1`, and passes every other request to the app. Attributes
-    that it does not have come from the app.
+    The middleware answers `POST /_raytx/v1`, and passes every other request to the app. Reading
+    or assigning an attribute reaches the app. With FastAPI or Starlette, write
+    `app.add_middleware(Join, ...)`, in any position.
 
     Args:
         app: the WSGI or ASGI app.
         secret: the secret that raytx signs with. During a rotation, give both in a list, or
             separated by a space.
         engine: the app's SQLAlchemy Engine or AsyncEngine, or a function that returns it. For a
-            Flask app, the function runs in the app's context.
-        alias: for Django, the key in `DATABASES`. Give either this or `engine`.
+            Flask app, the function runs in the app's context. If the app reads from replicas, give
+            a list that begins with the primary.
+        alias: for Django, the key in `DATABASES`, or such a list of keys. Give either this or
+            `engine`.
         bytes_max: the largest envelope, and the largest size of its responses together.
         duration_ms_max: the longest time that an envelope may take, whatever raytx asks for.
 
     Raises:
-        TypeError, ValueError: an argument is missing or cannot be used.
+        TypeError, ValueError: an argument is missing or cannot be used. SQLite is accepted for the
+            app's own tests, but cannot take part in a flow.
     """
 
     def __new__(cls, app: Any, **_: Any) -> "Join":  # noqa: PYI034 - it returns a subclass
@@ -48,7 +52,7 @@ class Join:
         *,
         secret: str | list[str] | tuple[str, ...],
         engine: Any = None,
-        alias: str | None = None,
+        alias: str | list[str] | tuple[str, ...] | None = None,
         bytes_max: int = BYTES_MAX,
         duration_ms_max: int = DURATION_MS_MAX,
     ) -> None:
@@ -56,9 +60,11 @@ class Join:
             if type(value) is not int or value < 1:
                 raise ValueError(f"Join: `{name}` must be a positive integer, not {value!r}")
         self._app, self._reception = app, Reception(Secrets(secret), bytes_max)
-        database = _database(_in_flask_context(engine, app), alias, is_asgi=_is_asgi(app))
+        database = _database(app, engine, alias)
         self._participant = Participant(database, bytes_max, duration_ms_max)
-        self._asgi = AsgiEndpoint(app, self._reception, self._participant, is_django=engine is None)
+        self._asgi = AsgiEndpoint(
+            app, self._reception, self._participant, database, is_django=engine is None
+        )
         watch_threads()
         watch_engines()
         hold_background_tasks()
@@ -69,12 +75,30 @@ class Join:
             raise AttributeError(name)
         return getattr(self._app, name)
 
+    def __setattr__(self, name: str, value: object) -> None:
+        if self._is_own(name):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._app, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        if self._is_own(name):
+            super().__delattr__(name)
+        else:
+            delattr(self._app, name)
+
     def close(self) -> None:
         """Wait for the callbacks that are held back, and close the middleware's connections.
 
         A server's graceful shutdown does this by itself. Do not call it on the app's event loop.
         """
         self._participant.close()
+
+    def _is_own(self, name: str) -> bool:
+        if name.startswith("_") or hasattr(Join, name) or inspect.ismethod(self._app):
+            return True
+        # An app with slots takes no new attributes.
+        return not (hasattr(self._app, "__dict__") or hasattr(type(self._app), name))
 
     if TYPE_CHECKING:
 
@@ -90,15 +114,7 @@ class _WsgiJoin(Join):
 
 class _AsgiJoin(Join):
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        if scope["type"] == "lifespan":
-            await self._asgi.lifespan(scope, receive, send)
-        elif scope["type"] == "http" and scope["path"] in (
-            PATH,
-            scope.get("root_path", "").rstrip("/") + PATH,
-        ):
-            await self._asgi.serve(scope, receive, send)
-        else:
-            await self._app(scope, receive, send)
+        await self._asgi.handle(scope, receive, send)
 
 
 def _is_asgi(app: Any) -> bool:
@@ -137,15 +153,20 @@ def _flask_of(app: Any) -> Any:
     return None
 
 
-def _database(engine: Any, alias: str | None, *, is_asgi: bool) -> Database:
-    if (engine is None) == (alias is None):
+def _database(app: Any, engine: Any, alias: object) -> Database:
+    given = as_list(engine if alias is None else alias)
+    if (engine is None) == (alias is None) or not given:
         raise TypeError(
             'Join needs either `engine` for SQLAlchemy, or `alias="default"` for Django'
         )
     if alias is not None:
         from .django_alias import DjangoAlias
 
-        return DjangoAlias(alias)
+        return DjangoAlias(given)
+    from sqlalchemy import __version__ as version
+
+    if version.startswith(("0.", "1.")):
+        raise ImportError(f"Join needs SQLAlchemy 2, but {version} is installed: upgrade it")
     from .sqlalchemy_engine import SqlAlchemyEngine
 
-    return SqlAlchemyEngine(engine, is_asgi=is_asgi)
+    return SqlAlchemyEngine([_in_flask_context(one, app) for one in given], is_asgi=_is_asgi(app))

@@ -6,8 +6,9 @@ from functools import partial
 from typing import Final
 
 from . import footprint, receipts
+from .blocked_loop import BlockedLoopError
 from .cookies import Cookies
-from .database import CONFLICT_STATES, ENDED, Connection, Connections, Database, Loop
+from .database import CONFLICT_STATES, ENDED, Connection, Connections, Database, Loop, Ready
 from .decisions import Decisions, Undecided
 from .envelope import (
     Answer,
@@ -59,23 +60,28 @@ class Participant:
         self._decisions = Decisions(database, self._connections)
         self._bytes_max, self._duration_ms_max = bytes_max, duration_ms_max
 
-    def answer(self, envelope: Envelope, call: Call, loop: Loop) -> Response:
+    def answer(self, envelope: Envelope, call: Call, loop: Loop, ready: Ready = None) -> Response:
         envelope = replace(envelope, timeout_ms=min(envelope.timeout_ms, self._duration_ms_max))
         try:
-            answer = self._answer(envelope, call, loop)
+            answer = self._answer(envelope, call, loop, ready)
+        except BlockedLoopError as error:
+            self._connections.warnings.add(str(error))
+            answer = Answer(Outcome.CONFLICT, str(error))
         except Exception as error:  # noqa: BLE001 - every failure has an outcome
             answer = _failure(error)
         if answer.outcome in (Outcome.REFUSED, Outcome.ERROR) and not answer.reason:
             LOGGER.warning("a request could not join its flow: %s", answer.message)
+        answer = replace(answer, warnings=self._connections.warnings.texts)
         return answer.as_response(envelope.claim)
 
     def close(self) -> None:
         self._decisions.wait()
         self._connections.close()
 
-    def _answer(self, envelope: Envelope, call: Call, loop: Loop) -> Answer:
+    def _answer(self, envelope: Envelope, call: Call, loop: Loop, ready: Ready) -> Answer:
         budget = Budget(self._bytes_max, envelope.timeout_ms)
         connection, is_claimed = self._connections.take(loop, partial(_begin, envelope))
+        connection.ready = ready
         try:
             if not is_claimed:
                 return Answer(Outcome.UNCLAIMED, "nobody holds the claim in the app's database")
@@ -176,6 +182,8 @@ class Participant:
     def _prepare(self, connection: Connection, prepare: Prepare, budget: Budget) -> None:
         callbacks = connection.callbacks
         xid = receipts.current_xid(connection.link) if callbacks else 0
+        if connection.ready:
+            connection.ready(connection.link)
         budget.spend(0)
         try:
             connection.prepare(prepare.name, receipts.insertion(prepare))

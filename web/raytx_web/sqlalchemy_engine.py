@@ -1,16 +1,19 @@
 """Lends an envelope's transaction to the sessions and connections of a SQLAlchemy engine."""
 
-from collections.abc import Iterator
+import asyncio
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final
 
 from sqlalchemy import Engine, event, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
 
-from .callbacks import USED_SESSIONS
-from .database import Loop
+from .callbacks import USED_SESSIONS, running_loop
+from .database import Loop, as_list
+from .envelope import CannotJoinError
 from .lending.engine_links import open_engine_link
 from .lending.greenlets import call_on
 from .lending.link import Link
@@ -27,23 +30,31 @@ _UNCOMMITTED: Final = (
 
 
 class SqlAlchemyEngine:
-    """`engine` is an Engine, an AsyncEngine, or a function that returns one."""
+    """Each of `given` is an Engine, an AsyncEngine, or a function that returns one or several."""
 
     isolation_advice = 'create the engine with isolation_level="{}"'
 
-    def __init__(self, engine: Any, *, is_asgi: bool) -> None:
-        self._engine = cache(lambda: _checked(engine() if callable(engine) else engine, is_asgi))
-        if not callable(engine):
-            self._engine()
+    def __init__(self, given: Sequence[Any], *, is_asgi: bool) -> None:
+        self._given, self._is_asgi, self.blocks_loop = given, is_asgi, False
+        # The primary and its replicas, from the first envelope on.
+        self._engines: list[Engine] = []
+        self._finding = threading.Lock()
+        known = [_synchronous(one) for one in given if not callable(one)]
+        # The app's own tests may run on SQLite, where they need no flows.
+        _check([one for one in known if one.dialect.name != "sqlite"], is_asgi=is_asgi)
         hook_into_sqlalchemy(JoinedSessions)
         if not event.contains(Session, "after_transaction_create", _note_session):
             event.listen(Session, "after_transaction_create", _note_session)
 
     def open(self, loop: Loop) -> Link:
-        engine = self._engine()
-        return open_engine_link(
-            engine, loop if engine.dialect.is_async else None, repr, is_named=True
-        )
+        with self._finding:
+            primary, *replicas = self._engines = self._engines or self._find(loop)
+        loop = loop if primary.dialect.is_async else None
+        for initialize in [partial(_initialize, replica) for replica in replicas]:
+            call_on(loop, initialize) if loop else initialize()
+        link = open_engine_link(primary, loop, repr, is_named=True)
+        link.engines += replicas
+        return link
 
     def lending(self, _loan: Loan, /) -> AbstractContextManager[None]:
         return nullcontext()
@@ -56,23 +67,59 @@ class SqlAlchemyEngine:
         finally:
             USED_SESSIONS.reset(token)
             for close in [partial(_close, session) for session in used]:
-                call_on(loop, close) if loop and self._engine().dialect.is_async else close()
+                call_on(loop, close) if loop and self._engines[0].dialect.is_async else close()
+
+    def _find(self, loop: Loop) -> list[Engine]:
+        found = [engine for one in self._given for engine in as_list(_value_of(one, loop))]
+        try:
+            _check(engines := list(map(_synchronous, found or [None])), is_asgi=self._is_asgi)
+        except (TypeError, ValueError) as error:
+            raise CannotJoinError(str(error)) from None
+        for dialect in {one.dialect for one in engines if loop and not one.dialect.is_async}:
+            # Adding a listener would not be safe while other threads are using the engine.
+            for name in ("do_execute", "do_executemany", "do_execute_no_params"):
+                setattr(dialect, name, partial(self._note_loop, getattr(dialect, name)))
+        return engines
+
+    def _note_loop(self, execute: Callable[..., Any], /, *values: Any, **options: Any) -> Any:
+        if not self.blocks_loop and running_loop():
+            self.blocks_loop = True
+        return execute(*values, **options)
 
 
-def _checked(given: Any, is_asgi: bool) -> Engine:  # noqa: FBT001
-    engine = getattr(given, "sync_engine", given)
-    if not isinstance(engine, Engine):
+def _value_of(given: Any, loop: Loop) -> Any:
+    if not asyncio.iscoroutine(value := given() if callable(given) else given):
+        return value
+    return asyncio.run_coroutine_threadsafe(value, loop).result() if loop else asyncio.run(value)
+
+
+def _synchronous(given: Any) -> Engine:
+    if not isinstance(engine := getattr(given, "sync_engine", given), Engine):
         kind = type(given).__name__
         raise TypeError(f"Join: `engine` must be a SQLAlchemy Engine or AsyncEngine, not a {kind}")
-    dialect = engine.dialect
-    if dialect.name != "postgresql" or dialect.driver not in _DRIVERS:
-        raise ValueError(
-            f"Join: `engine` uses {dialect.name}+{dialect.driver}, but only PostgreSQL can take "
-            f"part, with one of {', '.join(_DRIVERS)}"
-        )
-    if dialect.is_async and not is_asgi:
-        raise ValueError("Join: an AsyncEngine needs an ASGI app: give a WSGI app an Engine")
     return engine
+
+
+def _check(engines: list[Engine], *, is_asgi: bool) -> None:
+    for dialect in (engine.dialect for engine in engines):
+        if dialect.name != "postgresql" or dialect.driver not in _DRIVERS:
+            raise ValueError(
+                f"Join: `engine` uses {dialect.name}+{dialect.driver}, but only PostgreSQL can "
+                f"take part, with one of {', '.join(_DRIVERS)}"
+            )
+        if dialect.is_async and not is_asgi:
+            raise ValueError("Join: an AsyncEngine needs an ASGI app: give a WSGI app an Engine")
+    if len({(engine.dialect.driver, engine.dialect.is_async) for engine in engines}) > 1:
+        raise ValueError(
+            "Join: all engines in `engine` share one connection, so they must have the same "
+            "driver, and be all synchronous or all asynchronous"
+        )
+
+
+def _initialize(engine: Engine) -> None:
+    """An engine learns about its server on its first connection, which must be its own."""
+    if getattr(engine.dialect, "default_isolation_level", None) is None:
+        engine.connect().close()
 
 
 def _note_session(session: Session, _transaction: object) -> None:

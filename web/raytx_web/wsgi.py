@@ -4,8 +4,10 @@ from collections.abc import Callable
 from http import HTTPStatus
 from typing import Any
 
+from .database import refuse_outer_sessions
 from .envelope import Envelope, Request, Response
 from .inner_requests import Budget, WsgiApp, call_wsgi
+from .lending.loan import Loan
 from .participant import Participant
 from .reception import Reception
 
@@ -20,8 +22,10 @@ def serve_wsgi(
     def header(name: str) -> str:
         return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
 
-    def call(request: Request, budget: Budget, _loan: object) -> Response:
-        return call_wsgi(app, environ, request, budget)
+    def call(request: Request, budget: Budget, loan: Loan) -> Response:
+        if (response := call_wsgi(app, environ, request, budget)).is_success:
+            refuse_outer_sessions(loan, environ.values())
+        return response
 
     body = _read(environ, reception.bytes_max + 1)
     found = reception.admit(environ["REQUEST_METHOD"], header, body)

@@ -37,6 +37,7 @@ from raytx.actors.runtime.sql.sql_methods import (
     methods_with_connection,
 )
 from raytx.lending.app_errors import UnsupportedCodeError
+from raytx.lending.django_caches import without_query_cache
 from raytx.lending.django_escapes import watch_other_connections
 from raytx.lending.loan import LOAN, Loan
 from raytx.lending.session_state import statement_for, without_own
@@ -127,6 +128,7 @@ def _with_django(method: Callable[..., Any]) -> Callable[..., Any]:
         loan = LOAN.get()
         with (
             loan.for_orm() if loan else nullcontext(),
+            without_query_cache(loan, service.alias) if loan else nullcontext(),
             _without_other_aliases(service),
             _attached(service.alias, db) as wrapper,
         ):

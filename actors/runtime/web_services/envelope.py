@@ -116,6 +116,7 @@ class WebReply(msgspec.Struct, frozen=True):
     reason: str | None = None
     is_read: bool = False
     has_written: bool = False
+    warnings: list[str] = []
 
 
 class EndpointError(Exception):

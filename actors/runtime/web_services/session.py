@@ -45,9 +45,11 @@ from raytx.actors.runtime.web_services.outcomes import (
     summaries,
 )
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, TransactionLostError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.tracer import current_traceparent
+from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.receipt_names import OrderName
 
 T = TypeVar("T")
@@ -83,7 +85,13 @@ class WebSession:
     deferrables: Any = None
     _run: Run
 
-    def __init__(self, connection: DatabaseConnection, service: WebSettings) -> None:
+    def __init__(
+        self,
+        connection: DatabaseConnection,
+        service: WebSettings,
+        warn: Callable[[str], None] | None = None,
+    ) -> None:
+        self._warn = warn
         self.connection, self._service = connection, service
         # A pooler announces a made-up process id.
         self._is_pooled = connection.rows("SELECT pg_backend_pid()") != [[str(connection.link.pid)]]
@@ -235,11 +243,15 @@ class WebSession:
     def _post(self, envelope: WebEnvelope, traceparent: str) -> WebReply:
         assert self._endpoint is not None
         try:
-            return self._endpoint.post(envelope, traceparent)
+            reply = self._endpoint.post(envelope, traceparent)
         except EndpointError as error:
             # The service's `base_url` and `secret` may be functions with a newer answer.
             self._forget_endpoint()
             raise StepFailedError(failure_of_error(error)) from None
+        if self._warn:
+            for text in reply.warnings:
+                self._warn(clipped(redact(text)))
+        return reply
 
     def _log(self, requests: list[WebRequest], reply: WebReply | None) -> None:
         command = self._run.command

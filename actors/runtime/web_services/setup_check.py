@@ -1,11 +1,12 @@
 """Finds the mistakes in the set-up of a web service, by sending it an envelope without requests."""
 
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 import psycopg
+from msgspec.structs import replace
 from psycopg.sql import Identifier
 
 from raytx.actors.runtime.databases.requirements import may_use_receipts
@@ -20,7 +21,9 @@ from raytx.actors.runtime.web_services.envelope import (
 )
 from raytx.actors.runtime.web_services.probe import Probe
 from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.postgres.connection import describe
+from raytx.orchestrator.values.redaction import redact
 
 _NO_PRIVILEGE, _NO_TABLE = "42501", "42P01"
 # Since PostgreSQL 16, a member of a role may lack the right to assume it.
@@ -52,6 +55,14 @@ def mistakes_of(service: Any) -> list[Mistake]:
             f"check {prefix}_URL; to create the login, run CREATE ROLE NAME LOGIN PASSWORD '...'"
         )
         return [Mistake(f"raytx cannot use the database: {describe(error)}", remedy)]
+
+
+def warnings_of(service: Any) -> list[Mistake]:
+    """Ask one replica what it has noticed about the app. `mistakes_of` reports any failure."""
+    with suppress(DefiniteError, psycopg.Error, EndpointError), closing(Probe(service)) as probe:
+        texts = probe.send(replace(probe.envelope([]), prepare=None)).warnings
+        return [Mistake(*clipped(redact(text)).partition(": ")[::2]) for text in texts]
+    return []
 
 
 def _of_settings(service: Any) -> Iterator[Mistake]:

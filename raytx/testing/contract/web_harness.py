@@ -92,6 +92,7 @@ class WebHarness(LaneHarness):
             self._verdicts.expect(Rule.CONFINED, not escapes, operation, problem)
             if escapes is None:
                 notes += (_UNCHECKED.format(operation),)
+        notes += tuple(self._shared.warnings)
         return self._verdicts.report(self._service.name, 0, answers={}, notes=notes)
 
     def close(self) -> None:
