@@ -16,6 +16,7 @@ import pytest
 import raytx
 import raytx.serve
 import raytx.testing
+import raytx_web
 from manual import ROOT, blocks
 from raytx import RetryPolicy, Step, orchestrator
 from raytx.actors import service
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.xdist_group("site")
 
 PUBLIC = {
     f"{module.__name__}.{name}": getattr(module, name)
-    for module in (raytx, raytx.serve, raytx.testing)
+    for module in (raytx, raytx.serve, raytx.testing, raytx_web)
     for name in module.__all__
 }
 INTERNAL = {
@@ -78,7 +79,7 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.fixture(scope="module")
 def sections(page: str) -> dict[str, set[str]]:
     """The words of each public name's section."""
-    _, *parts = re.split(r'<h3 id="\w+">(raytx\.[\w.]+)', page)
+    _, *parts = re.split(r'<h3 id="\w+">(raytx(?:_web)?\.[\w.]+)', page)
     return {
         name: set(re.findall(r"\w+", html.unescape(re.sub(r"(?s)<h2.*|<[^>]*>", " ", text))))
         for name, text in zip(parts[::2], parts[1::2], strict=True)
