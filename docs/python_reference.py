@@ -105,12 +105,9 @@ INVALID_ARGUMENT: Final = re.compile(
 
 def page() -> str:
     """The whole page, as Markdown that reads the same in a checkout and on the site."""
-    package = griffe.load(
-        "raytx",
-        search_paths=[DOCS.parent],
-        extensions=griffe.load_extensions("dataclasses", str(DOCS / "signatures.py")),
-    )
-    web = griffe.load("raytx_web", search_paths=[DOCS.parent / "web"])
+    extensions = griffe.load_extensions("dataclasses", str(DOCS / "signatures.py"))
+    package = griffe.load("raytx", search_paths=[DOCS.parent], extensions=extensions)
+    web = griffe.load("raytx_web", search_paths=[DOCS.parent / "web"], extensions=extensions)
     parts = [INTRODUCTION]
     for title, names in SECTIONS.items():
         parts += [f"## {title}", ADVANCED_INTRODUCTION if title == "Advanced" else ""]

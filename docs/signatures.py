@@ -11,7 +11,10 @@ import griffe
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-PUBLIC_MODULES: Final = ("raytx", "raytx.serve", "raytx.testing")
+PUBLIC_MODULES: Final = {
+    "raytx": ("raytx", "raytx.serve", "raytx.testing"),
+    "raytx_web": ("raytx_web",),
+}
 # Types that exist only for type checkers or for the import order, mapped to the spelling that a
 # user would write.
 SPELLINGS: Final = {
@@ -42,7 +45,7 @@ class PublicSignatures(griffe.Extension):
 
 
 def _public_functions(package: griffe.Module) -> Iterator[griffe.Function]:
-    for path in PUBLIC_MODULES:
+    for path in PUBLIC_MODULES[package.name]:
         module = package.modules_collection[path]
         for name in module.exports:
             public = module[name]

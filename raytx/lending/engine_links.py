@@ -93,7 +93,7 @@ class EngineLink(Link):
     def pool_for(self, own: Pool) -> NullPool | None:
         """Return the pool that takes the place of an engine's own during a step, if any does."""
         engine = next((one for one in self.engines if one.pool is own), None)
-        return engine and (self._pools.get(engine) or self._add_pool(engine))
+        return None if engine is None else self._pools.get(engine) or self._add_pool(engine)
 
     def set_up(self, note: Note, /) -> str:
         with ExitStack() as stack, as_psycopg_errors(self._describe):

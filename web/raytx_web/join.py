@@ -34,8 +34,8 @@ class Join:
             a list that begins with the primary.
         alias: for Django, the key in `DATABASES`, or such a list of keys. Give either this or
             `engine`.
-        bytes_max: the largest envelope, and the largest size of its responses together.
-        duration_ms_max: the longest time that an envelope may take, whatever raytx asks for.
+        bytes_max: the largest size of a call's encoded requests, and also of its responses.
+        duration_ms_max: the longest time that a call may take, whatever raytx asks for.
 
     Raises:
         TypeError, ValueError: an argument is missing or cannot be used. SQLite is accepted for the
