@@ -17,14 +17,23 @@ from raytx.orchestrator.storage.system import processor_count
 from raytx.testing import Simulator, tell
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
-from simulation import generated, generated_sql, generated_web, invoices, popular_rows, purchases
+from simulation import (
+    generated,
+    generated_sql,
+    generated_web,
+    invoices,
+    popular_rows,
+    purchases,
+    transfers,
+)
 
 # Only SQLite can erase data, but it is about half as fast as the stores in memory.
 ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 16
 # These schedules also have services with databases of their own.
 SQL_EVERY = 4
 # Each of these workloads gets one seed in 16, by its remainder.
-AIMED_EVERY, AIMED = 16, {5: popular_rows, 9: invoices, 11: purchases, 13: generated_web}
+AIMED_EVERY = 16
+AIMED = {3: transfers, 5: popular_rows, 9: invoices, 11: purchases, 13: generated_web}
 
 
 def report(run: Run, workload: ModuleType = generated, *, on_disk: bool = False) -> str:

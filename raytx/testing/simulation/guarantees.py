@@ -7,6 +7,7 @@ class Guarantee(LetteredRule):
     """A guarantee. Its value is the letter that reports show."""
 
     ATOMIC = "A", "all or nothing"
+    SPARED = "B", "one order's trouble aborts no other"
     CONSERVED = "C", "the services' audits pass"
     DECIDED = "D", "one durable decision"
     EFFICIENT = "E", "no needless message or wait"

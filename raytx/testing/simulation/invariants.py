@@ -17,6 +17,7 @@ from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import BUILT_IN, OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
 from raytx.orchestrator.wire.replacements import plain_name
+from raytx.testing.simulation.bystanders import lost_work
 from raytx.testing.simulation.calm_phase import REQUESTS
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
@@ -202,6 +203,7 @@ def _isolation_and_waits(
         if code != ErrorCode.TOO_LATE or signal.transaction not in cluster.erasures.rows
     ]
     yield from ((Guarantee.WOKEN, text) for text in wrong_events(records, answers))
+    yield from ((Guarantee.SPARED, text) for text in lost_work(cluster, records))
     stale = cluster.sql_answers.stale(cluster.decisions.values(), cluster.databases)
     yield from ((Guarantee.SERIALIZABLE, text) for text in stale)
     # A replay needs the whole history, which the initial state may lack.

@@ -21,6 +21,7 @@ from raytx.orchestrator.wire.records import Decided, Decision, Record, StoredTra
 from raytx.orchestrator.wire.sends import OWN_SERVICE
 from raytx.testing.contract.side_effects import collector_paused
 from raytx.testing.simulation.aimed_cluster import AimedCluster
+from raytx.testing.simulation.bystanders import harmed
 from raytx.testing.simulation.calm_phase import SILENCE_MS_MAX, CalmPhase
 from raytx.testing.simulation.cluster import BOOT_MS, SimulatedCluster
 from raytx.testing.simulation.exceptions import exceptions_as_findings
@@ -180,6 +181,10 @@ def _run_phases(cluster: AimedCluster, workload: Workload) -> None:
     )
     for text in workload.wrong_errors(chain(cluster.mistakes, aborts)):
         cluster.violation(Guarantee.SERIALIZABLE, text)
+    orders = [stored.begun for stored in cluster.ended.values()]
+    bystanders = workload._raytx_bystanders(cluster.options, orders)  # noqa: SLF001 - not offered to apps
+    for text in harmed(cluster, bystanders):
+        cluster.violation(Guarantee.SPARED, text)
     backup.restore(partial(_run_restored, workload))
 
 

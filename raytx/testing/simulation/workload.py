@@ -21,6 +21,7 @@ from raytx.orchestrator.definitions.tx import Abort, Tx
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.wire.messages import OutcomeMessage
+from raytx.orchestrator.wire.records import Begun
 from raytx.testing.contract.harness import Sample
 from raytx.testing.contract.rules import sample_queries, takes_snapshots
 from raytx.testing.simulation.fault_options import (
@@ -132,6 +133,10 @@ class Workload:
 
     def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:  # noqa: ARG002 - for subclasses
         """Yield the errors and aborts that only broken isolation can cause in this app."""
+        return iter(())
+
+    def _raytx_bystanders(self, options: Options, orders: Sequence[Begun]) -> Iterator[Begun]:  # noqa: ARG002 - for subclasses
+        """Yield the good orders that neither a fault nor a bad order's keys can make abort."""
         return iter(())
 
 
