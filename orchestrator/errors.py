@@ -218,9 +218,12 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "add to the quantity, or catch `TooLittle` in the handler to refuse with your own code",
     ),
     ErrorCode.HELD: CatalogueEntry(
-        "a step needs a state key that a waiting flow has changed and still holds",
+        "a step needs a state key that another flow holds. That flow is asleep or parked, is "
+        "taking too long, or is in a deadlock with this one",
         "wait until that flow has ended. If the value is a count, avoid the conflict with "
         "`state.take` and `state.add`",
+        parked_remedy="it has lost a deadlock, and is retried automatically. If its message says "
+        "that it cannot give up a hold, cancel it or the transaction that it names",
     ),
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
         "the deployed app has no flow with this name or version",

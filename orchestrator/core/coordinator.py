@@ -72,6 +72,7 @@ from raytx.orchestrator.wire.log_messages import (
 from raytx.orchestrator.wire.messages import (
     ActRequest,
     Command,
+    Holder,
     Inquiry,
     Kind,
     OutcomeMessage,
@@ -180,6 +181,7 @@ class Coordinator:
         sagas, protocol = self._sagas, self._protocol
         shared = self._call, self._delivery, self._open
         deployed = {*services, *(step.service for saga in sagas.values() for step in saga.steps)}
+        self.held_keys = protocol.held_keys
         self._flows = FlowDriver(protocol, self._chosen, external)
         self._drivers = Drivers(SagaDriver(protocol, deployed), self._flows)
         self._recovery = Recovery(
@@ -263,6 +265,7 @@ class Coordinator:
         self._protocol.trials.tick()
         self._sleepers.tick()
         self.receipts.tick()
+        self.held_keys.tick()
         self._ask_for_sleepers()
         return effects
 
@@ -408,6 +411,16 @@ class Coordinator:
         if stored is None:
             return inquiries.answer_unknown(inquiry, epoch, watermark_ms)
         return None if self.is_paused else inquiries.answer_stored(stored, inquiry, epoch)
+
+    def holders_loaded(self, found: Iterable[StoredTransaction | str], now_ms: int) -> Effects:
+        effects = self._start_call(now_ms)
+        self.held_keys.on_loaded(found)
+        return effects
+
+    def holders_answered(self, holders: Iterable[Holder], now_ms: int) -> Effects:
+        effects = self._start_call(now_ms)
+        self.held_keys.on_answers(holders)
+        return effects
 
     def act(self, caller: ReplyTo, request: ActRequest, now_ms: int) -> Effects:
         effects = self._start_call(now_ms)

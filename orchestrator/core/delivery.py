@@ -227,6 +227,8 @@ def _completed(command: Command, txn: Transaction, service: str) -> Command:
     elif is_woken_by_timer(txn):
         is_brief = txn.woken_ms < txn.begun.deadline_ms
         command = replace(command, has_no_caller=not is_brief, has_slept_briefly=is_brief)
+    if txn.hold_waits and txn.execution is not None and command.kind is _PREPARE:
+        command = replace(command, ticket=txn.execution.tickets.get(service, 0))
     is_sql = command.execution and command.kind is _PREPARE and service in txn.databases
     if not is_sql or txn.execution is None:
         return command

@@ -50,6 +50,9 @@ class Effects(msgspec.Struct):
         fenced: partitions whose epoch was refused as stale: ask the log who owns them.
         withdrawn: (service, transaction, step) of commands to drop if they have not been sent yet.
         due: a query for the sleepers that are due; the log's reply goes to `Coordinator.wake`.
+        holders_to_load: flows to look up in the log, for `Coordinator.holders_loaded`.
+        holders_to_ask: flows to ask their shards about, for `Coordinator.holders_answered`.
+            Only `Coordinator.tick` sets these two.
     """
 
     records: list[Record] = []
@@ -65,11 +68,15 @@ class Effects(msgspec.Struct):
     due: DueRequest | None = None
     early: list[str] = []
     needs_append: bool = False
+    holders_to_load: tuple[str, ...] = ()
+    holders_to_ask: tuple[str, ...] = ()
 
     def include(self, other: Effects) -> None:
         """Add the effects of another call, so that the shell handles both at once."""
         self.records += other.records
         self.early += other.early
+        self.holders_to_load += other.holders_to_load
+        self.holders_to_ask += other.holders_to_ask
         self.needs_append |= other.needs_append
         self.outcomes += other.outcomes
         self.lookups += other.lookups

@@ -96,6 +96,7 @@ class Execution(msgspec.Struct, eq=False):
         self._move(ExecutionEvent.RESUME)
         stalled, self.stalled = self.stalled, None
         assert stalled is not None
+        self.end_waits(stalled.step.name)
         return stalled
 
     def add_step(self, progress: StepProgress, *, runs_alone: bool) -> None:

@@ -219,9 +219,24 @@ class Executions:
         """Give up the transaction's locks until a step's timer is due."""
         self._end_execution(txn, execution_of(txn).caution, stalled)
 
+    def await_hold(
+        self, txn: Transaction, progress: StepProgress, lock: LockWait, waited_ms: int
+    ) -> None:
+        """Suspend a step that has met a hold. It keeps its timeout, and loses no attempt."""
+        progress.note_answer()
+        progress.excuse_attempt()
+        execution_of(txn).note_failure(progress)
+        self.suspend(txn, progress)
+        execution_of(txn).await_lock(progress.step.name, lock, self._call.wall_ms - waited_ms)
+        self._open.update_slot(txn)
+
     def resume(self, txn: Transaction) -> None:
         """Begin a suspended execution."""
+        if txn.waits_for_hold and txn.outlasts_trouble and not txn.waits:
+            txn.renew_deadline(self._call.now_ms)
         stalled = execution_of(txn).resume()
+        if txn.hold_waits:
+            self._open.update_slot(txn)
         if stalled.step.service in self.serializable:
             self._reset_step(txn, stalled)
         txn.driver.proceed(txn)
@@ -277,6 +292,8 @@ class Executions:
         self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters), ""))
         self._release(txn, ended)
         txn.restart_execution(ended.successor(caution, stalled))
+        if txn.hold_waits:
+            self._open.update_slot(txn)
         for progress in list(txn.steps.values()):
             if progress.step.service not in self.serializable:
                 continue
@@ -362,7 +379,7 @@ def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[
     """The steps that wait for a lock or for a transaction ahead, the longest wait first."""
     found = []
     for txn in transactions:
-        for progress in txn.execution.sent if txn.execution and txn.is_undecided else ():
+        for progress in txn.steps.values() if txn.execution and txn.is_undecided else ():
             if (lock := txn.lock_wait_of(progress)) is None:
                 continue
             step, waiter = progress.step, execution_of(txn).waiters.get(progress.step.name)

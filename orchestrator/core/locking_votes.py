@@ -14,6 +14,7 @@ from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.execution import Execution
+from raytx.orchestrator.core.held_keys import HeldKeys
 from raytx.orchestrator.core.locking_steps import Executions
 from raytx.orchestrator.core.prepares import Prepares
 from raytx.orchestrator.core.states import Phase, StepEvent
@@ -41,14 +42,15 @@ class LockingVotes:
     _decisions: Decisions
     _prepares: Prepares
     _votes: Votes
+    _held_keys: HeldKeys
 
     def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         """Handle a reply to the prepare of a locking step, which may have voted before."""
         execution, status = txn.execution, reply.status
-        if execution is None or execution.number != reply.execution:
-            return
         if (
-            execution.is_frozen
+            execution is None
+            or execution.number != reply.execution
+            or execution.is_frozen
             or not txn.is_undecided
             or (
                 progress.step.service in txn.databases
@@ -62,7 +64,9 @@ class LockingVotes:
             # If the shard's clock is behind, only its Begun exempts a transaction from retention.
             self._executions.restart(txn, Caution.ALONE)
         elif status is _YES or status in REFUSALS:
-            self._on_vote(txn, execution, progress, reply)
+            vote = reply if status is _YES else self._held_keys.screen(txn, progress, reply)
+            if vote is not None:
+                self._on_vote(txn, execution, progress, vote)
         elif status is Status.DOUBTED or (reply.ticket and status is _ERROR and progress.has_voted):
             self._executions.restart(txn, Caution.STRICT)
         elif status is Status.WORKING and reply.ticket:

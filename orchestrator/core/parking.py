@@ -6,6 +6,7 @@ transaction is parked as a whole if aborting it would do harm:
 - The log may have lost its decision.
 - The app's code fails, and the transaction has slept or has no caller.
 - A service is unavailable, and the transaction has no caller.
+- It has no caller, and has lost a deadlock between holds too often, or cannot rewind.
 
 It then keeps its holds and gives up its locks, until one of the `ENDS` of its code. No deadline
 ends a parked transaction. After the decision, single steps are parked instead. They are retried
@@ -59,6 +60,7 @@ ENDS: Final[Mapping[str, End]] = {
     ErrorCode.FINGERPRINT: _BUG,
     ErrorCode.SERVICE_ERROR: _BUG | End.TIMER,
     ErrorCode.SERVICE_UNAVAILABLE: _BUG | End.TIMER,
+    ErrorCode.HELD: _BUG | End.TIMER,
     ErrorCode.UNKNOWN_SAGA: End.CANCEL | End.RELOAD,
     # The end of its trial clears this record; see `quarantine`.
     ErrorCode.SUSPECT: End.CANCEL,
@@ -107,7 +109,7 @@ class Parking:
         self.record(txn, code, clipped(message), progress.step.service if progress else "", private)
         if End.CANCEL in ends:
             txn.note_fault()
-        if End.TIMER in ends and txn.fault is not None and progress is not None:
+        if End.TIMER in ends and txn.fault is not None and (progress or code == ErrorCode.HELD):
             self._retry_later(txn, txn.fault, progress)
 
     def park_lost_decision(self, txn: Transaction, detail: str = "", private: str = "") -> None:
@@ -228,8 +230,10 @@ class Parking:
         if progress.step.service != OWN_SERVICE:
             self._call.append(Parked.unpark(txn.id, progress.step.name, self._call.wall_ms))
 
-    def _retry_later(self, txn: Transaction, fault: Fault, progress: StepProgress) -> None:
-        fault.retries, fault.attempts[progress.step.name] = fault.retries + 1, progress.attempt
+    def _retry_later(self, txn: Transaction, fault: Fault, progress: StepProgress | None) -> None:
+        fault.retries += 1
+        if progress is not None:
+            fault.attempts[progress.step.name] = progress.attempt
         pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(fault.retries, txn.id)
         pause_ms = max(pause_ms, txn.driver.retry_pause_ms(txn))
         fault.retry_ms = self._call.now_ms + pause_ms

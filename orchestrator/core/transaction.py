@@ -16,6 +16,7 @@ from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.effects import ReplyTo, Subscriber
 from raytx.orchestrator.core.execution import Execution
 from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.hold_waits import HoldWait
 from raytx.orchestrator.core.loss_rules import Evidence, Permission, permits, served_step
 from raytx.orchestrator.core.states import (
     RUN_TRANSITIONS,
@@ -100,6 +101,8 @@ class Transaction(msgspec.Struct, eq=False):
     execution: Execution | None = None
     # The latest part that the log has stored, or `NO_PART` if the flow holds nothing.
     held: Part = NO_PART
+    # The steps of the running part that have met holds, by name. This outlasts their executions.
+    hold_waits: dict[str, HoldWait] | None = None
     # The flow's services that have databases of their own.
     databases: frozenset[str] = frozenset()
     id: str = ""
@@ -351,7 +354,13 @@ class Transaction(msgspec.Struct, eq=False):
         self.stale_at = service
 
     def note_held(self, part: Part) -> None:
-        self.held = part
+        self.held, self.hold_waits = part, None
+
+    def note_hold_wait(self, wait: HoldWait) -> None:
+        self.hold_waits = (self.hold_waits or {}) | {wait.refusal.step: wait}
+
+    def hold_wait_of(self, step: str) -> HoldWait | None:
+        return self.hold_waits.get(step) if self.hold_waits else None
 
     def propose(self, decided: Decided) -> None:
         self.deciding = decided
@@ -429,7 +438,7 @@ class Transaction(msgspec.Struct, eq=False):
     def start_over(self) -> None:
         """Unpark the transaction, and forget all its votes and attempts, as a restart does."""
         self.move_run(RunEvent.UNPARK)
-        self.deciding = None
+        self.deciding = self.hold_waits = None
         self.forget_steps()
         if self.fault is not None:
             self.fault.retry_ms = NEVER_MS
@@ -664,6 +673,12 @@ class Transaction(msgspec.Struct, eq=False):
         return execution is not None and bool(execution.waiters or execution.unsettled)
 
     @property
+    def waits_for_hold(self) -> bool:
+        """Whether the transaction is suspended until another flow's hold ends."""
+        execution = self.execution
+        return execution is not None and bool(execution.stalled and execution.waiters)
+
+    @property
     def is_parked(self) -> bool:
         """Whether the transaction waits for an operator, a deploy, or a ledger to agree."""
         if self.ended or self.is_undefined or self.run_state is RunState.PARKED:
@@ -677,8 +692,8 @@ class Transaction(msgspec.Struct, eq=False):
 
     @property
     def is_waiting(self) -> bool:
-        """Whether a step waits on `NotYet`, and no other step has a message under way."""
-        return bool(self.waits) and all(
+        """Whether a step waits on `NotYet` or a hold, and no other has a message under way."""
+        return bool(self.waits or (self.hold_waits and self.waits_for_hold)) and all(
             p.waits
             or p.parked
             or (p.phase is not _FINISHING and (p.phase is not Phase.SENT or p.has_voted))

@@ -16,6 +16,7 @@ from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.finishing import Finishing
+from raytx.orchestrator.core.held_keys import HeldKeys
 from raytx.orchestrator.core.locking_steps import Executions
 from raytx.orchestrator.core.locking_votes import LockingVotes
 from raytx.orchestrator.core.open_transactions import OpenTransactions
@@ -72,7 +73,10 @@ class TwoPhaseCommit:
         self.decisions = decisions = Decisions(*parts, self.finishing, open_transactions, receipts)
         self.prepares = prepares = Prepares(*parts, decisions)
         self.votes = votes = Votes(*parts, decisions, prepares)
-        self.locking_votes = LockingVotes(call, delivery, executions, decisions, prepares, votes)
+        self.held_keys = HeldKeys(*shared, executions, self.on_reply)
+        self.locking_votes = LockingVotes(
+            call, delivery, executions, decisions, prepares, votes, self.held_keys
+        )
 
     def start(self, txn: Transaction) -> None:
         """Send the first prepares once Begun is durable, or abort if a caller has cancelled."""

@@ -142,9 +142,10 @@ class Votes:
     def _is_stuck(self, txn: Transaction, pending: list[StepProgress]) -> bool:
         """Whether a late transaction should give up its slot and its locks by being parked.
 
-        A pause, or a day of `NotYet` or of waiting for a turn, is no sign of trouble.
+        A pause, a wait for a hold, or a day of `NotYet` or of waiting for a turn, is no sign of
+        trouble.
         """
-        if not may_be_parked_by(txn, pending[0]):
+        if txn.waits_for_hold or not may_be_parked_by(txn, pending[0]):
             return False
         if txn.execution is not None and txn.execution.expires_ms <= self._call.now_ms:
             return True

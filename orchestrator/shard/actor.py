@@ -36,6 +36,7 @@ from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel
 from raytx.orchestrator.rpc.transport import (
     RemoteLog,
+    RemoteOwners,
     call_until_answered,
     service_actor,
     shard_actor,
@@ -144,7 +145,7 @@ class Shard(Actor):
         self._make_port = self._process.port_maker(
             spec.deployment, self._settings.transport, self._endpoint.refused
         )
-        self._log = RemoteLog(self._make_port)
+        self._log, self._owners = RemoteLog(self._make_port), RemoteOwners(self._make_port)
         self._clients: BatchingServer[OutcomeMessage] = BatchingServer(
             _result_bytes, self._process.new_id
         )
@@ -207,6 +208,8 @@ class Shard(Actor):
         if self._state != "serving":
             return encode(CommandBatch(SCHEMA_VERSION, "", "", []))
         inquiries = _INQUIRIES.decode(payload)
+        if inquiries and not (inquiries[0].step or inquiries[0].execution):
+            return encode(self._describe_holders([inquiry.transaction for inquiry in inquiries]))
         for inquiry in inquiries:
             if inquiry.epoch > self._core.epochs.get(partition_of(inquiry.transaction), 0):
                 self._check_owner(partition_of(inquiry.transaction))
@@ -324,6 +327,7 @@ class Shard(Actor):
         app = self._process.load_app(self._spec.app)
         self._spans = self._open_spans()
         self._core = self._make_core(app)
+        self._core.held_keys.is_watched = True
         await self._stand_by(self._spec.data_dir, self._spec.run)
         if is_reload(self._spec.run):
             await call_until_answered(self._log.follow_reload)
@@ -595,6 +599,20 @@ class Shard(Actor):
         due = await call_until_answered(lambda: self._log.due(request))
         self._apply(self._core.wake(due, self._now_ms()))
 
+    async def _load_holders(self, holders: list[str]) -> None:
+        found = await call_until_answered(lambda: self._log.load_unless_asleep(holders))
+        self._apply(self._core.holders_loaded(found, self._now_ms()))
+
+    async def _ask_about_holders(self, holders: Sequence[str]) -> None:
+        answers = await self._owners.ask_holders([Inquiry(holder, "", 0) for holder in holders])
+        found = [holder for batch in answers for holder in batch.holders]
+        self._apply(self._core.holders_answered(found, self._now_ms()))
+
+    def _describe_holders(self, holders: list[str]) -> CommandBatch:
+        found = self._core.held_keys.holders.describe(holders)
+        is_wrong = any(partition_of(holder) not in self._core.epochs for holder in holders)
+        return CommandBatch(SCHEMA_VERSION, "", "", [], is_misdirected=is_wrong, holders=found)
+
     async def _look_up_inquiries(
         self, inquiries: Sequence[Inquiry], commands: list[Command]
     ) -> list[str]:
@@ -715,7 +733,11 @@ class Shard(Actor):
 
     def _tick(self) -> None:
         self._timer = None
-        self._apply(self._core.tick(self._now_ms()))
+        self._apply(effects := self._core.tick(self._now_ms()))
+        if effects.holders_to_load:
+            self._spawn(self._load_holders(list(effects.holders_to_load)))
+        if effects.holders_to_ask:
+            self._spawn(self._ask_about_holders(effects.holders_to_ask))
 
     def _uncaught(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         if (error := context.get("exception")) is not None:

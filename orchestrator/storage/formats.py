@@ -23,8 +23,21 @@ DIRECTORY_FORMATS: Final = {
     10: 16,
     11: 18,
     12: 20,
+    13: 22,
 }
-POSTGRES_FORMATS: Final = {1: 3, 2: 5, 3: 7, 4: 9, 5: 11, 6: 13, 7: 15, 8: 17, 9: 19, 10: 21}
+POSTGRES_FORMATS: Final = {
+    1: 3,
+    2: 5,
+    3: 7,
+    4: 9,
+    5: 11,
+    6: 13,
+    7: 15,
+    8: 17,
+    9: 19,
+    10: 21,
+    11: 23,
+}
 
 
 class DataVersion(NamedTuple):

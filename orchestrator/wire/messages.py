@@ -157,6 +157,7 @@ class Command(Wire, frozen=True):
     # `Part.unsettled` of the part that `held` names.
     unsettled: tuple[str, ...] | None = None
     # In a service's own database, the open transaction that has answered the earlier steps, or 0.
+    # A serializable service runs the steps of an entry with an older ticket again.
     ticket: int = 0
     # Whether nobody is waiting for the transaction, so that other new work goes first.
     has_no_caller: bool = False
@@ -185,6 +186,31 @@ class LockWait(Wire, frozen=True):
     # The transaction that holds the lock, or an older transaction that is waiting for the same
     # lock. In a service's own database, this may instead describe another program.
     holder: str
+
+
+class HolderWait(Wire, frozen=True):
+    """A wait for a hold, and what it would cost the waiter to be a deadlock's victim."""
+
+    holder: str
+    # The execution of that hold, or 0 if it is unknown.
+    held: int
+    service: str
+    has_caller: bool
+    # The services at which a rewind would free the waiter's own holds, and its reruns so far.
+    frees: tuple[str, ...] = ()
+    reruns: int = 0
+    # Whether the waiter has already been the victim, and was parked with its holds.
+    is_stuck: bool = False
+
+
+class Holder(Wire, frozen=True):
+    """What a flow with a hold is doing."""
+
+    transaction: str
+    # The execution of its hold, or 0 if the flow is asleep, decided or unknown.
+    held: int = 0
+    is_parked: bool = False
+    wait: HolderWait | None = None
 
 
 class Reply(Wire, frozen=True):
@@ -229,6 +255,8 @@ class Reply(Wire, frozen=True):
     is_excused: bool = False
     # With ERROR, whether the provider is available, and has objected to this request alone.
     is_bad_request: bool = False
+    # With E_HELD and `lock`, the execution of the hold.
+    held: int = 0
 
 
 class CommandBatch(Wire, frozen=True):
@@ -254,6 +282,8 @@ class CommandBatch(Wire, frozen=True):
     epochs: dict[int, int] = {}
     # In a reply to inquiries, whether some were about a partition that this shard does not own.
     is_misdirected: bool = False
+    # The answers to another shard, whose inquiries about holders name no step.
+    holders: list[Holder] = []
 
 
 class ReplyBatch(Wire, frozen=True):

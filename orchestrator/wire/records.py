@@ -225,6 +225,11 @@ class Staged(Wire, frozen=True, tag="stage"):
     replaces: Replacement | None = None
 
     @property
+    def is_rewind(self) -> bool:
+        """Whether the stage's part undoes the parts that it replaces; from data format 22 on."""
+        return self.replaces is not None and self.part is not None
+
+    @property
     def only_abandons(self) -> bool:
         """Whether the stage has no steps and no wait, and only abandons steps or ends a part."""
         return not self.steps and self.wait is None

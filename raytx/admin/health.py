@@ -512,10 +512,11 @@ def held_keys(observed: Observed) -> Iterator[Advice]:
             continue
         holder, about = found["holder"], ""
         if (stored := holders.get(holder)) is not None:
-            about = f" ({stored.begun.saga})"
-            if wait := stored.flow and stored.flow.wait:
-                waited = format_duration(max(observed.now_ms - wait.since_ms, 0))
-                about = f" ({stored.begun.saga}, waiting for {awaited(wait)} for {waited})"
+            if not (wait := stored.flow and stored.flow.wait):
+                # Steps wait for a holder that is awake, and `lock_waits` reports them.
+                continue
+            waited = format_duration(max(observed.now_ms - wait.since_ms, 0))
+            about = f" ({stored.begun.saga}, waiting for {awaited(wait)} for {waited})"
         yield warning(
             f"{_log_role(actor)} refused {plural(found['steps'], 'step')} in "
             f"{found['within_ms'] // 60_000} min: {holder}{about} holds key {found['key']}",

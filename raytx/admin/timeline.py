@@ -418,7 +418,9 @@ def _flow_event(record: Staged | Signalled | Woken) -> str:
     actions = "; ".join(filter(None, (clipped(text, _NAMES_CHARS_MAX), wait)))
     if (replaces := record.replaces) is not None:
         cause = f"a rerun got other results, and replaces stage {replaces.first_stage} onwards"
-        if replaces.stale_at:
+        if record.is_rewind:
+            cause = f"after a deadlock, the flow runs again from stage {replaces.first_stage}"
+        elif replaces.stale_at:
             cause = f"after a serialization failure at {replaces.stale_at}, {cause}"
         actions = "; ".join(filter(None, (cause, actions)))
     return f"stage {record.number}: {actions or 'end a part'}"

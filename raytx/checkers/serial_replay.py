@@ -274,15 +274,17 @@ class _Replay:
             self.found.differences.append(ReplayDifference("refusal", transaction, clipped(text)))
 
     def _hold(self, logged: _Logged) -> None:
-        transaction, parts = (
-            logged.begun.transaction,
-            FlowRecords().extended(logged.flow_records).parts,
-        )
+        records = FlowRecords().extended(logged.flow_records)
+        transaction, parts = logged.begun.transaction, records.parts
         # Several orders of parallel steps may explain their results, but they ran in this one.
         names = [answered.step.name for part in parts for answered in part.steps]
-        changes = sorted(
-            self._matching(logged).changes, key=lambda change: names.index(change.step)
-        )
+        if records.stages[-1].is_rewind:
+            replaced = list(records.replaced().values())
+            gone = {one.step.name for part in FlowRecords(replaced).parts for one in part.steps}
+            found = [change for change in self._holds.of(transaction) if change.step not in gone]
+        else:
+            found = self._matching(logged).changes
+        changes = sorted(found, key=lambda change: names.index(change.step))
         self._holds.hold(transaction, changes, parts[-1].unsettled, self._states)
         for service in self._states:
             amounts = self._holds.amounts(transaction, service)

@@ -73,7 +73,7 @@ async def _move(tx: Tx, plan: Plan) -> None:
     if "naps" in plan.features:
         await tx.sleep(timedelta(milliseconds=20))
     for accounts in [others] if "gathers" in plan.features else zip(others):
-        await tx.step("carrier.run", Program(salt=entry))
+        await tx.step("carrier.run", Program(salt=entry), name=f"check{accounts[0]}")
         entry = sum(await tx.gather(*map(book, accounts)))
 
 

@@ -220,8 +220,8 @@ class Entry(msgspec.Struct, eq=False):
     needs: LockSet | None = None
     # The lock rows that the entry had when it was last voided.
     voided_rows: Mapping[str, LockRow] | None = None
-    # The hold that has refused a step, by step.
-    refused_by: dict[str, LockWait] | None = None
+    # The hold that has refused a step and its execution, by step.
+    refused_by: dict[str, tuple[LockWait, int]] | None = None
     blocker: Blocker | None = None
     # When the entry began to wait, in Unix ms; 0 if it has not waited.
     since_ms: int = 0

@@ -267,6 +267,8 @@ class SerializableRunner(BatchRunner):
             and (command.stores_vote or entry.is_carried)
         ):
             entry.caution = command.caution
+        if command.ticket > entry.ticket:
+            self.locks.void([entry])
         entry.peer = work.peer
         entry.unanswered[command.position] = self._touched[entry] = None
 
@@ -452,7 +454,8 @@ class SerializableRunner(BatchRunner):
                 return ledger.answer(command, Status.DOUBTED)
             raise
         if used.holder is not None:
-            entry.refused_by = (entry.refused_by or {}) | {command.step: used.holder}
+            hold = used.holder, self.locks.holds.executions[used.holder.holder]
+            entry.refused_by = (entry.refused_by or {}) | {command.step: hold}
         trial.is_speculative |= used.is_speculative
         trial.steps.append((lock, needs))
         trial.add(needs, is_ample=used.is_ample)
@@ -707,7 +710,8 @@ def _reply_to(command: Command, entry: Entry) -> Reply:
             command, lock.row, entry.ticket, after, is_read_only=is_read_only, carried=carried
         )
         if entry.refused_by and vote.code == ErrorCode.HELD:
-            return replace(vote, lock=entry.refused_by.get(command.step))
+            key, held = entry.refused_by.get(command.step, (None, 0))
+            return replace(vote, lock=key, held=held)
         return vote
     blocker = entry.blocker
     wait = None if blocker is None else LockWait(shown(blocker.key), blocker.entry.transaction)

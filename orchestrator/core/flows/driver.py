@@ -34,8 +34,16 @@ from raytx.orchestrator.core.flows.replacements import (
     retry_pause_ms,
     stale_databases,
 )
+from raytx.orchestrator.core.flows.rewinds import (
+    CANNOT_REWIND,
+    freed_services,
+    plan_rewind,
+    rerun_count,
+    rewind_count,
+)
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.core.flows.what_if import is_certain
+from raytx.orchestrator.core.hold_waits import DEADLOCK, Ruling
 from raytx.orchestrator.core.locking_steps import execution_of
 from raytx.orchestrator.core.parking import STEP_TIMEOUTS
 from raytx.orchestrator.core.served_requests import may_send
@@ -70,6 +78,8 @@ ROLLBACK_WAIT_MS = 1_000
 # The first timer is short, because a timer uses memory until it is due and most flows end or sleep
 # long before their deadline.
 FIRST_TIMER_MS = 1_000
+# A deadlock's victim pauses after it has freed its keys, or it could take them again first.
+VICTIM_PAUSE_MS = 200
 _NO_RECORDS = FlowRecords()
 # These refusals of a locking step concern the protocol, so no fallback could help.
 _FATAL = (
@@ -80,6 +90,10 @@ _FATAL = (
     ErrorCode.FAILOVER,
 )
 _NOT_NEEDED = "another step in the same gather failed first"
+_KEEPS_LOSING = (
+    "it keeps losing deadlocks with other flows, and has given up its holds and calls until its "
+    "next retry: use quantities, or write all keys before the first call"
+)
 
 
 class FlowDriver(Driver[Transaction]):
@@ -205,6 +219,7 @@ class FlowDriver(Driver[Transaction]):
             if txn.is_abort_postponed and txn.deciding is not None:
                 self._decisions.decide(txn, txn.deciding)
             return
+        is_victim = txn.hold_waits and any(wait.is_victim for wait in txn.hold_waits.values())
         if record.part is not None:
             self._executions.hold(txn, record.part)
         if record.abandoned:
@@ -212,6 +227,8 @@ class FlowDriver(Driver[Transaction]):
         assert flow.run is not None
         if steps:
             self._send(txn, steps)
+        elif record.is_rewind or (is_victim and record.part and record.part.undone):
+            self._yield(txn, record)
         elif record.replaces is not None:
             flow.run.note_replacement(record)
             execution_of(txn).thaw()
@@ -281,6 +298,9 @@ class FlowDriver(Driver[Transaction]):
         flow.due_ms = 0
         if flow.sleep is not None:
             self._sleep(txn, flow.sleep)
+        elif flow.is_yielding:
+            flow.is_yielding = False
+            self.proceed(txn)
         elif (execution := txn.execution) is None or execution.is_frozen or not execution.sent:
             if execution is None or execution.stalled is None:
                 self._answer_early(txn)
@@ -488,7 +508,7 @@ class FlowDriver(Driver[Transaction]):
         if isinstance(following, Fail) or following.record is None or flow.has_reached_limit:
             return following
         stages = [*flow.records.stages, following.record]
-        if txn.stale_at and len(stale_databases(stages)) > LOST_CALLS_MAX:
+        if txn.stale_at and len(stale_databases(stages)) + rewind_count(stages) > LOST_CALLS_MAX:
             message = (
                 f"its rows in the database of {txn.stale_at!r} keep changing while it calls a "
                 f"provider: {CURES}; {stale.message}"
@@ -610,6 +630,8 @@ class FlowDriver(Driver[Transaction]):
         self._decisions.decide(txn, decided)
 
     def _fail(self, txn: Transaction, fail: Fail) -> None:
+        if fail.code == ErrorCode.HELD and fail.step and self._outlasts_hold(txn, fail):
+            return
         if not fail.is_fault:
             progress, where = txn.steps.get(fail.step), (fail.service, fail.step)
             self._decisions.decide_abort(txn, fail.code, fail.message, progress, where=where)
@@ -624,6 +646,37 @@ class FlowDriver(Driver[Transaction]):
         )
         _flow_of(txn).has_reached_limit = fail.first_stale is not None
         self._decisions.on_fault(txn, fail.code, fail.message)
+
+    def _outlasts_hold(self, txn: Transaction, fail: Fail) -> bool:
+        """Wait, rewind or park instead of aborting with an uncaught E_HELD; return True if so."""
+        flow, wait = _flow_of(txn), txn.hold_wait_of(fail.step)
+        if not fail.message.endswith(DEADLOCK):
+            return self._protocol.held_keys.go_on_waiting(txn, fail.step)
+        if wait is None:
+            # The refusal is in a logged part, so the flow has caught it, and has raised it later.
+            return False
+        may_help = wait.ruling is Ruling.REWIND and not txn.decision_may_be_lost
+        if may_help and freed_services(flow.records, has_caller=not txn.has_no_caller):
+            assert flow.run is not None
+            flow.run.rewind = plan_rewind(flow.records)
+            self._delivery.log(txn, "restarted", "INFO", code=fail.code, message=fail.message)
+            self._executions.restart(txn, Caution.ALONE)
+            return True
+        if not txn.outlasts_trouble:
+            return False
+        self._protocol.held_keys.note_stuck(wait)
+        self._protocol.parking.park(txn, fail.code, f"{CANNOT_REWIND}: {fail.message}")
+        return True
+
+    def _yield(self, txn: Transaction, record: Staged) -> None:
+        """Let others take the keys that a deadlock's victim has freed, before it is replayed."""
+        flow = _flow_of(txn)
+        flow.stop()
+        if record.is_rewind and rerun_count(flow.records.stages) > LOST_CALLS_MAX:
+            self._protocol.parking.park(txn, ErrorCode.HELD, _KEEPS_LOSING)
+        else:
+            flow.is_yielding = True
+            self._set_timer(txn, self._call.now_ms + VICTIM_PAUSE_MS)
 
 
 class _LatestStageFirst:

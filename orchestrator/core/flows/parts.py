@@ -10,7 +10,8 @@ until the decision, across any compensating steps, and ends with a seal at each 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Container, Iterable, Sequence
+from typing import TypeVar
 
 import msgspec
 
@@ -30,6 +31,7 @@ from raytx.orchestrator.wire.records import (
 )
 
 StepIdentity = tuple[str, str, str, bytes]
+_Step = TypeVar("_Step", FlowStep, LoggedStep)
 
 
 class Parts:
@@ -61,6 +63,7 @@ class Parts:
         stages: Iterable[Staged],
         left_out: dict[StepIdentity, StepAnswer],
         databases: Collection[str] = (),
+        replaced: Container[int] = (),
     ) -> None:
         self._databases = databases
         self.steps: list[FlowStep] = []
@@ -73,7 +76,10 @@ class Parts:
         self._settled: set[str] = set()
         unsettled = None
         for stage in stages:
-            if stage.part is not None:
+            if stage.part is not None and stage.number in replaced:
+                # A rewind leaves an empty hold, which must be resumed and finished like any other.
+                self._services |= dict.fromkeys(stage.part.services)
+            elif stage.part is not None:
                 self._note(stage.number, stage.part)
                 self.logged.update((answered.step.name, answered) for answered in stage.part.steps)
                 unsettled = stage.part.unsettled
@@ -108,7 +114,7 @@ class Parts:
             stage.part and any(answered.step.name in self.logged for answered in stage.part.steps)
         )
 
-    def to_undo(self, abandoned: Iterable[FlowStep]) -> list[FlowStep]:
+    def to_undo(self, abandoned: Iterable[_Step]) -> list[_Step]:
         return [step for step in abandoned if step.name not in self._undone]
 
     def must_release(self, abandoned: Iterable[FlowStep]) -> bool:
@@ -131,7 +137,7 @@ class Parts:
         names = {step.name for step in abandoned} if self._undone else ()
         return next((name for name in self._undone if name not in names), None)
 
-    def built_ins(self, abandoned: Iterable[FlowStep]) -> list[FlowStep]:
+    def built_ins(self, abandoned: Iterable[_Step]) -> list[FlowStep]:
         """Return the resumes and undos that must precede any further step."""
         services = self._services if self.must_resume else ()
         steps = [

@@ -77,6 +77,7 @@ class FlowProgress:
             waiting for rollbacks, or gives up on a failed step's siblings.
         unanswered_calls: the steps that had no answer when the flow was parked, and have none yet.
         has_reached_limit: whether the flow was parked instead of replacing its calls once more.
+        is_yielding: whether the flow has lost a deadlock, and pauses until its timer is due.
     """
 
     def __init__(self, records: FlowRecords) -> None:
@@ -93,7 +94,7 @@ class FlowProgress:
         self.released: list[str] = []
         self.sleep: Staged | None = None
         self.unanswered_calls: frozenset[str] = frozenset()
-        self.has_reached_limit = self.awaits_rollbacks = False
+        self.has_reached_limit = self.awaits_rollbacks = self.is_yielding = False
 
     def ordered_records(self) -> FlowRecords:
         """Return the records, without any events that may be out of the log's order."""
@@ -105,7 +106,7 @@ class FlowProgress:
         if self.run is not None:
             self.run.close()
         self.run, self.staging, self.sleep, self.due_ms = None, None, None, 0
-        self.awaits_rollbacks = False
+        self.awaits_rollbacks = self.is_yielding = False
         if self.unanswered:
             self.unanswered_calls |= {name for name, answer in self.answers.items() if not answer}
         self.answers = {}

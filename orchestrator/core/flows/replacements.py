@@ -5,8 +5,9 @@ call that rests on it. A further stage then *replaces* the stages from that call
 attempt, it abandons their steps. Every replay skips those stages, and so sends its calls under new
 names.
 
-A wait or a logged part cannot be replaced, and so *pins* the stages before it. The running part
-must therefore never cause the rollback of a pinned call, which a rerun might want to keep.
+A rerun cannot replace a wait or a logged part, which so *pins* the stages before it. The running
+part must therefore never cause the rollback of a pinned call, which a rerun might want to keep.
+Only the victim of a deadlock replaces logged parts; see `rewinds`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from raytx.orchestrator.wire.records import Staged, StepAnswer
 # How often one part may replace calls that may have been accepted, and any calls at all.
 REPLACEMENTS_MAX = 10
 UNANSWERED_REPLACEMENTS_MAX = 100
-# How many of those replacements may follow serialization failures.
+# How many of those replacements may follow serialization failures or deadlocks between holds.
 LOST_CALLS_MAX = 4
 CURES = "lock those rows before the call, or leave generated ids out of its request"
 

@@ -15,6 +15,8 @@ from __future__ import annotations
 from collections.abc import Collection, Coroutine, Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from raytx.orchestrator.app_code.coroutines import (
     ASYNCIO_IN_A_FLOW,
     NoEventLoop,
@@ -49,6 +51,7 @@ from raytx.orchestrator.core.flows.moves import (
 from raytx.orchestrator.core.flows.parts import Parts, final_step_of, identity_of, logged_step_of
 from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, binding_failures
 from raytx.orchestrator.core.flows.replay import ReplayCursor, not_deterministic, wait_identity
+from raytx.orchestrator.core.flows.rewinds import Rewind
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
@@ -64,6 +67,7 @@ from raytx.orchestrator.wire.records import (
     FlowEnd,
     FlowRecords,
     LoggedStep,
+    Part,
     Signalled,
     Staged,
     StepAnswer,
@@ -96,13 +100,15 @@ class FlowRun(ReplayCursor):
         has_log: whether `Tx.log` writes lines.
         left_out: the answers of the locking steps that fail at once, without being sent.
         is_premature: whether the function has awaited a step that was given up as `UNANSWERED`.
+        rewind: if this is set, every execution carries it out instead of running the function.
     """
 
     # With this many attributes, CPython would otherwise give every instance its own dictionary.
     __slots__ = (
         "_answers", "_begun", "_events", "_function", "_input", "_is_asleep", "_limit",
         "_may_run_again", "_needed", "_new_context", "_sagas", "_sent", "_value", "_waits",
-        "_wakes", "has_log", "has_slept", "is_premature", "left_out", "size", "stays_open",
+        "_wakes", "has_log", "has_slept", "is_premature", "left_out", "rewind", "size",
+        "stays_open",
     )  # fmt: skip
 
     def __init__(
@@ -128,6 +134,7 @@ class FlowRun(ReplayCursor):
         self._function: Coroutine[Any, Any, Any] | None = None
         self.left_out = binding_failures(self.stages) if self.stages else {}
         self._parts = _NO_PARTS
+        self.rewind: Rewind | None = None
         # The names of the left-out steps that a replay is about to send after all.
         self._needed: Collection[str] = ()
         self.stays_open = self.has_log = self._is_asleep = False
@@ -167,15 +174,19 @@ class FlowRun(ReplayCursor):
         stages, self._abandoned = self.stages, AbandonedCalls()
         if replaced := self.replaced:
             stages = [stage for stage in stages if stage.number not in replaced]
-            self._asked.replaced = {step.name for old in replaced.values() for step in old.steps}
+            self._asked.replaced = {name for old in replaced.values() for name in _names_in(old)}
         # Most flows declare no events, and need no inbox.
         self._inbox = Inbox(self._events, stages) if self._flow.by_event else None
         self.is_premature = False
-        self._parts = Parts(self.stages, self.left_out, self._flow.databases)
+        self._parts = Parts(self.stages, self.left_out, self._flow.databases, replaced)
         self._sent: list[FlowStep] = []
         # What the function awaits. Once it has returned, this is None and `_value` is its result.
         self._ask = None
         self._value: Any = None
+        if self.rewind is not None:
+            self.close()
+            self._sent = self._parts.steps = self._parts.built_ins(self.rewind.undone)
+            return Send(self._sent, None)
         if self._begun.start_ms:
             # Stage 0 is the delay, which the function knows nothing about.
             if 0 not in self._wakes:
@@ -201,6 +212,8 @@ class FlowRun(ReplayCursor):
         if sent and (failure := self._take(sent, answers)):
             return self._advance(wall_ms, failure)
         if not sent or sent[0].operation in BUILT_IN:
+            if self.rewind is not None:
+                return self._end_rewind(self.rewind, wall_ms)
             return self._advance(wall_ms, self._follow(wall_ms))
         if sent[0].locking:
             return self._advance(wall_ms, self._after_locking(wall_ms))
@@ -249,14 +262,24 @@ class FlowRun(ReplayCursor):
 
         Once that stage is durable, call `note_replacement` and run the function again.
         """
-        first, number, requests = stale.first_stale, len(self.stages), self._requests()
+        first, requests = stale.first_stale, self._requests()
         assert first is not None
         if self._replay(wall_ms) != stale or self._requests() != requests:
             return not_deterministic(stale.message)
-        abandoned = FlowRecords(self.stages).abandoned()
+        return Send([], self._replacing(first, wall_ms, unanswered, stale_at))
+
+    def _end_rewind(self, rewind: Rewind, wall_ms: int) -> Send:
+        part = Part(0, [], [step.name for step in rewind.undone], ())
+        record = self._replacing(rewind.first_stage, wall_ms, (), "")
+        return Send([], replace(record, part=part, replaces=Replacement(rewind.first_stage)))
+
+    def _replacing(
+        self, first: int, wall_ms: int, unanswered: Collection[str], stale_at: str
+    ) -> Staged:
+        abandoned, number = FlowRecords(self.stages).abandoned(), len(self.stages)
         stages = (stage for stage in self.stages[first:] if stage.number not in self.replaced)
         names = [step.name for stage in stages for step in stage.steps]
-        record = Staged(
+        return Staged(
             self._begun.transaction,
             number,
             wall_ms,
@@ -266,7 +289,6 @@ class FlowRun(ReplayCursor):
             has_branch_contexts=True,
             replaces=Replacement(first, all(name in unanswered for name in names), stale_at),
         )
-        return Send([], record)
 
     def note_replacement(self, record: Staged) -> None:
         self.stages.append(record)
@@ -700,7 +722,7 @@ class FlowRun(ReplayCursor):
             for step in asked.steps
             if step.answer and not step.answer.code and not step.abandoned
         ]
-        if parts.last_stage >= 0 or asked.undone or self._flow.databases:
+        if parts.last_stage >= 0 or asked.undone or self._flow.databases or self.replaced:
             commits += [step.name for step in parts.steps if step.operation in BUILT_IN]
         performs = [_performed(step) for step in self.performs]
         # These requests all go into the decision record, and a huge record would delay other
@@ -713,6 +735,11 @@ class FlowRun(ReplayCursor):
             return Fail(ErrorCode.TOO_LARGE, message)
         end = self.end_of_abort()
         return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload, end.taken))
+
+
+def _names_in(stage: Staged) -> list[str]:
+    held = [answered.step for answered in stage.part.steps] if stage.part else []
+    return [step.name for step in (*stage.steps, *held)]
 
 
 def _performed(step: FlowStep) -> LoggedStep:

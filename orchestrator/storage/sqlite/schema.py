@@ -160,7 +160,8 @@ LOG_MIGRATIONS: Final[tuple[Migration, ...]] = (
     # Format 10 changes no table, but earlier releases would ignore its new fields.
     statements(),
     _VOTES,
-    # Formats 14 to 20 change no table, but earlier releases would ignore their new fields.
+    # Formats 14 to 22 change no table, but earlier releases would ignore their new fields.
+    statements(),
     statements(),
     statements(),
     statements(),
@@ -199,7 +200,8 @@ STORE_MIGRATIONS: Final[tuple[Migration, ...]] = (
     PRIMARY KEY (txn, step)
 ) WITHOUT ROWID"""
     ),
-    # Formats 8 to 20 change no table of a service, but earlier releases would misread its data.
+    # Formats 8 to 22 change no table of a service, but earlier releases would misread its data.
+    statements(),
     statements(),
     statements(),
     statements(),

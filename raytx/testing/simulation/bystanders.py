@@ -23,14 +23,18 @@ _HOLDER = re.compile(r"is held by transaction (\w+)")
 def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
     """Find work without a caller that has aborted for a reason that the manual does not list."""
     begun: dict[str, tuple[Begun, int]] = {}
-    # The position up to which each flow has slept.
+    # The position up to which each flow has slept with a hold.
     slept_until: dict[str, float] = {}
+    # A flow that has logged a step's refusal has caught it, and chooses whether to abort later.
+    caught: set[tuple[str, str]] = set()
     for stored in records:
         record, txn = stored.record, stored.record.transaction
+        if isinstance(record, Staged) and record.part:
+            caught.update((txn, answered.step.name) for answered in record.part.steps)
         if isinstance(record, Begun) and record.has_no_caller:
             begun[txn] = record, stored.sequence
-        elif isinstance(record, Staged) and record.wait:
-            slept_until[txn] = inf
+        elif isinstance(record, Staged) and (record.part or txn in slept_until):
+            slept_until[txn] = inf if record.wait else slept_until.get(txn, 0)
         elif isinstance(record, Woken) and slept_until.get(txn) == inf:
             slept_until[txn] = stored.sequence
         elif isinstance(record, Decided) and record.code in _UNLISTED and txn in begun:
@@ -39,7 +43,7 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
             if holder is None:
                 is_listed = _is_apps_choice(world, first, record)
             else:
-                is_listed = slept_until.get(holder[1], 0) > since
+                is_listed = slept_until.get(holder[1], 0) > since or (txn, record.step) in caught
             if not is_listed:
                 yield f"{txn} has no caller, but was aborted with {record.code}: {record.message}"
 

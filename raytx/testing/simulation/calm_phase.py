@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from raytx.orchestrator.core.finishing import SYNC_EVERY_MS
+from raytx.orchestrator.core.flows.driver import VICTIM_PAUSE_MS
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.log_messages import AppendReply, AppendRequest
 from raytx.orchestrator.wire.messages import (
@@ -77,6 +78,8 @@ class CalmPhase:
         self._waiting: set[Step] = set()
         self._slow: set[Step] = set()
         self._locked_out: set[Step] = set()
+        # The transactions that have met holds. Their shards poll, and a victim pauses.
+        self._held: set[str] = set()
         # The steps that are applied, and wait for the shard to repeat their message.
         self._applied: set[Step] = set()
         # The latest execution of each transaction that has been parked. Each execution of a saga
@@ -151,6 +154,7 @@ class CalmPhase:
             self._once(repr(record))
             if isinstance(record, Decided) and record.transaction not in self._refused:
                 self._open.add(record.transaction)
+                self._held.discard(record.transaction)
                 # A timeout needs no check, because the silence before it is already reported.
                 is_unavailable = record.code == ErrorCode.SERVICE_UNAVAILABLE and not self._slow
                 if is_unavailable or record.code == ErrorCode.FINGERPRINT:
@@ -179,7 +183,7 @@ class CalmPhase:
                 continue
             attempt = command.attempt if step in self._slow else 0
             more = self._rereads if command.kind is not Kind.PREPARE else 0
-            execution = (number,) if number else ()
+            execution = (number, command.ticket * (step[0] in self._held)) if number else ()
             repeat = ("repeat",) if step in self._applied else ()
             self._once((command.kind.name, *step, attempt, *execution, *repeat), more)
 
@@ -193,6 +197,8 @@ class CalmPhase:
                 # A lock wait does not justify a timeout, because the wait ends when the holder
                 # finishes or is wounded.
                 self._locked_out.add(step)
+                if reply.code == ErrorCode.HELD:
+                    self._held.add(reply.transaction)
             elif status in (Status.NOT_YET, Status.WORKING):
                 self._waiting.add(step)
                 self._slow.add(step)
@@ -214,6 +220,7 @@ class CalmPhase:
         silent_ms, self._progress_ms = now_ms - self._progress_ms, now_ms
         awaits_sync = self._applied and not self._callers
         allowed_ms = SILENCE_MS_MAX + (SYNC_EVERY_MS if awaits_sync else 0)
+        allowed_ms += VICTIM_PAUSE_MS if self._held else 0
         if silent_ms > allowed_ms and (self._callers or self._open) and not self._waiting:
             self._needless(f"work was left undone for {silent_ms} ms, until {what}")
 

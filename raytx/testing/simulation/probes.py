@@ -184,6 +184,7 @@ class Probes:
             yield Situation.SIGNAL_HELD if record.origin else Situation.EVENT_HELD, True
         elif status is AppendStatus.STORED:
             yield Situation.REPLACED, isinstance(record, Staged) and record.replaces
+            yield Situation.REWIND, isinstance(record, Staged) and record.is_rewind
             yield Situation.ABANDONED, isinstance(record, Staged) and record.abandoned
             yield Situation.DEFERRED, isinstance(record, Parked) and record.deferral
             yield Situation.RESOLVED, isinstance(record, Resolved)

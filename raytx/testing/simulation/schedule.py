@@ -11,6 +11,7 @@ from functools import partial
 from itertools import chain, islice
 
 from raytx.orchestrator.core.flows.replacements import CURES
+from raytx.orchestrator.core.flows.rewinds import CANNOT_REWIND
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -286,7 +287,7 @@ def _attend_parked(cluster: SimulatedCluster) -> None:
     """Act as the operator for the work that the manual says is parked, although nothing is broken.
 
     A start or signal is parked if its target has refused it. A flow without a caller is parked if
-    another program has kept changing its rows.
+    another program has kept changing its rows, or if it cannot rewind out of a deadlock.
     """
     log = cluster.served_log() if flows_of(cluster.app) else None
     for txn, stored in log.held().items() if log and cluster.client else ():
@@ -302,6 +303,10 @@ def _attend_parked(cluster: SimulatedCluster) -> None:
                     parked.code,
                 )
                 cluster.run_as(cluster.client, *act)
+            elif parked.message.startswith(CANNOT_REWIND):
+                act = cluster.client.act, ActKind.CANCEL, txn, "", "simulator", parked.code
+                cluster.run_as(cluster.client, *act)
+                return
             elif cluster.options.database_faults and CURES in parked.message:
                 act = cluster.client.act, ActKind.RETRY, txn, "", "simulator", parked.code
                 cluster.run_as(cluster.client, *act)

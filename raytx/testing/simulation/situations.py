@@ -43,6 +43,7 @@ class Situation(StrEnum):
     VOTE_ORPHANED = "a vote of an ended transaction"
 
     HELD = "a step that is refused because of a hold"
+    REWIND = "a rewind of a deadlock's victim"
     TOO_LITTLE = "a take of more than is left"
     UNDECIDED = "a take or add that waits for the amounts of others"
     OVERDUE = "such a step that is overdue"
