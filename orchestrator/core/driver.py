@@ -45,6 +45,8 @@ class Driver(ABC, Generic[Txn]):
 
     # Whether the log has the steps and their results, so that finishing needs no definition.
     logs_steps: ClassVar[bool] = False
+    # Whether the app's code can catch a step's refusal.
+    may_fall_back: ClassVar[bool] = False
 
     @abstractmethod
     def open(
@@ -106,6 +108,10 @@ class Driver(ABC, Generic[Txn]):
     def lost_calls(self, _txn: Txn, _service: str) -> int:
         """Return how often a serialization failure at a service has made a rerun replace calls."""
         return 0
+
+    def rewind_terms(self, _txn: Txn) -> tuple[tuple[str, ...], int]:
+        """Return `HolderWait.frees` and `HolderWait.reruns`."""
+        return (), 0
 
     def on_due(self, txn: Txn) -> None:
         """Handle the driver's own timer."""

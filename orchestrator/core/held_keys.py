@@ -19,7 +19,6 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.flows.rewinds import freed_services, rerun_count
 from raytx.orchestrator.core.hold_waits import HoldWait, Patience, Ruling, lock_of, victim_of
 from raytx.orchestrator.core.holders import Holders
 from raytx.orchestrator.core.inquiries import is_asleep
@@ -188,10 +187,8 @@ class HeldKeys:
 
     def _keep(self, txn: Transaction, progress: StepProgress, reply: Reply, lock: LockWait) -> None:
         before, now_ms = txn.hold_wait_of(reply.step), self._call.now_ms
-        terms = HolderWait(lock.holder, reply.held, progress.step.service, not txn.has_no_caller)
-        if txn.flow is not None and txn.held.execution and not txn.decision_may_be_lost:
-            frees = freed_services(txn.flow.records, has_caller=terms.has_caller)
-            terms = replace(terms, frees=frees, reruns=rerun_count(txn.flow.records.stages))
+        cost = not txn.has_no_caller, *txn.driver.rewind_terms(txn)
+        terms = HolderWait(lock.holder, reply.held, progress.step.service, *cost)
         patience = before.patience if before else _patience(txn, progress, now_ms)
         wait = HoldWait(reply, lock, terms, patience, now_ms, txn.execution)
         if before is not None:
@@ -341,4 +338,6 @@ def _patience(txn: Transaction, progress: StepProgress, now_ms: int) -> Patience
     if execution_of(txn).has_called:
         fallback_ms = min(fallback_ms, KEEP_MS)
     final_ms = now_ms + left_ms * 9 // 10
-    return Patience(now_ms, NEVER_MS if txn.flow is None else now_ms + fallback_ms, final_ms)
+    return Patience(
+        now_ms, now_ms + fallback_ms if txn.driver.may_fall_back else NEVER_MS, final_ms
+    )

@@ -103,7 +103,7 @@ class FlowDriver(Driver[Transaction]):
     `newest` has the sagas that a flow may start, and `external` the operations that call providers.
     """
 
-    logs_steps = True
+    logs_steps = may_fall_back = True
 
     def __init__(
         self,
@@ -291,6 +291,12 @@ class FlowDriver(Driver[Transaction]):
     def lost_calls(self, txn: Transaction, service: str) -> int:
         stages = _flow_of(txn).records.stages
         return stale_databases(stages).count(service) if stages else 0
+
+    def rewind_terms(self, txn: Transaction) -> tuple[tuple[str, ...], int]:
+        records = _flow_of(txn).records
+        reruns = rerun_count(records.stages)
+        is_spent = reruns >= LOST_CALLS_MAX and not txn.has_no_caller
+        return () if is_spent or txn.decision_may_be_lost else freed_services(records), reruns
 
     def on_due(self, txn: Transaction) -> None:
         """Handle the flow's own timer; see `FlowProgress.due_ms`."""
@@ -655,8 +661,7 @@ class FlowDriver(Driver[Transaction]):
         if wait is None:
             # The refusal is in a logged part, so the flow has caught it, and has raised it later.
             return False
-        may_help = wait.ruling is Ruling.REWIND and not txn.decision_may_be_lost
-        if may_help and freed_services(flow.records, has_caller=not txn.has_no_caller):
+        if wait.ruling is Ruling.REWIND and self.rewind_terms(txn)[0]:
             assert flow.run is not None
             flow.run.rewind = plan_rewind(flow.records)
             self._delivery.log(txn, "restarted", "INFO", code=fail.code, message=fail.message)

@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from raytx.orchestrator.core.flows.replacements import LOST_CALLS_MAX
 from raytx.orchestrator.wire.records import FlowRecords, LoggedStep, Staged
 
 CANNOT_REWIND = "it cannot give up a hold from before its wait, so cancel one of the transactions"
@@ -43,10 +42,8 @@ def plan_rewind(records: FlowRecords) -> Rewind | None:
     return None
 
 
-def freed_services(records: FlowRecords, *, has_caller: bool) -> tuple[str, ...]:
-    """Name the services at which a flow would hold nothing after a rewind that it may make."""
-    if has_caller and rerun_count(records.stages) >= LOST_CALLS_MAX:
-        return ()
+def freed_services(records: FlowRecords) -> tuple[str, ...]:
+    """Name the services at which a flow would hold nothing after a rewind."""
     rewind = plan_rewind(records)
     return tuple(dict.fromkeys(step.service for step in rewind.undone)) if rewind else ()
 

@@ -17,6 +17,8 @@ from raytx.testing.simulation.world import World
 # Like the app's own codes, these mean a refusal, a cancel or an expired wait.
 _LISTED = (ErrorCode.TOO_LITTLE, ErrorCode.TOO_LARGE, ErrorCode.CANCELLED, ErrorCode.WAIT_TIMEOUT)
 _UNLISTED = frozenset(ErrorCode).difference(_LISTED)
+# These aborts name no step, but are never a flow's own choice.
+_FAULTS = (ErrorCode.FLOW_FAILED, ErrorCode.REPLAY, ErrorCode.FINGERPRINT, ErrorCode.QUARANTINED)
 _HOLDER = re.compile(r"is held by transaction (\w+)")
 
 
@@ -59,7 +61,7 @@ def harmed(world: World, bystanders: Iterable[Begun]) -> Iterator[str]:
 def _is_apps_choice(world: World, begun: Begun, decided: Decided) -> bool:
     """Whether the flow has raised `Abort` with one of raytx's codes, or its time limit expired."""
     if decided.code != ErrorCode.TIMEOUT or not decided.message.startswith("not decided within"):
-        is_raised = begun.is_flow and not decided.step
+        is_raised = begun.is_flow and not decided.step and decided.code not in _FAULTS
         return is_raised or decided.message.startswith("timed out while")
     saga = world.sagas.get((begun.saga, begun.version))
     return saga is not None and saga.has_own_deadline

@@ -1,0 +1,46 @@
+"""Started transfers among a few accounts all commit on two real shards, despite kills."""
+
+import os
+import random
+import signal
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from integration.shop import running
+from integration.transfers_app import Transfer
+from polling import until
+from raytx import Settings
+from raytx.admin.audit import audit
+
+APP, TRANSFERS, KILL_EVERY = "integration.transfers_app:app", 500, 50
+ACCOUNTS = [f"account {number}" for number in range(10)]
+
+
+@pytest.mark.slow
+def test_all_commit_without_an_operator_and_the_money_adds_up(head: None, tmp_path: Path) -> None:
+    draw, due = random.Random(0), Counter[str]()
+    with running(tmp_path, APP, Settings(shards=2)) as client:
+
+        def pids() -> list[int]:
+            found = client.deployment.statuses()
+            is_serving = all(one["state"] == "serving" for one in found)
+            return [one["pid"] for one in found] if is_serving else []
+
+        starts = []
+        for number in range(TRANSFERS):
+            (payer, payee), amount = draw.sample(ACCOUNTS, 2), draw.randint(1, 999)
+            due.update({payer: -amount, payee: amount})
+            transfer = Transfer(payer=payer, payee=payee, amount=amount)
+            starts.append(client.start("send", transfer, key=str(number)))
+        for start in starts:
+            start.answer(120)
+        for number in range(TRANSFERS):
+            if number % KILL_EVERY == 0:
+                actors = until(pids)
+                os.kill(actors[number // KILL_EVERY % len(actors)], signal.SIGKILL)
+            outcome = client.lookup(key=str(number)).applied().answer(600)
+            assert outcome.committed, outcome
+        assert {one: client.query("balances", "balance", one).answer() for one in due} == due
+        assert audit(tmp_path, APP).to_json()["ok"]

@@ -1,0 +1,26 @@
+"""Makes the samples of data formats 22 and 23: a flow that has rewound after a deadlock, and sleeps.
+
+From the folder `tests`, with a release that writes these formats:
+
+    PYTHONPATH=. python release/make_format_22.py
+"""
+
+import tempfile
+from pathlib import Path
+
+from polling import until
+from raytx import Settings, TransactionQuery, connect
+from raytx.testing.postgres_server import PostgresServer
+from release import swapping
+from release.make_format import KEPT_MS, WAIT_S, pack
+from release.postgres_dumps import make
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as data:
+        with connect(data, app=swapping.app, in_process=True, settings=Settings(shards=1, retention_ms=KEPT_MS)) as client:
+            for key in ("ab", "ba"):
+                client.start("swap", {"first": key[0], "second": key[1]}, key=key).answer(WAIT_S)
+            until(lambda: client.transactions(TransactionQuery(sleeping=True)).answer())
+        pack("swapping", Path(data))
+    with PostgresServer() as server, tempfile.TemporaryDirectory() as scratch:
+        make("swapping", server, Path(scratch), Path(__file__).parent / "format_23")

@@ -1,0 +1,56 @@
+"""The simulator reports an order that aborts because of another one's trouble."""
+
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import pytest
+
+from raytx.orchestrator.core.flows.driver import FlowDriver
+from raytx.orchestrator.core.held_keys import HeldKeys
+from raytx.orchestrator.wire.records import Begun, Decided, Decision
+from raytx.testing import Options
+from raytx.testing.simulation.bystanders import lost_work
+from raytx.testing.simulation.guarantees import Guarantee
+from simulation.generated import BLOCK
+from simulation.transfers import simulator
+
+_NEVER_WAITS = HeldKeys, "screen", lambda _self, _txn, _progress, reply: reply
+_NEVER_REWINDS = FlowDriver, "_outlasts_hold", lambda *_: False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bug", "text"),
+    [
+        (_NEVER_WAITS, "has no caller, but was aborted with E_HELD"),
+        (_NEVER_WAITS, "without any fault, the good order"),
+        (_NEVER_REWINDS, "a deadlock"),
+    ],
+)
+def test_a_planted_bug_is_found(bug: tuple, text: str) -> None:
+    loads = (Options(transactions=4, first_example=BLOCK * n, delay_ms=10) for n in range(200))
+    with patch.object(*bug):
+        runs = (simulator().run(0, options) for options in loads)
+        run = next(run for run in runs if run.violation and text in run.violation[1])
+    assert run.violation[0] == Guarantee.SPARED
+    assert simulator().run(0, run.options).violation is None
+
+
+@pytest.mark.parametrize(
+    ("code", "message", "step", "is_lost"),
+    [
+        ("DECLINED", "", "charge", False),
+        ("E_CANCELLED", "cancelled on request", "", False),
+        ("E_TIMEOUT", "timed out while step 'charge' waited", "charge", False),
+        ("E_TIMEOUT", "not decided within 30000 ms", "", True),
+        ("E_TIMEOUT", "transaction t held locks for 60000 ms", "charge", True),
+        ("E_SERVICE_UNAVAILABLE", "", "charge", True),
+        ("E_SERVICE_UNAVAILABLE", "the flow's own Abort", "", False),
+        ("E_FLOW_FAILED", "the flow raised KeyError", "", True),
+    ],
+)
+def test_only_listed_reasons_may_end_work_without_a_caller(code, message, step, is_lost) -> None:
+    begun = Begun("t", "key", b"", "transfer", 1, b"", 0, 0, 0, is_flow=True, start_ms=1)
+    decided = Decided("t", Decision.ABORT, 0, code, message, step=step)
+    records = [SimpleNamespace(sequence=n, record=one) for n, one in enumerate((begun, decided))]
+    assert any(lost_work(SimpleNamespace(sagas={}), records)) is is_lost

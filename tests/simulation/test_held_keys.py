@@ -1,0 +1,333 @@
+"""A step waits for a hold, unless the holder sleeps, a caller needs an answer, or they deadlock."""
+
+import random
+from collections import Counter
+from contextlib import closing
+from datetime import timedelta
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+from pydantic import BaseModel
+
+from raytx import (
+    App,
+    Call,
+    Flow,
+    NotYet,
+    Saga,
+    SerializableService,
+    Service,
+    State,
+    Step,
+    StepError,
+    Tx,
+)
+from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.orchestrator.wire.records import Parked
+from raytx.testing import Simulator, Workload
+from simulation.club_cluster import Driven
+from simulation.databases.model import with_empty_databases
+from simulation.generated_sql import Tables
+from simulation.programs import Op, Program
+
+
+class Script(BaseModel):
+    words: str
+    key: str = ""
+
+
+class Counters(SerializableService):
+    def __init__(self, name: str) -> None:
+        self.name = name
+        super().__init__()
+
+    def transact_write(self, state: State, key: str) -> None:
+        state[key] = state.get(key, 0) + 1
+
+    def transact_add(self, state: State, key: str) -> None:
+        state.add(key, 1)
+
+
+class Callee(Service):
+    call_ms_max, is_broken, is_slow, open_gate = 1_000, False, True, ""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        super().__init__()
+
+    async def prepare_call(self, call: Call, number: int) -> NotYet | None:
+        if self.is_broken:
+            raise ValueError("broken")
+        must_wait = self.name == "slow" and self.is_slow and call.step != self.open_gate
+        return NotYet("later") if must_wait else None
+
+    async def commit_call(self, call: Call, number: int, result: None) -> None: ...
+
+    async def rollback_call(self, call: Call, number: int, result: None) -> None: ...
+
+
+async def follow(tx: Tx, script: Script) -> None:
+    """Run the words. Those before an "or" are an attempt, whose E_HELD is caught."""
+    first, _, fallback = script.words.partition(" or ")
+    if not fallback:
+        return await _run(tx, first)
+    try:
+        async with tx.attempt():
+            return await _run(tx, first)
+    except StepError as error:
+        if error.code != "E_HELD":
+            raise
+    return await _run(tx, fallback)
+
+
+async def _run(tx: Tx, words: str) -> None:
+    number = 0
+    for word in words.split():
+        if word in ("charge", "slow", "broken"):
+            await tx.step(f"{word}.call", number, name=word)
+        elif word.startswith("gate"):
+            await tx.step("slow.call", number, name=word)
+        elif word == "insert":
+            number = (await tx.step("tables.run", Program(ops=[Op("insert", "")]))).digest
+        elif word.isdigit():
+            await tx.sleep(timedelta(milliseconds=int(word)))
+        elif word.startswith("+"):
+            await tx.step("left.add", word[1:])
+        else:
+            timeout = timedelta(seconds=1) if word.endswith("!") else None
+            service = "left" if word.islower() else "right"
+            await tx.step(f"{service}.write", word.rstrip("!"), timeout=timeout)
+
+
+async def start(tx: Tx, script: Script) -> None:
+    tx.start("follow", script, key=script.key)
+
+
+BROKEN, TABLES = Callee("broken"), Tables("tables", "READ COMMITTED")
+SERVICES = [Counters("left"), Counters("right"), Callee("charge"), Callee("slow"), BROKEN]
+WRITE = Step(name="write", service="left", request=lambda context: context.input.words)
+app = App(
+    [*SERVICES, TABLES],
+    [
+        Flow(name="follow", input=Script, run=follow, services=SERVICES),
+        Flow(name="sql", input=Script, run=follow, services=[*SERVICES, TABLES]),
+        Flow(name="start", input=Script, run=start, services=[], example=lambda _: {"words": ""}),
+        Saga(name="declared", input=Script, steps=[WRITE]),
+    ],
+)
+
+
+class HeldShop(Driven):
+    """Orders alternate between the shards. Calls of "slow" wait until `finish`."""
+
+    orders = 0
+
+    def order(self, words: str, flow: str = "follow", *, then_ms: int = 300) -> str:
+        self.orders += 1
+        keys = (f"{self.orders}-{n}" for n in count())
+        key = next(key for key in keys if partition_of_key(key) % 2 == self.orders % 2)
+        self.submit(flow, Script(words=words, key=key), f"start {key}" if flow == "start" else key)
+        self.run_for(then_ms)
+        return key
+
+    def finish(self) -> dict[str, int]:
+        Callee.is_slow = False
+        self.check()
+        return self.stores.read_state("left") | self.stores.read_state("right")
+
+    def end(self, key: str) -> str:
+        decided = self.stored(key).decided
+        return (decided.code or "COMMITTED") if decided else "open"
+
+    def calls(self, key: str) -> list[str]:
+        return [step.name for stage in self.stored(key).flow.stages for step in stage.steps]
+
+    def parkings(self) -> list[str]:
+        records = (stored.record for stored in self.stores.read_records())
+        return [record.code for record in records if isinstance(record, Parked) and record.code]
+
+
+@pytest.fixture(params=[1, 2])
+def shop(request, monkeypatch):
+    monkeypatch.setattr(Callee, "is_slow", True)
+    books = Simulator(Workload(app, "start"), empty=with_empty_databases(app)).books
+    cluster = HeldShop(books, [], [], {}, request.param)
+    with closing(cluster.stores):
+        cluster.boot()
+        yield cluster
+        cluster.stop()
+
+
+@pytest.mark.parametrize("flow", ["follow", "start", "declared"])
+def test_a_sleeper_refuses_at_once(shop, flow):
+    shop.order("a 5000")
+    assert shop.end(shop.order("a", flow, then_ms=60)) == "E_HELD"
+
+
+@pytest.mark.parametrize("flow", ["follow", "start", "declared"])
+def test_a_running_holder_is_waited_for(shop, flow):
+    shop.order("a 1 slow")
+    waiter = shop.order("a", flow, then_ms=20_000)
+    waits = [one for role in shop.shard_roles for one in shop.roles[role].core.lock_waits]
+    assert [(one.transaction, one.key) for one in waits] == [
+        (shop.stored(waiter).begun.transaction, "a")
+    ]
+    assert shop.finish() == {"a": 2}
+
+
+def test_waiters_are_refused_when_the_holder_falls_asleep(shop):
+    shop.order("a 1 slow 60000")
+    waiters = [shop.order("a") for _ in range(4)]
+    assert {*map(shop.end, waiters)} == {"open"}
+    Callee.is_slow = False
+    shop.run_for(3_000)
+    assert {*map(shop.end, waiters)} == {"E_HELD"}
+
+
+@pytest.mark.parametrize(
+    ("words", "flow", "after_ms", "end"),
+    [
+        ("a or b", "follow", 15_000, "COMMITTED"),
+        ("a! or b", "follow", 750, "COMMITTED"),
+        ("a", "follow", 27_000, "E_HELD"),
+        ("a", "declared", 27_000, "E_HELD"),
+        ("a!", "start", 1_000, "E_TIMEOUT"),
+    ],
+)
+def test_a_wait_ends_before_its_time_is_up(shop, words, flow, after_ms, end):
+    shop.order("a 1 slow")
+    waiter = shop.order(words, flow, then_ms=after_ms - 50)
+    assert shop.end(waiter) == "open"
+    shop.run_for(200)
+    assert shop.end(waiter) == end
+
+
+def test_a_parked_holder_refuses_callers_and_delays_other_work(shop):
+    with patch.object(BROKEN, "is_broken", new=True):
+        holder = shop.order("a charge z broken", "start")
+        early = shop.order("a or early")
+        started = [shop.order(words, "start") for words in ("a", "b charge a")]
+        shop.run_for(12_000)
+        assert shop.stored(holder).parked
+        late = [shop.order(f"{key} or late", then_ms=200) for key in "aabb"]
+        assert {*map(shop.end, [early, *late])} == {"COMMITTED"}
+        shop.run_for(70_000)
+        assert not any(shop.stored(key).parked for key in started)
+        assert not any(shop.roles[role].core._open.unattended for role in shop.shard_roles)
+    assert shop.finish() == {"a": 3, "b": 1, "z": 1, "early": 1, "late": 4}
+
+
+@pytest.mark.parametrize("flow", ["follow", "start"])
+@pytest.mark.parametrize("ring", ["ab", "aB", "aBc"])
+def test_only_the_youngest_member_of_a_deadlock_runs_again(shop, ring, flow):
+    keys = [
+        shop.order(f"charge {key} slow {ring[n - 1]}", flow, then_ms=2_000)
+        for n, key in enumerate(ring)
+    ]
+    assert shop.finish() == dict.fromkeys(ring, 2)
+    assert [*map(shop.calls, keys)] == [
+        *[["charge", "slow"]] * (len(ring) - 1),
+        ["charge", "slow", "slow.r1"],
+    ]
+
+
+@pytest.mark.parametrize(
+    ("older", "younger"),
+    [
+        (("a slow b", "follow"), ("b slow a", "start")),
+        (("a slow b", "start"), ("b 1 slow a", "follow")),
+        (("1 a slow b", "start"), ("b 1 slow a", "start")),
+        (("X 1 a slow b", "start"), ("b 1 C slow a", "start")),
+    ],
+)
+def test_the_victim_is_the_member_that_loses_least(shop, older, younger):
+    keys = shop.order(*older), shop.order(*younger)
+    shop.finish()
+    assert {*map(shop.end, keys)} == {"COMMITTED"}
+    assert [*map(shop.calls, keys)] == [["slow", "slow.r1"], ["slow"]]
+
+
+def test_holders_of_one_quantity_all_get_to_overwrite_it(shop):
+    for _ in range(3):
+        shop.order("+q slow q")
+    assert shop.finish() == {"q": 6}
+
+
+def test_a_victim_that_tries_again_lets_the_other_flow_go_first(shop):
+    keys = shop.order("a slow b or a slow b"), shop.order("b slow a or b slow a")
+    assert shop.finish() == {"a": 2, "b": 2}
+    assert [*map(shop.calls, keys)] == [["slow"], ["slow", "slow.2"]]
+
+
+def test_a_victim_that_cannot_rewind_aborts_if_it_has_a_caller(shop):
+    victim, _ = shop.order("a 1 slow b"), shop.order("b 1 slow a", "start")
+    assert shop.finish() == {"a": 1, "b": 1}
+    assert shop.end(victim) == "E_HELD"
+    assert "deadlock" in shop.stored(victim).decided.message
+
+
+@pytest.mark.parametrize(("fallback", "end"), [("", "open"), (" or c", "COMMITTED")])
+def test_started_work_that_cannot_rewind_is_parked_unless_another_gives_way(shop, fallback, end):
+    keys = shop.order("a 1 slow b" + fallback, "start"), shop.order("b 1 slow a", "start")
+    Callee.is_slow = False
+    shop.run_for(15_000)
+    assert ({*map(shop.end, keys)}, {*shop.parkings()}) == ({end}, {"E_HELD"})
+    shop.cancel(keys[0])
+    shop.run_for(30_000)
+    assert shop.end(keys[1]) == "COMMITTED"
+
+
+@pytest.mark.parametrize(
+    ("flow", "end", "charges", "parkings"),
+    [("follow", "E_HELD", 5, []), ("start", "COMMITTED", 6, ["E_HELD"])],
+)
+def test_the_fifth_charge_ends_the_immediate_reruns(shop, flow, end, charges, parkings):
+    """Each rival holds one of the victim's keys from before a wait, and so never gives way."""
+    for number in range(5):
+        shop.order(f"k{number} 1 gate{number} a", "start")
+    victim = shop.order("a charge k0 k1 k2 k3 k4", flow)
+    for number in range(5):
+        with patch.object(Callee, "open_gate", f"gate{number}"):
+            shop.run_for(2_500)
+    shop.finish()
+    assert (shop.end(victim), len(shop.calls(victim)), shop.parkings()) == (end, charges, parkings)
+
+
+@pytest.mark.parametrize(
+    ("words", "wait_ms", "charges"), [("a", 2_000, 1), ("a or b", 9_000, 1), ("a", 20_000, 2)]
+)
+def test_a_short_wait_keeps_a_database_transaction(shop, words, wait_ms, charges):
+    shop.order("a 1 slow")
+    waiter = shop.order(f"insert charge {words}", "sql", then_ms=wait_ms)
+    shop.finish()
+    assert (shop.end(waiter), len(shop.calls(waiter))) == ("COMMITTED", charges)
+
+
+@pytest.mark.parametrize("role", ["*", "left", "log", "shard-0"])
+def test_a_chain_of_waiters_outlasts_a_crash(shop, role):
+    for words in ("a 1 slow", "b charge a", "c charge b"):
+        shop.order(words)
+    shop.kill(role, power=True)
+    shop.run_for()
+    assert shop.finish() == {"a": 2, "b": 2, "c": 1}
+
+
+def test_all_holders_share_their_inquiries(shop):
+    keys = [f"k{number}" for number in range(9)]
+    for words in (*(f"{key} 1 slow" for key in keys), *keys):
+        shop.order(words, "start", then_ms=50)
+    shop.run_for(1_000)
+    before = len(shop.trace)
+    shop.run_for(1_000)
+    assert sum(what == "inquire" for _, what, _ in shop.trace[before:]) <= 25
+
+
+@pytest.mark.slow
+def test_a_crowd_of_transfers_commits_with_few_charges(shop):
+    pairs = [random.Random(number).sample("abcdefghij", 2) for number in range(100)]
+    keys = [shop.order(" charge ".join(pair), "start", then_ms=0) for pair in pairs]
+    assert shop.finish() == Counter(key for pair in pairs for key in pair)
+    charges = [len(shop.calls(key)) for key in keys]
+    assert sum(charges) < 200
+    assert max(charges) <= 5
