@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
-from raytx.orchestrator.core.hold_waits import HoldWait, Patience, Ruling, lock_of, victim_of
+from raytx.orchestrator.core.hold_waits import HoldWait, Ruling, WaitLimits, lock_of, victim_of
 from raytx.orchestrator.core.holders import Holders
 from raytx.orchestrator.core.inquiries import is_asleep
 from raytx.orchestrator.core.locking_steps import Executions, execution_of
@@ -111,11 +111,26 @@ class HeldKeys:
         wait, progress = txn.hold_wait_of(step), txn.steps.get(step)
         if not (wait and progress and wait.ruling is Ruling.FALLBACK):
             return False
-        wait.ruling, wait.patience = None, wait.patience._replace(fallback_ms=NEVER_MS)
+        wait.ruling, wait.limits = None, wait.limits._replace(fallback_ms=NEVER_MS)
+        if not progress.has_voted:
+            self._executions.restart(txn)
+            return True
         progress.note_locking_vote(None, has_locks=False)
         self._enqueue(txn, wait)
         self._review_at(self._call.now_ms)
         return True
+
+    def on_lock_wait(self, txn: Transaction, progress: StepProgress) -> None:
+        """Keep the time limit of a waiter that now finds its key locked; see `Votes.resend`."""
+        wait, now_ms = txn.hold_wait_of(progress.step.name), self._call.now_ms
+        if (
+            wait
+            and txn.lock_wait_of(progress)
+            and not (progress.has_voted or self._is_open(txn, wait))
+        ):
+            wait.execution = None
+            left_ms = min(wait.limits.left_ms(now_ms), progress.due_ms - now_ms)
+            self._delivery.retry_at(txn, progress, left_ms)
 
     def note_stuck(self, wait: HoldWait) -> None:
         """Keep a parked victim in its cycle, so that the other members get to be the victim too."""
@@ -189,8 +204,8 @@ class HeldKeys:
         before, now_ms = txn.hold_wait_of(reply.step), self._call.now_ms
         cost = not txn.has_no_caller, *txn.driver.rewind_terms(txn)
         terms = HolderWait(lock.holder, reply.held, progress.step.service, *cost)
-        patience = before.patience if before else _patience(txn, progress, now_ms)
-        wait = HoldWait(reply, lock, terms, patience, now_ms, txn.execution)
+        limits = before.limits if before else _limits(txn, progress, now_ms)
+        wait = HoldWait(reply, lock, terms, limits, now_ms, txn.execution)
         if before is not None:
             before.execution, wait.misses = None, before.misses * (before.lock == lock)
         txn.note_hold_wait(wait)
@@ -229,7 +244,6 @@ class HeldKeys:
         elif not path:
             self._ask_again(txn, progress, wait)
         elif not may_keep or any(holder.is_parked for holder in path):
-            del self._kept[wait]
             self._enqueue(txn, wait)
         return True
 
@@ -241,9 +255,7 @@ class HeldKeys:
             if victim == txn.id:
                 return ruling
         is_parked = wait.terms.has_caller and any(holder.is_parked for holder in path)
-        if is_parked or self._call.now_ms >= wait.patience.final_ms:
-            return Ruling.FINAL
-        return Ruling.FALLBACK if self._call.now_ms >= wait.patience.fallback_ms else None
+        return Ruling.FINAL if is_parked else wait.limits.ruling(self._call.now_ms)
 
     def _ask_again(self, txn: Transaction, progress: StepProgress, wait: HoldWait) -> None:
         """Run a step again soon, because the hold that has refused it has ended or changed."""
@@ -258,7 +270,8 @@ class HeldKeys:
         wait.execution = None
 
     def _enqueue(self, txn: Transaction, wait: HoldWait) -> None:
-        waited_ms = self._call.now_ms - wait.patience.since_ms
+        self._kept.pop(wait, None)
+        waited_ms = self._call.now_ms - wait.limits.since_ms
         retry_ms = COSTLY_RETRY_MS if execution_of(txn).has_called else RETRY_MS
         self._suspend(txn, wait, max(retry_ms, waited_ms))
         queue = self._queues.setdefault(wait.place, _Queue(wait.terms))
@@ -269,9 +282,8 @@ class HeldKeys:
 
     def _suspend(self, txn: Transaction, wait: HoldWait, pause_ms: int) -> None:
         progress, now_ms = txn.steps[wait.refusal.step], self._call.now_ms
-        since_ms, *rulings_ms = wait.patience
-        self._delivery.retry_at(txn, progress, max(min(pause_ms, min(rulings_ms) - now_ms), 0))
-        self._executions.await_hold(txn, progress, wait.lock, now_ms - since_ms)
+        self._delivery.retry_at(txn, progress, min(pause_ms, wait.limits.left_ms(now_ms)))
+        self._executions.await_hold(txn, progress, wait.lock, now_ms - wait.limits.since_ms)
         wait.execution = txn.execution
 
     def _review(self, queue: _Queue) -> None:
@@ -326,18 +338,18 @@ def _rerun_pause_ms(txn: Transaction) -> int:
     return txn.driver.retry_pause_ms(txn) if txn.databases else 0
 
 
-def _patience(txn: Transaction, progress: StepProgress, now_ms: int) -> Patience:
+def _limits(txn: Transaction, progress: StepProgress, now_ms: int) -> WaitLimits:
     """Leave a fallback half of the caller's time, and let E_HELD come before any timeout."""
     if txn.has_no_caller:
-        return Patience(now_ms, NEVER_MS, NEVER_MS)
+        return WaitLimits(now_ms, NEVER_MS, NEVER_MS)
     left_ms = txn.deadline_ms - now_ms
     fallback_ms = min(left_ms, txn.begun.duration_ms) // 2
     if progress.timeout_ms < NEVER_MS:
         final_ms = min(left_ms // 2, (progress.timeout_ms - now_ms) * 3 // 4)
-        return Patience(now_ms, NEVER_MS, now_ms + final_ms)
+        return WaitLimits(now_ms, NEVER_MS, now_ms + final_ms)
     if execution_of(txn).has_called:
         fallback_ms = min(fallback_ms, KEEP_MS)
     final_ms = now_ms + left_ms * 9 // 10
-    return Patience(
+    return WaitLimits(
         now_ms, now_ms + fallback_ms if txn.driver.may_fall_back else NEVER_MS, final_ms
     )

@@ -29,21 +29,29 @@ class Ruling(Enum):
     DEADLOCK = auto()
 
 
-class Patience(NamedTuple):
+class WaitLimits(NamedTuple):
     """When a step first met a hold, and when it gets each ruling, on the shard's clock."""
 
     since_ms: int
     fallback_ms: int
     final_ms: int
 
+    def left_ms(self, now_ms: int) -> int:
+        return max(min(self.fallback_ms, self.final_ms) - now_ms, 0)
+
+    def ruling(self, now_ms: int) -> Ruling | None:
+        if now_ms >= self.final_ms:
+            return Ruling.FINAL
+        return Ruling.FALLBACK if now_ms >= self.fallback_ms else None
+
 
 class HoldWait(msgspec.Struct, eq=False):
-    """The latest E_HELD of a step. Only `HeldKeys` changes it."""
+    """The latest E_HELD of a step."""
 
     refusal: Reply
     lock: LockWait
     terms: HolderWait
-    patience: Patience
+    limits: WaitLimits
     received_ms: int
     # The execution in which the step waits; None once the wait is over.
     execution: Execution | None
@@ -62,6 +70,13 @@ class HoldWait(msgspec.Struct, eq=False):
     @property
     def is_victim(self) -> bool:
         return self.ruling in (Ruling.REWIND, Ruling.DEADLOCK)
+
+    def runs_out(self, execution: Execution | None, now_ms: int) -> bool:
+        """Rule on a step that has run again and waits for a lock; return False if it has time."""
+        if self.execution is execution or self.limits.left_ms(now_ms):
+            return False
+        self.ruling = self.limits.ruling(now_ms)
+        return True
 
     def ruled(self) -> Reply:
         message = self.refusal.message + DEADLOCK * self.is_victim

@@ -72,6 +72,7 @@ class LockingVotes:
         elif status is Status.WORKING and reply.ticket:
             if reply.ticket > progress.vote.ticket:
                 self._executions.on_wait(txn, progress, reply.lock)
+                self._held_keys.on_lock_wait(txn, progress)
         elif not progress.has_voted:
             self._on_transient(txn, execution, progress, reply)
 

@@ -77,7 +77,12 @@ class Votes:
     def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
         is_waiting = not unanswered and (progress.vote.is_out_of_turn or txn.lock_wait_of(progress))
         is_exhausted = progress.step.prepare_retry.exhausted(progress.failures)
-        if progress.execution and (progress.has_voted or is_waiting):
+        wait = (
+            txn.hold_wait_of(progress.step.name) if is_waiting and not progress.has_voted else None
+        )
+        if wait and wait.runs_out(txn.execution, self._call.now_ms):
+            self._prepares.fail(txn, progress, ErrorCode.HELD, wait.refusal.message)
+        elif progress.execution and (progress.has_voted or is_waiting):
             self._executions.remind(txn, progress)
         elif (unanswered or progress.working) and is_exhausted:
             self._prepares.fail(

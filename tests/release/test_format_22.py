@@ -34,5 +34,5 @@ def test_the_victim_commits_only_its_second_run(sample: tuple[int, Path]) -> Non
     shown = raytx(data, "show", outcome.transaction)
     states = dict.fromkeys(("leave", "carry"), "ROLLED_BACK") | dict.fromkeys(("leave.r1", "carry.r1", "enter"), "COMMITTED")
     assert {step["step"]: step["state"] for step in shown["steps"]} == states
-    assert "after a deadlock, the flow runs again from stage 0" in str(shown)
+    assert "after a deadlock, the flow runs again from stage 1" in str(shown)
     assert raytx(data, "audit")["ok"]

@@ -23,6 +23,7 @@ from raytx import (
     StepError,
     Tx,
 )
+from raytx.orchestrator.core.holders import Holders
 from raytx.orchestrator.wire.ids import partition_of_key
 from raytx.orchestrator.wire.records import Parked
 from raytx.testing import Simulator, Workload
@@ -201,6 +202,40 @@ def test_a_wait_ends_before_its_time_is_up(shop, words, flow, after_ms, end):
     assert shop.end(waiter) == "open"
     shop.run_for(200)
     assert shop.end(waiter) == end
+
+
+@pytest.mark.parametrize(
+    ("words", "flow", "after_ms", "end"),
+    [
+        ("a or b", "follow", 15_000, "COMMITTED"),
+        ("a", "follow", 27_000, "E_HELD"),
+        ("a", "declared", 27_000, "E_HELD"),
+    ],
+)
+def test_it_also_ends_if_the_holder_has_locked_the_key_again(shop, words, flow, after_ms, end):
+    shop.order("a 1 gate z slow")
+    with patch.object(Callee, "open_gate", "gate"):
+        waiter = shop.order(words, flow, then_ms=after_ms - 50)
+    assert shop.end(waiter) == "open"
+    shop.run_for(200)
+    assert shop.end(waiter) == end
+
+
+def test_cancelled_waiters_and_holders_leave_the_queue_at_once(shop):
+    holder, first, second = [shop.order(words, "start") for words in ("a 1 slow", "a", "a")]
+    shop.cancel(first)
+    assert (shop.end(first), shop.end(second)) == ("E_CANCELLED", "open")
+    shop.cancel(holder)
+    assert shop.end(second) == "COMMITTED"
+
+
+def test_a_deadlock_is_found_although_no_new_wait_begins(shop):
+    keys = shop.order("a slow b"), shop.order("b slow a")
+    Callee.is_slow = False
+    with patch.object(Holders, "describe", return_value=[]):
+        shop.run_for(4_000)
+    shop.run_for(3_000)
+    assert {*map(shop.end, keys)} == {"COMMITTED"}
 
 
 def test_a_parked_holder_refuses_callers_and_delays_other_work(shop):
