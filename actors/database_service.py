@@ -70,6 +70,8 @@ class DatabaseService(Service):
         workers: how many processes run the handlers, from 1 (the default) to 64. They share
             `connections_max`.
         queries_max: how many queries may run at once, each on its own connection; 4 by default.
+        frees_rows_in_outages: if True, a flow that waits to retry a failing step always frees its
+            rows here for other programs, even if it must then repeat a call to a provider.
         lock_timeout_ms: how long a statement may wait for a lock; 2,000 by default. raytx then
             rolls back the flow's database transaction, and runs its steps again.
         statement_timeout_ms: how long a statement may run before its step is retried; 60,000 by
@@ -92,6 +94,7 @@ class DatabaseService(Service):
     queries_max: Any
     workers: Any
     connections_max: int = 16
+    frees_rows_in_outages: bool = False
     lock_timeout_ms: int = 2_000
     statement_timeout_ms: int = LOCK_MS_MAX
 

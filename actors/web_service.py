@@ -65,6 +65,7 @@ class WebService(DatabaseService):
         refusals: maps statuses from 400 to 499, or exception classes, to refusal codes.
         connections_max: how many flows may use the web app at once; 16 by default.
         workers: how many of raytx's processes run the handlers, as for a `DatabaseService`.
+        frees_rows_in_outages: as for a `DatabaseService`.
         lock_timeout_ms: how long the web app may wait for a lock before raytx runs the flow's steps
             again; 2,000 by default.
         statement_timeout_ms: how long a request or a `send_all` may take; 10 s by default.

@@ -282,8 +282,8 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "discarded. A query fails with this code at once, and a step only after retries",
         "check the provider or fix the line that the message names",
         aborted_remedy=f"check the provider or fix the line that the message names, {_NEW_KEY}",
-        parked_remedy="check the provider that the message names, or fix the line that it names "
-        "and run `raytx reload`; the step is retried automatically",
+        parked_remedy="check the provider or web app that the message names, or fix the line that "
+        "it names and run `raytx reload`; the step is retried automatically",
     ),
     ErrorCode.QUARANTINED: CatalogueEntry(
         "the app's code repeatedly crashed or hung an actor for this transaction or query, so "

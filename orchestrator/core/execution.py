@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 import msgspec
@@ -67,6 +67,10 @@ class Execution(msgspec.Struct, eq=False):
     has_stalled: bool = False
     # Whether a call was sent after a locking step, so that a rerun may have to replace it.
     has_called: bool = False
+    # Whether this very execution has sent a call after an SQL step, which may have generated ids.
+    has_sent_ids: bool = False
+    # Whether a program other than raytx has waited for one of this execution's rows.
+    blocks_program: bool = False
     # Whether any transaction needs one of this execution's locks, and whether an older one does.
     is_contested: bool = False
     is_wounded: bool = False
@@ -78,6 +82,13 @@ class Execution(msgspec.Struct, eq=False):
     locked: tuple[str, str] | None = None
     # Whether `state` is FROZEN. Every vote reads this, and a property would be slower.
     is_frozen: bool = False
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether a stall should free the locks. Other programs alone never cost a call."""
+        return bool(
+            self.is_contested or self.watchers or (self.blocks_program and not self.has_sent_ids)
+        )
 
     def freeze(self) -> None:
         self._move(ExecutionEvent.FREEZE)
@@ -116,6 +127,9 @@ class Execution(msgspec.Struct, eq=False):
     def note_call(self) -> None:
         self.has_called = True
 
+    def note_call_after(self, databases: Iterable[str]) -> None:
+        self.has_sent_ids |= not self.entries.keys().isdisjoint(databases)
+
     def note_stall(self) -> None:
         self.has_stalled = True
 
@@ -124,6 +138,7 @@ class Execution(msgspec.Struct, eq=False):
             self.locked = inquiry.step, inquiry.key
         if inquiry.execution == self.number:
             self.is_contested |= inquiry.is_contested
+            self.blocks_program |= inquiry.blocks_program
             self.is_wounded |= inquiry.wound
 
     def limit_locks(self, now_ms: int) -> int:

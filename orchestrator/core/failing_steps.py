@@ -1,9 +1,10 @@
-"""Reports the steps of decided transactions that keep failing, but are not parked yet."""
+"""Reports the steps that keep failing, but are not parked yet."""
 
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 from raytx.orchestrator.core.states import Phase
+from raytx.orchestrator.core.step_progress import StepProgress
 from raytx.orchestrator.core.transaction import Transaction
 
 # A step that has failed less often than this usually succeeds before anybody can look at it.
@@ -11,7 +12,7 @@ TRIES_MIN: Final = 3
 
 
 class FailingStep(NamedTuple):
-    """A commit, rollback or perform, with the error of its latest attempt."""
+    """A step, with the error of its latest attempt."""
 
     transaction: str
     step: str
@@ -19,24 +20,37 @@ class FailingStep(NamedTuple):
     attempts: int
     code: str
     message: str
+    is_decided: bool = True
+    is_locking: bool = False
 
 
 def failing_steps(transactions: Iterable[Transaction]) -> Iterator[FailingStep]:
     for txn in transactions:
-        for name, progress in txn.steps.items() if txn.decided is not None else ():
-            is_failing = (
-                progress.error_code and progress.phase is Phase.FINISHING and not progress.waits
-            )
-            if (
-                is_failing
-                and progress.tries >= TRIES_MIN
-                and not (progress.parked or progress.resolved)
-            ):
+        is_decided = txn.decided is not None
+        paused = txn.execution and txn.execution.stalled
+        for one in _failing_finishes(txn) if is_decided else failing_prepares(txn):
+            if one.tries >= TRIES_MIN or one is paused:
+                where = txn.id, one.step.name, one.step.service
                 yield FailingStep(
-                    txn.id,
-                    name,
-                    progress.step.service,
-                    progress.tries,
-                    progress.error_code,
-                    progress.error_message,
+                    *where,
+                    one.tries,
+                    one.error_code,
+                    one.error_message,
+                    is_decided,
+                    bool(one.execution),
                 )
+
+
+def failing_prepares(txn: Transaction) -> Iterator[StepProgress]:
+    """Include the steps that a rerun has not reached yet."""
+    steps = (txn.execution.failed if txn.execution else {}) | txn.steps
+    for one in () if txn.is_parked else steps.values():
+        if one.error_code and one.phase <= Phase.SENT and not (one.has_voted or one.waits):
+            yield one
+
+
+def _failing_finishes(txn: Transaction) -> Iterator[StepProgress]:
+    for one in txn.steps.values():
+        is_failing = one.error_code and one.phase is Phase.FINISHING and not one.waits
+        if is_failing and not (one.parked or one.resolved):
+            yield one

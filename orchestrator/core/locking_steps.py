@@ -9,7 +9,7 @@ A new execution begins if a step's request has changed with an earlier result, o
 
 - It is wounded, and it waits for a lock or its conditions lead to a transaction that does. Every
   deadlock contains such a transaction.
-- It is *stalled* while another transaction needs its locks. The new execution is then suspended
+- It is *stalled* while others need its locks. The new execution is then suspended
   until the stalled step is retried or, for a compensating step, until that step has voted.
 
 A transaction never gives way once it is *frozen*, which means that it has sent a compensating step
@@ -59,6 +59,10 @@ CHAIN_WAIT_ANSWERS, CHAIN_WAIT_MS_MAX = 8, 15_000
 # A sleeping flow loses its execution counter, so each wake raises the first execution number by
 # this amount.
 EXECUTIONS_PER_WAKE = 1 << 15
+# A stalled flow with SQL steps frees its rows after this time, before the limit would abort it.
+STALL_MS_MAX = LOCK_MS_MAX * 3 // 4
+# A pause ends early for a last try when one in this many parts of the step's time is left.
+LAST_TRY_PARTS = 6
 _NEW = RunState.NEW
 
 
@@ -209,11 +213,23 @@ class Executions:
         if not (execution and (stalled := next(filter(_is_stalled, txn.steps.values()), None))):
             return False
         execution.note_stall()
-        is_needed = execution.is_contested or execution.watchers
-        if not (is_needed and execution.sent and self._may_give_way(txn)):
+        locked_ms = self._call.now_ms + LOCK_MS_MAX - execution.expires_ms
+        is_overdue = txn.databases and not txn.outlasts_trouble and locked_ms >= STALL_MS_MAX
+        if not ((execution.is_needed or is_overdue) and execution.sent and self._may_give_way(txn)):
             return False
-        self.suspend(txn, stalled)
+        self.pause(txn, stalled)
         return True
+
+    def pause(self, txn: Transaction, stalled: StepProgress) -> None:
+        """Suspend, and for longer if reruns have replaced calls, as the next one may do too."""
+        if txn.databases and (pause_ms := txn.driver.retry_pause_ms(txn)):
+            now_ms = self._call.now_ms
+            end_ms = min(stalled.timeout_ms, NEVER_MS if txn.outlasts_trouble else txn.deadline_ms)
+            last_ms = end_ms - (end_ms - (stalled.first_sent_ms or now_ms)) // LAST_TRY_PARTS
+            if now_ms < last_ms:
+                pause_ms = min(pause_ms, last_ms - now_ms)
+            self._delivery.retry_at(txn, stalled, max(pause_ms, stalled.due_ms - now_ms))
+        self.suspend(txn, stalled)
 
     def suspend(self, txn: Transaction, stalled: StepProgress) -> None:
         """Give up the transaction's locks until a step's timer is due."""

@@ -108,12 +108,14 @@ class LockingVotes:
         if reply.is_stale and execution.has_called:
             txn.note_stale(progress.step.service)
         lock = txn.lock_wait_of(progress)
-        is_blocked = lock and not is_id(lock.holder) and not progress.has_voted
-        if is_blocked and (pause_ms := txn.driver.retry_pause_ms(txn)):
-            # Another program may keep its lock for long, and each rerun would replace a call.
+        # A conflict has a message but no code, and the step may still have an older error.
+        code = reply.code if reply.message else progress.error_code
+        may_last = code == ErrorCode.UNAVAILABLE or (lock and not is_id(lock.holder))
+        if may_last and not progress.has_voted and txn.driver.retry_pause_ms(txn):
+            # An outage or another program's lock may last, and each rerun would replace a call.
             progress.note_answer()
-            self._delivery.retry_at(txn, progress, pause_ms)
-            self._executions.suspend(txn, progress)
+            self._delivery.retry_at(txn, progress, 0)
+            self._executions.pause(txn, progress)
         else:
             self._executions.restart(txn)
         return True

@@ -12,14 +12,16 @@ from raytx.orchestrator.core.attempts import Attempts
 from raytx.orchestrator.core.decisions import Decisions
 from raytx.orchestrator.core.delivery import Delivery
 from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.failing_steps import failing_prepares
 from raytx.orchestrator.core.locking_steps import (
+    STALL_MS_MAX,
     Executions,
     describe_locks,
     describe_wait,
     execution_of,
 )
 from raytx.orchestrator.core.not_yet import awaits_turn, polls_since_ms
-from raytx.orchestrator.core.parking import Parking, may_be_parked_by
+from raytx.orchestrator.core.parking import OUTAGES, Parking, may_be_parked_by
 from raytx.orchestrator.core.prepares import Prepares
 from raytx.orchestrator.core.states import Phase, StepEvent
 from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
@@ -171,7 +173,7 @@ class Votes:
     def _gives_way(self, txn: Transaction, progress: StepProgress) -> bool:
         """Give way if others need the locks while a locking step keeps timing out."""
         execution = execution_of(txn)
-        if progress.attempt < 2 or not (execution.is_contested or execution.watchers):  # noqa: PLR2004 - one timeout may be a lost message
+        if progress.attempt < 2 or not execution.is_needed:  # noqa: PLR2004 - one timeout may be a lost message
             return False
         progress.note_answer()
         progress.note_error(
@@ -180,6 +182,15 @@ class Votes:
         )
         self._delivery.retry_at(txn, progress, progress.step.prepare_retry.attempt_timeout_ms)
         return self._executions.give_way_if_stalled(txn)
+
+    def _is_long_outage(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Whether to park a flow that, by giving way, may never reach the limit on its locks."""
+        if not (txn.databases and txn.outlasts_trouble and progress.execution):
+            return False
+        is_long = self._call.now_ms - progress.first_sent_ms >= STALL_MS_MAX
+        is_down = progress.error_code in OUTAGES and not progress.has_own_limit
+        has_locks = any(other.has_voted for other in execution_of(txn).sent)
+        return is_long and is_down and has_locks and may_be_parked_by(txn, progress)
 
     def _retry(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
         policy = progress.step.prepare_retry
@@ -192,6 +203,8 @@ class Votes:
             self._prepares.fail(
                 txn, progress, ErrorCode.SERVICE_UNAVAILABLE, _unavailable(progress)
             )
+        elif self._is_long_outage(txn, progress):
+            self._parking.park_for_outage(txn, progress, _unavailable(progress))
         elif not self._parking.park_if_failing(txn, progress):
             delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}")
             self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
@@ -217,6 +230,8 @@ def _timeout_of(
     first = next(filter(txn.lock_wait_of, pending), pending[0] if pending else None)
     waits = f" while {_waited_for(txn, first)}" if first else ""
     cause = f"; it last had to run again because of: {txn.rerun_cause}" if txn.rerun_cause else ""
+    if txn.databases and (failing := next(failing_prepares(txn), None)):
+        cause = f"; {_unavailable(failing)}"
     return ErrorCode.TIMEOUT, why + waits + cause, first
 
 

@@ -315,6 +315,8 @@ class Inquiry(Wire, frozen=True):
     is_carried: bool = False
     # Whether this is a prepared transaction in the service's own database.
     is_sealed: bool = False
+    # Whether a program other than raytx is waiting for a row in that database.
+    blocks_program: bool = False
 
 
 class Parent(Wire, frozen=True, tag="parent"):

@@ -5,6 +5,7 @@ started, and was decided in the last 15 minutes. An abort is not technical if it
 app's own codes, or E_CANCELLED, E_TOO_LITTLE, E_HELD or E_WAIT_TIMEOUT.
 """
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
@@ -17,6 +18,10 @@ RECENT_MINUTES: Final = 15
 FAILED_SHARE_MAX: Final = 0.05
 _OUT_OF_TIME: Final = frozenset(
     {ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE}
+)
+# The log keeps the last error only in the message: a lost connection, or a web app's status.
+_UNAVAILABLE: Final = re.compile(
+    rf"failed at (\w+)[^;]*; last: ({ErrorCode.UNAVAILABLE}|\w+: [A-Z]+ \S+ answered (429|5))"
 )
 
 
@@ -31,6 +36,10 @@ class FailingSaga(NamedTuple):
     message: str = ""
     # When that transaction began in Unix ms, or 0 if that is not known.
     began_ms: int = 0
+
+    @property
+    def unavailable_service(self) -> str:
+        return found[1] if (found := _UNAVAILABLE.search(self.message)) else ""
 
     def is_explained_by_restart(self, restarted_ms: int) -> bool:
         """Whether the transactions ran out of time, and the latest was open during a restart."""

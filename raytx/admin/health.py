@@ -361,6 +361,10 @@ def aborting(observed: Observed) -> Iterator[Advice]:
         cause = f"If this began with a deploy, {back}"
         if saga.is_explained_by_restart(restarted_ms):
             cause = "It ran out of time during a crash or restart; such orders need a new key"
+        elif service := saga.unavailable_service:
+            cause = (
+                f"Check the system behind {service}, and its address; such orders need a new key"
+            )
         example = f" ({clipped(redact(saga.message), MESSAGE_CHARS_SHOWN)})" if saga.message else ""
         yield warning(
             f"{saga.failed:,} of {plural(saga.decided, 'recent transaction')} of {saga.saga} "
@@ -420,17 +424,28 @@ def parked(observed: Observed) -> Iterator[Advice]:
 
 
 def failing(observed: Observed) -> Iterator[Advice]:
-    steps_of: defaultdict[tuple[str, str], list[Failing]] = defaultdict(list)
-    for failure in failing_in(observed.actors):
-        steps_of[failure.service, failure.code].append(failure)
-    for (service, code), steps in sorted(steps_of.items()):
+    steps_of: defaultdict[tuple[str, str, bool], list[Failing]] = defaultdict(list)
+    for failure in (failures := failing_in(observed.actors)):
+        steps_of[failure.service, failure.code, failure.is_decided].append(failure)
+    for (service, code, is_decided), steps in sorted(steps_of.items()):
         worst = max(steps, key=lambda step: step.attempts)
+        then = "and parked if they keep failing" if is_decided else "so fix that service"
         yield warning(
-            f"{plural(len(steps), 'step')} of decided transactions failing at {service}: {code} "
-            f"({clipped(worst.message, MESSAGE_CHARS_SHOWN)})",
+            f"{plural(len(steps), 'step')} of {'' if is_decided else 'un'}decided transactions "
+            f"failing at {service}: {code} ({clipped(worst.message, MESSAGE_CHARS_SHOWN)})",
             f"`raytx show {worst.transaction}` has the details; the steps are retried "
-            "automatically, and parked if they keep failing",
+            f"automatically, {then}",
         )
+    reports = database_reports(observed.actors)
+    stalled = {one.transaction: one for one in failures if one.is_locking and not one.is_decided}
+    for service, report in reports.items():
+        if found := [stalled[one] for one in report.get("blocking", ()) if one in stalled]:
+            yield warning(
+                f"ordinary requests to {service} wait for the rows of {plural(len(found), 'flow')} "
+                f"that {found[0].service} is holding up",
+                f"fix {found[0].service}. To free such rows at once, at the cost of repeated calls "
+                f"to providers, set frees_rows_in_outages = True on {service}",
+            )
 
 
 def deferred(observed: Observed) -> Iterator[Advice]:

@@ -22,6 +22,7 @@ from simulation import (
     generated_sql,
     generated_web,
     invoices,
+    outages,
     popular_rows,
     purchases,
     transfers,
@@ -33,7 +34,7 @@ ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 16
 SQL_EVERY = 4
 # Each of these workloads gets one seed in 16, by its remainder.
 AIMED_EVERY = 16
-AIMED = {3: transfers, 5: popular_rows, 9: invoices, 11: purchases, 13: generated_web}
+AIMED = {3: transfers, 5: popular_rows, 7: outages, 9: invoices, 11: purchases, 13: generated_web}
 
 
 def report(run: Run, workload: ModuleType = generated, *, on_disk: bool = False) -> str:

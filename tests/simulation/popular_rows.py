@@ -83,33 +83,33 @@ class PopularRows(Workload):
         )
 
 
-class _ChargeCounter(Model):
+class ChargeCounter(Model):
     """Counts every prepare as a charge, as a provider without authorisations would."""
 
     def plan_faults(self, cluster) -> None:
         super().plan_faults(cluster)
         payments = Payments([])
         cluster.outside.on_request = lambda *call: payments.apply(request_of(cluster, *call))
-        cluster.final_checks.append(partial(_check_charges, cluster, payments))
+        cluster.final_checks.append(partial(self.check, cluster, payments.charges))
 
-
-def _check_charges(cluster, payments: Payments) -> None:
-    """Check the promises for conflicts. Giving way across databases may cost further charges."""
-    faults = {kind for kind, _ in cluster.rng.fired} - {"transaction"}
-    plan = plan_of("", cluster.options.first_example)
-    if faults - {ANOTHER_WRITER} or "two databases" in plan:
-        return
-    for work, count in payments.charges.items():
-        if count > (1 if "locks first" in plan else CHARGES_MAX):
-            text = f"serialization failures alone have caused {count} charges for {work}"
-            cluster.violation(Guarantee.EFFICIENT, text)
-    for txn, decided in cluster.decisions.items() if not faults else ():
-        if decided.decision is Decision.ABORT:
-            text = f"without any fault, {txn} has lost too many conflicts: {decided.message}"
-            cluster.violation(Guarantee.EFFICIENT, text)
+    def check(self, cluster, charges) -> None:
+        """Only work without a caller may exceed the limit, and not because of conflicts alone."""
+        faults = {kind for kind, _ in cluster.rng.fired} - {"transaction"}
+        plan = plan_of("", cluster.options.first_example)
+        has_only_conflicts = not faults - {ANOTHER_WRITER} and "two databases" not in plan
+        most = 1 if has_only_conflicts and "locks first" in plan else CHARGES_MAX
+        cause = "serialization failures alone" if has_only_conflicts else "faults"
+        for work, count in charges.items():
+            if count > most and (has_only_conflicts or "renewal/" not in work):
+                text = f"{cause} have caused {count} charges for {work}"
+                cluster.violation(Guarantee.EFFICIENT, text)
+        for txn, decided in cluster.decisions.items() if not faults else ():
+            if decided.decision is Decision.ABORT:
+                text = f"without any fault, {txn} has lost too many conflicts: {decided.message}"
+                cluster.violation(Guarantee.EFFICIENT, text)
 
 
 @cache
 def simulator() -> Simulator:
-    empty = replace(with_empty_databases(app), database_model=_ChargeCounter())
+    empty = replace(with_empty_databases(app), database_model=ChargeCounter())
     return Simulator(PopularRows(app, "checkout"), empty=empty)

@@ -15,6 +15,7 @@ from typing import Any, Final
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batches.ledger import Key
 from raytx.actors.runtime.batches.work import Handled, Work
+from raytx.actors.runtime.databases.attributes import frees_rows_in_outages
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.jobs import Database, JobRunner
 from raytx.actors.runtime.databases.pool import PoolOwner, WorkerPool
@@ -102,7 +103,8 @@ class DatabaseActor(ServiceActor):
             self._suspects(),
             prepares_early=service.raytx_prepares_early,
         )
-        self._sweeper, self._has_result = Sweeper(self._core), asyncio.Event()
+        self._sweeper = Sweeper(self._core, frees_rows=frees_rows_in_outages(service))
+        self._has_result = asyncio.Event()
         await self._learn_losses()
         store = service_identity(redo.deployment, service.name)
         self._database = self._lanes = self._process.open_database(

@@ -66,6 +66,7 @@ class DatabaseCore:
         outage: why the database cannot be used, or "".
         reruns: the steps whose flows are told to run again at the next tick, which paces them.
         prepares_early: whether a step prepares its transaction at once, as a web service does.
+        may_interrupt: whether a step that waits for a lock can be cancelled.
         is_stopping: whether new transactions are turned away, because the deployment is stopping.
     """
 
@@ -79,7 +80,7 @@ class DatabaseCore:
         *,
         prepares_early: bool = False,
     ) -> None:
-        self.prepares_early, self.is_stopping = prepares_early, False
+        self.prepares_early, self.is_stopping, self.may_interrupt = prepares_early, False, True
         self._suspects = suspects or Suspects(service, "", {}, lambda _: None)
         self.service, self.now_ms, self.retention = service, 0, Retention()
         self.effects = DatabaseEffects([], [], [])
@@ -133,8 +134,11 @@ class DatabaseCore:
         """Make room for queued flows, if too many others are waiting for the same holder."""
         for entry in self.queue.crowds.surplus(self.entries.values(), self.now_ms):
             assert entry.lock is not None
-            message = f"a row that is locked by {entry.lock.holder}"
-            self._fail(entry, Failure(FailureCause.CONFLICT, "", message))
+            # A request that cannot be cancelled would still get the row, only to be rolled back.
+            entry.is_surplus = True
+            if self.may_interrupt:
+                message = f"a row that is locked by {entry.lock.holder}"
+                self._fail(entry, Failure(FailureCause.CONFLICT, "", message))
         self._grant_lanes()
 
     def problem(self) -> tuple[str, str] | None:
@@ -376,7 +380,11 @@ class DatabaseCore:
     def _fail(self, entry: SqlEntry, failure: Failure) -> None:
         (cause, code, message, retry_after_ms), work = failure, entry.works[len(entry.answers)]
         command, is_seal = work.command, work.command.operation == SEAL
-        if cause is FailureCause.LOCKED and command.has_called and not is_seal:
+        if (
+            cause is FailureCause.LOCKED
+            and command.has_called
+            and not (is_seal or entry.is_surplus)
+        ):
             # A rerun might replace the call, so `_advance` repeats the step in this transaction.
             return
         if self._is_answer(failure, command):

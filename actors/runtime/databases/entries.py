@@ -59,6 +59,8 @@ class SqlEntry:
     # Since when the entry has been waiting for a lane or a job; None while it is idle.
     busy_ms: int | None = None
     lock: LockWait | None = None
+    # Whether the entry must give its lane to others as soon as its wait times out.
+    is_surplus: bool = False
     # Whether the shard knows why the unanswered steps are taking long.
     is_reported: bool = False
     # The receipt that the seal must replace. If `past` is set, the receipt proves that the order
@@ -88,6 +90,7 @@ class SqlEntry:
         """Record the answer to the next step, and return that step's message."""
         work = self.works[len(self.answers)]
         self.answers.append(answer)
+        self.is_surplus = False
         if not answer.code and work.command.operation not in BUILT_IN:
             self.kept[work.command.step] = work.command.position
         return work

@@ -10,12 +10,16 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raytx.actors.runtime.handlers.quarantine import CrashMarks
 from raytx.actors.runtime.stored_state.store import Retention
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import Command, Wire
 
 # These lanes run no handlers, so lock waits cannot delay them. The others are numbered from 0.
 FINISH_LANE: Final = -1
 WATCH_LANE: Final = -2
+# The SQLSTATE of a PREPARE for which all of `max_prepared_transactions` are in use.
+NO_SLOT: Final = "53200"
 
 
 class Vote(NamedTuple):
@@ -79,6 +83,15 @@ class Failure(NamedTuple):
     code: str
     message: str
     retry_after_ms: int = 0
+
+
+def without_slot(text: str) -> Failure:
+    """Describe a failed PREPARE. The flow runs again, which frees its slots in other databases."""
+    message = (
+        f"its database cannot prepare another transaction ({text}): raise PostgreSQL's "
+        "max_prepared_transactions, or lower the services' connections_max"
+    )
+    return Failure(FailureCause.CONFLICT, ErrorCode.UNAVAILABLE, clipped(message))
 
 
 class StepFailedError(Exception):
@@ -183,6 +196,9 @@ class Surveyed(NamedTuple):
     tickets: list[int]
     top: int
     votes_max: int
+    waits: "Waits | None" = None
+    # Whether the service may cancel the statements that its steps cause.
+    may_interrupt: bool = True
 
 
 class FindWaits(NamedTuple):

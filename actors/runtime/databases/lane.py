@@ -20,7 +20,14 @@ from raytx.actors.runtime.databases.attributes import ignored_attributes, isolat
 from raytx.actors.runtime.databases.connection import DatabaseConnection
 from raytx.actors.runtime.databases.connector import Connector
 from raytx.actors.runtime.databases.errors import is_nowait
-from raytx.actors.runtime.databases.jobs import Answer, Failure, FailureCause, Vote
+from raytx.actors.runtime.databases.jobs import (
+    NO_SLOT,
+    Answer,
+    Failure,
+    FailureCause,
+    Vote,
+    without_slot,
+)
 from raytx.actors.runtime.databases.requirements import without_votes
 from raytx.actors.runtime.databases.second_runs import with_second_run
 from raytx.actors.runtime.databases.session import AppSession
@@ -288,7 +295,10 @@ class PostgresLane:
                 connection.create_table()
                 self._shared.deferrables = Deferrables.of(connection.link)
                 votes, tickets = connection.votes(), connection.tickets()
-                return jobs.Surveyed(votes, tickets, connection.top(), votes_max)
+                may_interrupt = not service.raytx_prepares_early or connection.may_signal()
+                return jobs.Surveyed(
+                    votes, tickets, connection.top(), votes_max, connection.waits(), may_interrupt
+                )
             case jobs.FindReceipt(prefix):
                 return connection.find(prefix)
             case jobs.FindWaits():
@@ -391,6 +401,8 @@ class PostgresLane:
             is_second = isinstance(error, psycopg.IntegrityError) and "raytx_receipts" in str(error)
             if is_second or app.is_conflict(error):
                 return _conflict(error)
+            if error.sqlstate == NO_SLOT:
+                return without_slot(app.text_of(error))
             advice = self._current().seal_advice()
             is_trial = advice and isinstance(error, psycopg.errors.ReadOnlySqlTransaction)
             if isinstance(error, InvalidSavepointSpecification) or (

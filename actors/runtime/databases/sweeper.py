@@ -2,7 +2,8 @@
 
 Each tick looks at the steps that wait, and wounds the younger holders. That breaks the deadlocks
 across databases, which no single server can see. Each sweep asks the shards about old open and
-prepared transactions, and ends the sessions that nobody owns any more.
+prepared transactions, says which of them other programs are waiting for, and ends the sessions that
+nobody owns any more.
 """
 
 from collections.abc import Iterator
@@ -35,7 +36,10 @@ VOTES_SHOWN_MAX: Final = 100
 class Sweeper:
     """Adds its jobs, replies and inquiries to the effects of the core."""
 
-    def __init__(self, core: DatabaseCore) -> None:
+    def __init__(self, core: DatabaseCore, *, frees_rows: bool = False) -> None:
+        self._frees_rows = frees_rows
+        # The transactions for whose rows other programs were waiting at the last sweep.
+        self._blocking: list[str] = []
         self._core, self._step = core, seal_name(core.service)
         self._is_finding_waits = self.is_surveying = False
         # The tickets of the sessions that had no entry at the last sweep.
@@ -106,6 +110,7 @@ class Sweeper:
             "problem": (core.problem() or ("", ""))[1],
             "has_lost": core.has_lost,
             "mark": core.mark,
+            "blocking": [] if self._frees_rows else self._blocking,
         }
 
     def _report_silent(self) -> None:
@@ -177,9 +182,10 @@ class Sweeper:
     ) -> None:
         self.is_surveying, core = False, self._core
         if isinstance(found, Failure):
-            core.outage = found.message
+            core.outage, self._blocking = found.message, []
             return
-        core.outage, core.knows_votes = "", True
+        core.outage, core.knows_votes, core.may_interrupt = "", True, found.may_interrupt
+        self._note_programs(found.waits or {})
         core.note_top(found.top, mark)
         core.queue.limit(found.votes_max)
         self._note_votes(found.votes, known)
@@ -190,6 +196,20 @@ class Sweeper:
                 core.drop(entry)
         if core.retention.watermark_ms and self.losses is not None:
             self._watch(jobs.Purge(core.retention, self.losses), lambda _: None)
+
+    def _note_programs(self, waits: Waits) -> None:
+        """Report the holders that other programs wait for, so that the stalled ones give way."""
+        owners = self._owners()
+        ahead = (one for key in waits if isinstance(key, str) for one in _blockers(key, waits))
+        found = dict.fromkeys(owners[one] for one in ahead if one in owners)
+        holders = [
+            entry
+            for entry in found
+            if self._core.now_ms - entry.began_ms >= SWEEP_MS and not entry.is_sealed
+        ]
+        self._blocking = [entry.transaction for entry in holders]
+        for entry in holders:
+            self._ask_about(entry, is_contested=self._frees_rows, blocks_program=True)
 
     def _note_votes(self, found: dict[Vote, int], known: set[Vote]) -> None:
         """Adopt the database's list of votes, and ask about those that have no entry."""
@@ -219,7 +239,12 @@ class Sweeper:
         core.interrupt(tuple(stale), ends=True)
 
     def _ask_about(
-        self, entry: SqlEntry, *, is_contested: bool = False, wound: bool = False
+        self,
+        entry: SqlEntry,
+        *,
+        is_contested: bool = False,
+        wound: bool = False,
+        blocks_program: bool = False,
     ) -> None:
         # The answer would end earlier executions too, so their votes count as well.
         is_sealed = any(vote.transaction == entry.transaction for vote in self._core.votes)
@@ -233,6 +258,7 @@ class Sweeper:
                 is_contested=is_contested,
                 is_carried=not is_sealed,
                 is_sealed=is_sealed,
+                blocks_program=blocks_program,
             )
         )
 

@@ -1,10 +1,10 @@
 """Decides what the result of an envelope means for its step, without I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Any, Final
 
-from raytx.actors.runtime.databases.jobs import Failure, FailureCause
+from raytx.actors.runtime.databases.jobs import NO_SLOT, Failure, FailureCause, without_slot
 from raytx.actors.runtime.web_services.client import StatusError
 from raytx.actors.runtime.web_services.envelope import (
     CannotConnectError,
@@ -70,6 +70,8 @@ def failure_of_reply(
     `is_prepared` says whether the database has a prepared transaction with the envelope's name.
     """
     match reply.outcome:
+        case WebOutcome.CONFLICT if reply.sqlstate == NO_SLOT:
+            return without_slot(redact(reply.message))
         case WebOutcome.CONFLICT:
             # Only a real wait is repeated in the same execution, and only if its name is free.
             may_repeat = waited_ms >= envelope.lock_timeout_ms and not is_prepared
@@ -88,9 +90,20 @@ def failure_of_reply(
     return failure(FailureCause.LOST, ErrorCode.UNAVAILABLE, message) if problem else None
 
 
-def summaries(requests: list[WebRequest], reply: WebReply | None) -> list[str]:
+def settled(found: Failure, has_left_trace: Callable[[], bool]) -> Failure:
+    """Let a lost request be retried alone, if it is neither running nor prepared.
+
+    Call this after releasing the claim, when no further copy of the request can begin.
+    """
+    is_gone = found.cause is FailureCause.LOST and not has_left_trace()
+    return found._replace(cause=FailureCause.RAISED) if is_gone else found
+
+
+def summaries(requests: list[WebRequest], reply: WebReply | None, error: str = "") -> list[str]:
     """Give each request's method, path and status, and nothing that may be a credential."""
     statuses = [str(response.status) for response in reply.responses] if reply else []
+    why = clipped(redact(reply.message if reply else error))
+    statuses += [f"no response, because {why}"] if why else []
     statuses += ["no response"] * len(requests)
     return [
         f"{clipped(request.describe(), _REQUEST_CHARS_MAX)}: {status}"

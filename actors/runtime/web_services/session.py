@@ -42,6 +42,7 @@ from raytx.actors.runtime.web_services.outcomes import (
     failure_of_reply,
     failure_of_status,
     refusal_code,
+    settled,
     summaries,
 )
 from raytx.orchestrator.errors import ErrorCode
@@ -187,20 +188,25 @@ class WebSession:
                     self._vote.check_may_send(requests[0].describe())
                     return self._send(requests)
                 except StepFailedError as error:
-                    self._error = error
+                    self._error = StepFailedError(settled(error.failure, self._has_left_trace))
                 except psycopg.Error:
                     self._error = TransactionLostError("lost its connection")
             raise self._error
+
+    def _has_left_trace(self) -> bool:
+        """A running request may prepare at any moment, so look for its session first."""
+        try:
+            return self._ticket in self.connection.tickets() or bool(self._proof(""))
+        except psycopg.Error:
+            return True
 
     def _send(self, requests: list[WebRequest]) -> list[WebResponse]:
         traceparent = current_traceparent() or self._run.command.traceparent
         envelope = self._claimed([_traced(request, traceparent) for request in requests])
         began_s = time.monotonic()
-        reply = None
         try:
             reply = self._post(envelope, traceparent)
         finally:
-            self._log(requests, reply)
             proof = self._proof("ROLLBACK")
         waited_ms = int((time.monotonic() - began_s) * 1_000)
         self._has_written |= reply.has_written
@@ -245,15 +251,17 @@ class WebSession:
         try:
             reply = self._endpoint.post(envelope, traceparent)
         except EndpointError as error:
+            self._log(envelope.requests, None, str(error))
             # The service's `base_url` and `secret` may be functions with a newer answer.
             self._forget_endpoint()
             raise StepFailedError(failure_of_error(error)) from None
         if self._warn:
             for text in reply.warnings:
                 self._warn(clipped(redact(text)))
+        self._log(envelope.requests, reply)
         return reply
 
-    def _log(self, requests: list[WebRequest], reply: WebReply | None) -> None:
+    def _log(self, requests: list[WebRequest], reply: WebReply | None, error: str = "") -> None:
         command = self._run.command
         log_event(
             "web_requests",
@@ -262,7 +270,7 @@ class WebSession:
             step=command.step,
             status=reply.outcome.value if reply else "unanswered",
             attempt=command.attempt,
-            requests=summaries(requests, reply),
+            requests=summaries(requests, reply, error),
         )
 
     def _proof(self, after: str) -> str:

@@ -18,8 +18,10 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.chains import conclude, may_be_misled, rests_on_others
 from raytx.orchestrator.core.driver import Driver, FinishPlan
+from raytx.orchestrator.core.failing_steps import failing_prepares
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
+from raytx.orchestrator.core.flows.parts import ANY_REQUEST
 from raytx.orchestrator.core.flows.progress import (
     UNLOGGED,
     FlowProgress,
@@ -440,6 +442,9 @@ class FlowDriver(Driver[Transaction]):
             if (progress := txn.steps.get(name)) is not None:
                 step = cast("StagedStep", progress.step)
                 fingerprint = fingerprint_of(step.operation, step.request)
+                if txn.databases and answer.code in (*STEP_TIMEOUTS, UNANSWERED):
+                    # The rerun may put other generated ids into the request.
+                    fingerprint = ANY_REQUEST
                 identity = name, step.service, step.operation, fingerprint
                 run.left_out[identity] = replace(answer, is_left_out=True)
                 self._delivery.withdraw(txn, progress)
@@ -519,8 +524,10 @@ class FlowDriver(Driver[Transaction]):
                 f"its rows in the database of {txn.stale_at!r} keep changing while it calls a "
                 f"provider: {CURES}; {stale.message}"
             )
-        elif is_within_limits(stages):
+        elif is_within_limits(stages, has_caller=not txn.parks_on_fault):
             return following
+        elif not txn.parks_on_fault and (failing := next(failing_prepares(txn), None)):
+            return _ended_by_outage(stale, failing)
         else:
             message = f"its calls have been replaced too often: {stale.message}"
         return replace(stale, message=clipped(message), is_fault=True)
@@ -604,6 +611,8 @@ class FlowDriver(Driver[Transaction]):
         stage = UNLOGGED if steps[0].locking else len(flow.records.stages) - 1
         if txn.databases and steps[0].locking and flow.run and flow.run.has_called:
             execution_of(txn).note_call()
+        elif txn.databases and not steps[0].locking and (execution := txn.execution):
+            execution.note_call_after(txn.databases)
         for step in steps:
             staged = StagedStep(
                 step.name,
@@ -728,3 +737,15 @@ def _is_locking(following: Send | Sleep) -> bool:
 
 # Every transaction that this driver is given has a flow.
 _flow_of: Callable[[Transaction], FlowProgress] = attrgetter("flow")
+
+
+def _ended_by_outage(stale: Fail, failing: StepProgress) -> Fail:
+    step = failing.step
+    message = (
+        f"another try would call its provider a sixth time: step {step.name!r} failed at "
+        f"{step.service}; last: {failing.error_code}: {failing.error_message}"
+    )
+    code, message = ErrorCode.SERVICE_UNAVAILABLE, clipped(message)
+    return replace(
+        stale, code=code, message=message, service=step.service, step=step.name, is_fault=False
+    )

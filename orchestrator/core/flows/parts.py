@@ -32,6 +32,8 @@ from raytx.orchestrator.wire.records import (
 
 StepIdentity = tuple[str, str, str, bytes]
 _Step = TypeVar("_Step", FlowStep, LoggedStep)
+# In place of a fingerprint, this leaves a step out whatever its request is.
+ANY_REQUEST = b"*"
 
 
 class Parts:
@@ -152,12 +154,16 @@ class Parts:
             steps.append(_built_in(f"(undo {names[0]})", service, UNDO, request))
         return steps
 
+    def left_out_key(self, step: FlowStep) -> StepIdentity:
+        exact = identity_of(logged_step_of(step))
+        return exact if exact in self.left_out else (*exact[:3], ANY_REQUEST)
+
     def take_back(self, step: FlowStep) -> bool:
         """Take back a step that was left out as not needed, because the function needs it."""
         answer = step.answer
         if not (answer and answer.is_left_out and answer.code == UNANSWERED and step in self.steps):
             return False
-        del self.left_out[identity_of(logged_step_of(step))]
+        del self.left_out[self.left_out_key(step)]
         self.steps.remove(step)
         step.answer = None
         return True

@@ -25,6 +25,7 @@ from raytx.orchestrator.wire.records import Staged, StepAnswer
 REPLACEMENTS_MAX = 10
 UNANSWERED_REPLACEMENTS_MAX = 100
 # How many of those replacements may follow serialization failures or deadlocks between holds.
+# For an order with a caller, this limits the replacements of any cause.
 LOST_CALLS_MAX = 4
 CURES = "lock those rows before the call, or leave generated ids out of its request"
 
@@ -112,7 +113,9 @@ def binding_failures(stages: Sequence[Staged]) -> dict[StepIdentity, StepAnswer]
     return found
 
 
-def is_within_limits(stages: Sequence[Staged]) -> bool:
+def is_within_limits(stages: Sequence[Staged], *, has_caller: bool = False) -> bool:
+    if has_caller:
+        return sum(stage.replaces is not None for stage in stages) <= LOST_CALLS_MAX
     answered, total = _counts(stages)
     return answered <= REPLACEMENTS_MAX and total <= UNANSWERED_REPLACEMENTS_MAX
 
@@ -133,10 +136,10 @@ def has_open_call(stages: Sequence[Staged], replaced: Container[int]) -> bool:
 def retry_pause_ms(stages: Sequence[Staged]) -> int:
     """Return how long a stalled flow must pause, so that an outage rarely reaches a limit.
 
-    The pauses add up to half an hour for accepted calls, and to two days for unanswered ones.
+    The pauses add up to 108 minutes for accepted calls, and to two days for unanswered ones.
     """
     answered, total = _counts(stages)
-    return max(1_000 << min(answered, REPLACEMENTS_MAX), 500 * total * total) if total else 0
+    return max(1_000 << min(2 * answered, REPLACEMENTS_MAX), 500 * total * total) if total else 0
 
 
 def _counts(stages: Sequence[Staged]) -> tuple[int, int]:

@@ -48,7 +48,7 @@ from raytx.orchestrator.core.flows.moves import (
     wait_after_sql,
     wait_text,
 )
-from raytx.orchestrator.core.flows.parts import Parts, final_step_of, identity_of, logged_step_of
+from raytx.orchestrator.core.flows.parts import Parts, final_step_of, logged_step_of
 from raytx.orchestrator.core.flows.replacements import AbandonedCalls, basis_of, binding_failures
 from raytx.orchestrator.core.flows.replay import ReplayCursor, not_deterministic, wait_identity
 from raytx.orchestrator.core.flows.rewinds import Rewind
@@ -508,7 +508,7 @@ class FlowRun(ReplayCursor):
         if self.left_out:
             for step in steps:
                 if step.name not in self._needed:
-                    step.answer = self.left_out.get(identity_of(logged_step_of(step)))
+                    step.answer = self.left_out.get(parts.left_out_key(step))
             unsent = [step for step in steps if step.answer is None]
         # Within a part, the answers that abandon a step may still change, so they are not logged.
         if self._abandoned.unlogged and unsent and not (parts.steps or later):

@@ -222,7 +222,7 @@ class SimulatedDatabase:
             case jobs.Survey():
                 ages = {vote: max(now_ms - one.wall_ms, 0) for vote, one in contents.votes.items()}
                 tickets = [one.name for one in server.open if isinstance(one.name, int)]
-                return jobs.Surveyed(ages, tickets, contents.top, VOTES_MAX)
+                return jobs.Surveyed(ages, tickets, contents.top, VOTES_MAX, server.waits())
             case jobs.FindReceipt():
                 return self._find(job.prefix)
             case jobs.FindWaits():

@@ -132,6 +132,7 @@ class Server:
     """One service's database.
 
     Attributes:
+        app_down_until_ms: until then, the gateway of a web service answers 502.
         versions: for each row, the `version` of its latest change.
         era: the number of times that the deployment's log has been restored.
         lost: the votes and commits that restores of this database have discarded.
@@ -143,7 +144,7 @@ class Server:
     def __init__(self, name: str, soon: Callable[[Callable[[], None]], None]) -> None:
         self.name, self.contents, self._soon = name, Contents(), soon
         self.open: list[OpenTransaction] = []
-        self.down_until_ms = self.era = self.version = 0
+        self.down_until_ms = self.app_down_until_ms = self.era = self.version = 0
         self.versions: dict[str, int] = {}
         self.lost: set[Vote] = set()
         self.settled: set[Vote] = set()

@@ -150,7 +150,9 @@ class SimulatedWebDatabase(SimulatedDatabase):
             self._cluster.after(after_ms, None, partial(self._arrive, post, pause_ms, answer))
 
         answer, lost = partial(self._receive, post), NoAnswerError(SIMULATED_FAILURE)
-        if fault == "old replica":
+        if self._cluster.now_ms < self._server.app_down_until_ms:
+            answer(NoMiddlewareError(SIMULATED_FAILURE, 502))
+        elif fault == "old replica":
             answer(NoMiddlewareError(SIMULATED_FAILURE, 404))
         elif fault == "lost response":
             arrive(1, 0, lambda *_: self._cluster.after(delay_ms, None, partial(answer, lost)))
@@ -214,7 +216,8 @@ class SimulatedWebDatabase(SimulatedDatabase):
         if post.session not in self._server.open:
             result = LOST
         elif failure := self._failure_of(post, reply, is_prepared=prepared is not None):
-            result = failure
+            sessions = [one for one in self._server.open if one.name == post.session.name]
+            result = outcomes.settled(failure, lambda: bool(prepared or sessions[1:]))
         elif reply.outcome is WebOutcome.PREPARED:
             self._cluster.reach(Situation.PREPARED_EARLY)
             execution.vote.note_prepared(EarlyWrite(command, ""))
