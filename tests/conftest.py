@@ -16,7 +16,11 @@ from pathlib import Path
 import pytest
 import typer.main
 
-from distribution import pytest_collection_modifyitems, pytest_xdist_auto_num_workers  # noqa: F401 - hooks
+from distribution import (  # noqa: F401 - hooks
+    pytest_collection_modifyitems,
+    pytest_itemcollected,
+    pytest_xdist_auto_num_workers,
+)
 from postgres_fixtures import postgres, postgres_installed, postgres_url  # noqa: F401 - fixtures
 from raytx.orchestrator.definitions.settings import LogLevel
 from raytx.orchestrator.telemetry.event_log import configure_logging

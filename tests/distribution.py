@@ -36,6 +36,12 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return PROCESSES if paths == [Path(__file__).resolve().parent] else 0
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """The gate runs every release test."""
+    if item.path.parent.name == "release":
+        item.add_marker("gate")
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Put the slow tests last, because they leave their process connected to a Ray head."""
     slow = [item for item in items if is_slow(item)]

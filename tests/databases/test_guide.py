@@ -59,6 +59,7 @@ def test_members_service_with_the_engine_of_members(rig, with_members):
     assert [rig.run(join, pays).code for pays in (0, 1, 1)] == ["DECLINED", "", "NAME_TAKEN"]
 
 
+@pytest.mark.slow
 def test_the_example(server, tmp_path, monkeypatch):
     write_examples(tmp_path)
     for schema in blocks("sql", PAGE):

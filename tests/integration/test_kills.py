@@ -14,7 +14,7 @@ import pytest
 from integration.shop import POOR, Shop, order
 from raytx.orchestrator import Settings
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.gate]
 
 ORDERS = 300
 SERVING_S = 30

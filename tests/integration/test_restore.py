@@ -284,6 +284,7 @@ def test_a_backup_of_an_earlier_release_counts_until_it_has_run(
     assert len(place_at(billing.data).losses()) == losses
 
 
+@pytest.mark.slow
 def test_a_paused_start_answers_questions_and_continues_nothing(billing: Billing) -> None:
     billing_app.broken.add("mail")
     with billing.start(scheduled) as client:

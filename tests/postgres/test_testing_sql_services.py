@@ -87,6 +87,7 @@ def scratch_databases(admin) -> list[str]:
     return [name for (name,) in admin.execute(query, [PREFIX])]
 
 
+@pytest.mark.slow
 def test_a_bound_session_that_is_closed_with_writes_is_found(warehouse) -> None:
     closes = "with Session(db.connection()) as own: own.execute(text('DELETE FROM stock'))"
     warehouse.edit(
@@ -184,6 +185,7 @@ def test_tables_and_columns_can_be_ignored(warehouse) -> None:
 
 
 @pytest.mark.parametrize("part", ["sweep", "simulator"])
+@pytest.mark.slow
 def test_sweep_and_schedules_run_the_audit_on_the_tables(warehouse, part) -> None:
     warehouse.edit(("SET held = held - %(quantity)s WHERE", "SET held = held WHERE"))
     result = warehouse.run("--only", part, "--seeds", "5")

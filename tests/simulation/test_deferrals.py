@@ -82,6 +82,7 @@ def in_memory(cluster: Driven) -> int:
 
 @pytest.mark.parametrize("kind", APPS)
 @pytest.mark.parametrize(("mode", "on_disk"), [("raises", True), ("not yet", False)])
+@pytest.mark.slow
 def test_a_backlog_outlasts_crashes_and_the_retention_period(kind, mode, on_disk) -> None:
     consumer["mode"] = mode
     options = {"open_max": OPEN_MAX, "shards": 1, "retention_ms": in_ms(timedelta(seconds=10))}

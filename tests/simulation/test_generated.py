@@ -52,6 +52,7 @@ async def _keep_lock_rows(*_) -> None: ...
         ),
     ],
 )
+@pytest.mark.slow
 def test_a_planted_bug_is_found(owner: type, name: str, wrong: object, options: dict) -> None:
     with patch.object(owner, name, wrong):
         run = first_failure(**options)
@@ -87,10 +88,12 @@ def test_a_key_that_one_step_deletes_and_the_next_restores_changes_no_range() ->
     assert (run.violation, run.committed) == (None, 6)
 
 
+@pytest.mark.slow
 def test_generated_schedules_reach_every_situation() -> None:
     assert {one for run in witnesses() for one in run.reached.situations} == set(Situation)
 
 
+@pytest.mark.slow
 def test_a_few_schedules_give_every_check_something_to_compare(monkeypatch) -> None:
     reached, findings, loop = Counter[str](), schedule.findings, programs._loop
 

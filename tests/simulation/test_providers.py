@@ -72,6 +72,7 @@ def test_no_crash_or_lost_message_leaves_a_hold() -> None:
     assert report.violation is None, report.violation
 
 
+@pytest.mark.slow
 def test_no_sequence_of_events_leaves_an_authorization_behind() -> None:
     """The request may arrive at any point relative to the cancel, both voids and a crash."""
     ends = Counter()

@@ -56,6 +56,7 @@ def test_an_operator_settles_the_vote_of_a_restored_sleeper_that_blocks_other_fl
     pytest.fail("no such vote has blocked a flow")
 
 
+@pytest.mark.slow
 def test_a_second_charge_for_a_lost_order_that_is_submitted_again_is_found() -> None:
     books = 2
     options = Options(

@@ -242,6 +242,7 @@ def test_an_attribute_of_the_apps_own_limits_nothing(own: object) -> None:
     assert outcomes(burst(Gateway(own), "buy", 3, deadline_ms=2_000)) == {"COMMITTED": 3}
 
 
+@pytest.mark.slow
 def test_random_faults_raise_no_false_alarm_about_a_low_limit() -> None:
     workload = Workload(app_of(Gateway(RateLimit(1 / 3_600))), "woken")
     assert explore(Simulator(workload), range(8)).violation is None

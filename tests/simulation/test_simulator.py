@@ -190,6 +190,7 @@ def test_the_command_accepts_more_workers_than_jobs() -> None:
     assert len(run_all(plan).explored["place_order"].traces) == 2
 
 
+@pytest.mark.slow
 def test_the_command_prints_how_to_repeat_a_violation() -> None:
     with patch.dict(ledger.TABLE, {(ledger.RowState.COMMITTED, Kind.COMMIT): Action.VIOLATION}):
         result = CliRunner().invoke(

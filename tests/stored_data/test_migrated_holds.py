@@ -89,6 +89,7 @@ DISTURBING = [
 
 @only_sqlite
 @pytest.mark.parametrize("is_checked", [True, False])
+@pytest.mark.slow
 def test_a_migration_that_disturbs_a_hold_names_the_holder(data, monkeypatch, is_checked) -> None:
     with start(data) as client:
         run(client, "restock", teas=10)

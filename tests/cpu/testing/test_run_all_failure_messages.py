@@ -126,6 +126,7 @@ def test_a_failed_scenario_reports_the_exception_of_a_handler_first(run) -> None
 
 
 @pytest.mark.parametrize("part", ["sweep", "simulator"])
+@pytest.mark.slow
 def test_raytx_test_names_the_exception_of_a_handler_above_a_short_trace(part, monkeypatch) -> None:
     monkeypatch.setattr(crash_sweep, "CASES_MAX", 1)
     monkeypatch.setattr(simulator, "_SHRINK_RUNS_MAX", 0)

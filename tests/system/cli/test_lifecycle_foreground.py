@@ -8,6 +8,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
+import pytest
 
 from child_processes import ChildProcess
 from containers import NEW_CONTAINER, needs_containers
@@ -43,6 +44,7 @@ def foreground(folder, app, *prefix):
                     process.kill()
 
 
+@pytest.mark.slow
 def test_sigterm_during_the_start_stops_the_supervisor(tmp_path):
     with foreground(tmp_path, SLOW_APP) as (up, (supervisor, *_)):
         up.terminate()

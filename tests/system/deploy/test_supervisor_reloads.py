@@ -116,6 +116,7 @@ def test_restarts_end_when_the_operator_takes_over(action: str, tmp_path: Path) 
         assert directory.running() is None
 
 
+@pytest.mark.slow
 def test_a_restart_never_deploys_edits_in_place_of_a_lost_copy(tmp_path: Path) -> None:
     (shop := tmp_path / "project/shop.py").parent.mkdir()
     shop.write_text(APP)
@@ -155,6 +156,7 @@ if "--crash" in sys.argv:
         assert directory.record().state == "stopped"
 
 
+@pytest.mark.slow
 def test_reloads_still_work_after_a_request_could_not_be_read(tmp_path: Path) -> None:
     (shop := tmp_path / "project/shop.py").parent.mkdir()
     shop.write_text(APP)
@@ -274,6 +276,7 @@ def test_a_supervisor_loads_new_code_only_on_request(directory: DataDirectory, s
     assert next_run(directory, third).namespace == "newer"
 
 
+@pytest.mark.slow
 def test_a_restore_is_noted_when_up_replaces_a_crashed_deployment(tmp_path: Path) -> None:
     (shop := tmp_path / "project/shop.py").parent.mkdir()
     (needed := tmp_path / "needed").touch()

@@ -153,6 +153,7 @@ def test_the_services_keep_their_contract(examples: Path, name: str) -> None:
         assert report.ok, report
 
 
+@pytest.mark.slow
 def test_the_bug_of_the_tutorial_is_reported_as_shown(examples: Path) -> None:
     page = (ROOT / "docs/tutorial/break-it.md").read_text()
     source = patched(EXAMPLES["trips"], page)
@@ -351,6 +352,7 @@ def test_the_tracer_provider_writes_spans_to_a_file(examples: Path) -> None:
     assert (span["name"], span["resource"]["attributes"]["service.name"]) == ("a", "shard-0")
 
 
+@pytest.mark.slow
 def test_the_ray_serve_example_is_an_application(examples: Path) -> None:
     # Use a separate process, because importing Ray Serve raises deprecation warnings.
     check = "import shop_on_ray, ray.serve; assert type(shop_on_ray.app) is ray.serve.Application"

@@ -46,6 +46,7 @@ def test_the_example_passes(raytx_test):
 
 
 @pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.slow
 def test_a_bug_shows_in_the_providers_books(raytx_test, mistake, monkeypatch):
     # Shrinking takes hundreds of schedules, and has tests of its own.
     monkeypatch.setattr("raytx.testing.Simulator.shrink", lambda _, run: run)
@@ -62,6 +63,7 @@ def test_the_sweep_prints_the_command_that_repeats_a_failure(raytx_test):
     assert raytx_test(source, *options.split()).stdout == first.stdout
 
 
+@pytest.mark.slow
 def test_a_client_attribute_may_change_if_that_is_declared(raytx_test):
     source = SOURCE.replace(VOID, f"self.provider.last = call.key; {VOID}")
     refused = raytx_test(source, "--only", "contract")

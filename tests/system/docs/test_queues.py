@@ -12,6 +12,7 @@ from polling import until
 pytestmark = pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 
 
+@pytest.mark.slow
 def test_orders_come_from_a_stream_and_go_to_another_in_commit_order(tmp_path, monkeypatch):
     with (
         redis_server(tmp_path, monkeypatch),
