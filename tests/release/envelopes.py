@@ -33,7 +33,7 @@ CALLS = {
 
 @contextmanager
 def banks_server():
-    with PostgresServer(max_prepared_transactions="64", fsync="off") as server:
+    with PostgresServer(max_prepared_transactions="64", max_connections="200", fsync="off") as server:
         server.sql("CREATE ROLE finisher LOGIN")
         server.sql("CREATE ROLE app LOGIN IN ROLE finisher")
         yield server

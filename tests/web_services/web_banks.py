@@ -2,7 +2,9 @@
 
 import io
 import json
+import socket
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
@@ -115,7 +117,7 @@ class Site(ExitStack):
         self.plain = bank_app(engine, self.seen)
         self.joined = Join(self.plain, engine=engine, secret=SECRET)
         self.callback(self.joined.close)
-        server = self.enter_context(_Server(("127.0.0.1", 0), _Quiet))
+        self._server = server = self.enter_context(_Server(("127.0.0.1", 0), _Quiet))
         server.workers = self.enter_context(ThreadPoolExecutor(workers))
         if tls:
             server.socket = tls.wrap_socket(server.socket, server_side=True)
@@ -132,6 +134,14 @@ class Site(ExitStack):
     def names(self) -> list[str]:
         """The name under which each writing envelope was to be prepared."""
         return [one["prepare"]["name"] for one in self.envelopes if one["prepare"]]
+
+    def refuse_connections(self, seconds: float) -> None:
+        server = self._server
+        server.shutdown()
+        server.socket.close()
+        time.sleep(seconds)
+        server.socket = socket.create_server(server.server_address)
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
 
     def _serve(self, environ, start_response):
         if "/_raytx/" not in environ["PATH_INFO"]:

@@ -67,7 +67,7 @@ def test_a_rollback_that_keeps_failing_is_reported_with_its_error() -> None:
         reply = Reply(transaction, "b", Kind.ROLLBACK, attempt, Status.ERROR, "E_MINE", "a bug")
         core.receive([reply], attempt * 1_000)
         core.tick(attempt * 1_000 + 999)
-    assert list(core.failing_steps) == [(transaction, "b", "s", 3, "E_MINE", "a bug")]
+    assert list(core.failing_steps) == [(transaction, "b", "s", 3, "E_MINE", "a bug", True, False)]
 
 
 def test_an_inquiry_rolls_a_step_back_once_the_later_steps_have_acknowledged() -> None:
