@@ -11,6 +11,7 @@ from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
 from raytx.orchestrator.values.labels import Labels
+from raytx.orchestrator.values.plain import decode_plain
 from raytx.orchestrator.wire import trace_context
 from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin
 from raytx.orchestrator.wire.messages import SubmitRequest
@@ -80,6 +81,15 @@ def check(sagas: Mapping[str, Saga], request: SubmitRequest) -> tuple[Saga, Base
     except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
         raise invalid_input(f"{saga.name}: validation raised {type(error).__name__}") from None
     return saga, data, saga.business_key_of(data), saga.labels_of(data) if saga.labels else ()
+
+
+def accepts(saga: Saga, plain: bytes) -> bool:
+    """Whether a client with the deployed code could submit this plain data, given as msgpack."""
+    try:
+        saga.decode_input(saga.encode_input(decode_plain(plain)))
+    except BaseException:  # noqa: BLE001 - no exception of a validator may end the shard
+        return False
+    return True
 
 
 def check_deadline(duration_ms: object) -> None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from raytx.orchestrator.core import admission
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import (
     Effects,
@@ -240,6 +241,17 @@ class Shard(Actor):
             )
         )
 
+    async def check_input(self, payload: bytes) -> bytes:
+        """Take a saga's name and plain data, and answer False if the data is not a valid input.
+
+        Both are msgpack. The answer is empty if this shard is not serving yet.
+        """
+        if self._state != "serving":
+            return b""
+        name, plain = msgspec.msgpack.decode(payload, type=tuple[str, bytes])
+        saga = admission.chosen(self._sagas, self._core.pauses.pins).get(name)
+        return msgspec.msgpack.encode(saga is None or admission.accepts(saga, plain))
+
     async def learn(self, payload: bytes = b"") -> bytes:
         """Fetch and apply the current pauses; returns msgpack of `Pauses`."""
         await self._opened.wait()
@@ -408,8 +420,9 @@ class Shard(Actor):
             self._spawn(scheduler.run())
 
     def _make_core(self, app: App) -> Coordinator:
+        self._sagas = {(saga.name, saga.version): saga for saga in app.sagas}
         return Coordinator(
-            {(saga.name, saga.version): saga for saga in app.sagas},
+            self._sagas,
             open_max=self._settings.open_transactions_max,
             services=app.by_service,
             external={

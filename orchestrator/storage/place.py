@@ -196,6 +196,8 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     directory: tuple[str, int] | None = None
     # The number of workers of each `DatabaseService` that has more than one.
     workers: dict[str, int] = {}
+    # Whether the shards answer `check_input`, which those of release 0.5.0 do not.
+    checks_inputs: bool = False
 
     @property
     def json_styles(self) -> JsonStyles:

@@ -63,6 +63,27 @@ def is_same_value(codec: Codec, one: bytes, other: bytes) -> bool:
     return extends(codec, one, other) or extends(codec, other, one)
 
 
+def differing_defaults(codec: Codec, new: bytes, old: bytes) -> list[str]:
+    """Return the fields in which two payloads differ, if each has a varying default factory."""
+    with suppress(Exception):
+        plain, names = decode_plain(new), []
+        for record, (own, other) in [*records_with(codec.decode(new), plain, decode_plain(old))]:
+            for name in _generated_fields(record):
+                if own and other and (key := key_in(own, record, name)) in other:
+                    names += [name] * (own[key] != other[key])
+                    own[key] = other[key]
+        if plain == decode_plain(old) or is_same_value(codec, encode_plain(plain), old):
+            return list(dict.fromkeys(names))
+    return []
+
+
+def _generated_fields(record: Any) -> Iterator[str]:
+    given = getattr(record, "model_fields_set", ())
+    for name, field in _fields(type(record)).items():  # type: ignore[arg-type]
+        if name not in given and field.default_factory not in (None, list, dict, set):
+            yield name
+
+
 def without_added(codec: Codec, new: bytes, old: bytes) -> Any:
     """Return a payload's plain data without the spare members that an older payload lacks."""
     plain = decode_plain(new)

@@ -42,6 +42,7 @@ from raytx.client.outbox import Outbox
 from raytx.client.query_sender import QUERY_S_DEFAULT, SnapshotQuery
 from raytx.client.series import cancel_series
 from raytx.client.standby import Standby
+from raytx.client.start_inputs import StartInput
 from raytx.client.starts import Start, blaming_the_code, is_only_deployed
 from raytx.deploy.app_outline import AppOutline
 from raytx.deploy.attachment import Deployment
@@ -332,8 +333,14 @@ class Client:
         key, trace = checked_key(key), self._place_in_trace(traceparent)
         start_ms = checked_start(datetime.now(UTC) if at is None else at)
         timeout_s = None if timeout_s is None else checked_timeout(timeout_s)
-        name, payload = self._encoded_start(saga, data)
+        given = self._start_input(saga, data)
         refuse_green_threads(needs_workers=True)
+        try:
+            name, payload = given.name, given.encoded()
+        except DefiniteError as error:
+            given.raise_if_judged(error)
+            judged = partial(given.raise_when_judged, error, timeout_s)
+            return self._follow(self._connection.follower.start(judged), key)
         submit = partial(
             self._connection.request,
             key,
@@ -341,7 +348,7 @@ class Client:
             self.cancel_handle,
             wait_ms=WAIT_MS_MAX,
         )
-        start = Start(cast("Connection", self._connection), self.deployment.place, name, submit)
+        start = Start(cast("Connection", self._connection), self.deployment.place, given, submit)
         return self._follow(self._connection.follower.start(partial(start.stored, timeout_s)), key)
 
     def lookup(self, *, key: str | None = None, transaction: str | None = None) -> Handle:
@@ -697,16 +704,15 @@ class Client:
         handle._source = self  # noqa: SLF001
         return self._outbox.add(handle, name)
 
-    def _encoded_start(self, saga: Any, data: Any) -> tuple[str, bytes]:
+    def _start_input(self, saga: Any, data: Any) -> StartInput:
         name = saga.name if isinstance(saga, Saga) else saga
         with blaming_the_code(applies=is_only_deployed(self.deployment, name)):
             used = self._deployed(saga)
         if used.check is not None:
             with blaming_the_code():
                 used.check.check(data)
-        return str.__str__(used.saga.name), with_decimal_context(
-            self._decimals(), used.encode, data
-        )
+        encode = partial(with_decimal_context, self._decimals(), used.encode)
+        return StartInput(self.deployment, used.saga, data, encode)
 
     def _find(self, query: TransactionQuery) -> list[TransactionSummary]:
         try:

@@ -12,6 +12,7 @@ from typing import Any
 from raytx.client.connection import Connection
 from raytx.client.follow import RETRY_S_MAX
 from raytx.client.handle import Handle
+from raytx.client.start_inputs import StartInput, code_differs
 from raytx.deploy.attachment import Deployment
 from raytx.orchestrator.errors import (
     DefiniteError,
@@ -28,9 +29,13 @@ class Start:
     """One call of `Client.start`. `submit` sends a delayed submit, which has no caller."""
 
     def __init__(
-        self, connection: Connection, place: Place, saga: str, submit: Callable[[], Handle[Any]]
+        self,
+        connection: Connection,
+        place: Place,
+        given: StartInput,
+        submit: Callable[[], Handle[Any]],
     ) -> None:
-        self._connection, self._place, self._saga, self._submit = connection, place, saga, submit
+        self._connection, self._place, self._given, self._submit = connection, place, given, submit
         self._obstacle = "the deployment is overloaded or does not answer"
         # If there is room, submit at once, so that a later request for the key cannot overtake it.
         self._handle = submit() if connection.waiting < connection.starts.in_flight_max else None
@@ -39,7 +44,10 @@ class Start:
         """Return the transaction's id once it is durable."""
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s), self._connection.starts.turns[self._saga]:
+                async with (
+                    asyncio.timeout(timeout_s),
+                    self._connection.starts.turns[self._given.name],
+                ):
                     return await self._retry()
         finally:
             self._withdraw()
@@ -56,7 +64,13 @@ class Start:
                 await self._check_earlier_use(handle, transaction)
             except RaytxError as error:
                 if error.code == ErrorCode.UNKNOWN_SAGA:
-                    raise _code_differs(error) from None
+                    raise code_differs(error) from None
+                if error.code == ErrorCode.KEY_CONFLICT:
+                    explain = self._given.explained_conflict
+                    raise await asyncio.to_thread(explain, handle.key, error) from None
+                if error.code == ErrorCode.INVALID_INPUT:
+                    # An outdated model may have spoilt the input, for example with its defaults.
+                    await self._given.raise_when_judged(error, None)
                 if not _may_pass(error):
                     raise
                 self._obstacle = str(error)
@@ -101,14 +115,8 @@ def blaming_the_code(*, applies: bool = True) -> Iterator[None]:
         yield
     except DefiniteError as error:
         if applies:
-            raise _code_differs(error) from None
+            raise code_differs(error) from None
         raise
-
-
-def _code_differs(error: RaytxError) -> IndefiniteError:
-    return unreachable_error(
-        f"try again when this program and the deployment run the same code ({error.message})"
-    )
 
 
 def _may_pass(error: RaytxError) -> bool:

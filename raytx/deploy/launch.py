@@ -133,6 +133,7 @@ def new_record(
         shards=settings.shards,
         workers=worker_counts(app),
         input_shapes={name: shape_of(saga) for name, saga in newest(app.sagas).items()},
+        checks_inputs=True,
         # Keep the previous definitions until the new run is serving.
         definitions=stored_definitions(place),
     )

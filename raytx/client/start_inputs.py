@@ -1,0 +1,145 @@
+"""Decides whether the input of a failed start is to blame, or the code of this program.
+
+A queue's consumer discards a message after a `DefiniteError`. Its copy of the app may be outdated,
+in a schema or in any code that a validator calls, so only the deployment can call an input invalid.
+"""
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing, suppress
+from typing import Any, Final, NoReturn
+
+import msgspec
+
+from raytx.client.arguments import encoded_data
+from raytx.client.follow import RETRY_S_MAX
+from raytx.deploy.attachment import Deployment
+from raytx.orchestrator.app_code.user_code import describe_failure, fresh_context
+from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga
+from raytx.orchestrator.errors import (
+    DefiniteError,
+    ErrorCode,
+    IndefiniteError,
+    RaytxError,
+    RefusedForNowError,
+    invalid_input,
+    unreachable_error,
+)
+from raytx.orchestrator.patience import stretched
+from raytx.orchestrator.rpc.transport import shard_actor
+from raytx.orchestrator.storage.sqlite.forks import FORK_GATE
+from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.transaction_log.reader import LogReader
+from raytx.orchestrator.values.added_fields import differing_defaults
+from raytx.orchestrator.values.codec import codec_of
+from raytx.orchestrator.values.plain import decode_plain
+
+ASK_S_MAX: Final = 2.0
+# A validator that raises one of these has not judged the input.
+_PASSING: Final = (ConnectionError, TimeoutError, MemoryError, IndefiniteError, RefusedForNowError)
+
+
+class StartInput:
+    """The input of one start. `encode` validates it with this program's code."""
+
+    def __init__(
+        self, deployment: Deployment, saga: Saga, data: Any, encode: Callable[[Any], bytes]
+    ) -> None:
+        self.name = str.__str__(saga.name)
+        self._deployment, self._saga, self._data, self._encode = deployment, saga, data, encode
+        self._payload = b""
+        # The input as plain data, once the deployment must be asked about it.
+        self._question = b""
+
+    def encoded(self) -> bytes:
+        """Encode the input, and raise only raytx's errors, whatever a validator raises."""
+        try:
+            self._payload = self._encode(self._data)
+        except _PASSING as error:
+            why = f"{self.name}: validation raised {describe_failure(error)}"
+            raise unreachable_error(f"{why}: try again") from error
+        except (DefiniteError, KeyboardInterrupt):
+            raise
+        except BaseException as error:
+            # A signal's handler may have raised SystemExit, which would not happen a second time.
+            if not isinstance(error, Exception) and self._is_valid_here(self._data):
+                raise
+            why = f"{self.name}: validation raised {describe_failure(error)}"
+            raise invalid_input(why) from error
+        return self._payload
+
+    def raise_if_judged(self, error: DefiniteError) -> None:
+        """Raise the error to report for a refused input, unless the deployment does not answer."""
+        if not self._is_disputable():
+            raise error
+        if self._deployment.input_shapes is not None:
+            self._raise_verdict(error)
+
+    async def raise_when_judged(self, error: RaytxError, timeout_s: float | None) -> NoReturn:
+        if not self._is_disputable():
+            raise error
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while True:
+                    await asyncio.to_thread(self._raise_verdict, error)
+                    await asyncio.sleep(RETRY_S_MAX)
+        raise unreachable_error(
+            f"the deployment did not confirm within {timeout_s:g} s that the input is invalid "
+            f"({error.message}): try again"
+        )
+
+    def explained_conflict(self, key: str, error: RaytxError) -> RaytxError:
+        """Name the fields whose default factories have caused an E_KEY_CONFLICT, if any did."""
+        try:
+            with FORK_GATE, closing(LogReader(self._deployment.place.read_log())) as log:
+                stored = log.by_key(key)
+        except (StoreError, RaytxError):
+            return error
+        if stored is None or stored.begun.saga != self.name:
+            return error
+        codec = codec_of(self._saga.input)
+        names = fresh_context().run(differing_defaults, codec, self._payload, stored.begun.input)
+        if not names:
+            return error
+        return DefiniteError(
+            ErrorCode.KEY_CONFLICT,
+            f"{error.message}. The inputs differ only in {', '.join(map(repr, names))}, whose "
+            "default_factory gives each delivery a new value. The work has been started, so do not "
+            "repeat it with a new key. Put the value into the message, or compute it in the flow",
+            field=names[0],
+        )
+
+    def _is_disputable(self) -> bool:
+        if not self._question and self._deployment.record.checks_inputs:
+            with suppress(Exception):
+                plain = encoded_data(self.name, self._data, INPUT_BYTES_MAX)
+                # The plain form may lack the flaw, such as an object of the wrong class.
+                if self._payload or not self._is_valid_here(decode_plain(plain)):
+                    self._question = msgspec.msgpack.encode((self.name, plain))
+        return bool(self._question)
+
+    def _is_valid_here(self, data: Any) -> bool:
+        try:
+            self._encode(data)
+        except KeyboardInterrupt:
+            raise
+        except BaseException:  # noqa: BLE001 - a user's validator may raise anything
+            return False
+        return True
+
+    def _raise_verdict(self, error: RaytxError) -> None:
+        call = shard_actor(0), "check_input", self._question
+        try:
+            (answer,) = self._deployment.ask([call], stretched(ASK_S_MAX))
+        except (StoreError, RaytxError):
+            return
+        if answer and msgspec.msgpack.decode(answer):
+            raise code_differs(error) from None
+        if answer or not self._deployment.record.checks_inputs:
+            raise error
+
+
+def code_differs(error: RaytxError) -> IndefiniteError:
+    return unreachable_error(
+        f"try again when this program and the deployment run the same code ({error.message})"
+    )
