@@ -164,3 +164,14 @@ def test_the_checker_finds_starved_work_without_a_caller() -> None:
     for number in range(21):
         served.note_turn((str(number), "charge"), 1_000 * number, has_caller=True)
     assert served.end_wait(renewal, 21_000, 0).startswith("starved renewal charge")
+
+
+@pytest.mark.parametrize(
+    ("steps", "since_ms", "is_excused"), [("ab", 0, False), ("abc", 0, True), ("abc", 9_000, False)]
+)
+def test_the_checker_allows_a_pause_only_after_several_rejections(steps, since_ms, is_excused):
+    served, order = ServedCalls(rates := CallRates(None)), ("order", "charge")
+    for step in steps:
+        rates.note_rejection((step, "charge"), 0, 3_000, is_for_all=False)
+    served.note_wait(order, since_ms, has_caller=True)
+    assert (served.end_wait(order, since_ms + 2_000, 0) == "") == is_excused

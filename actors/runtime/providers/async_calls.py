@@ -29,9 +29,15 @@ from raytx.actors.runtime.providers.outside_calls import (
     call_failed,
     undoes_unknown,
 )
-from raytx.actors.runtime.providers.provider import Provider, is_unreachable, requested_delay
-from raytx.actors.runtime.providers.rate_limits import RateLimit
+from raytx.actors.runtime.providers.provider import (
+    Provider,
+    is_bad_request,
+    is_unreachable,
+    requested_delay,
+)
+from raytx.actors.runtime.providers.rate_limits import PAUSE_MS_DEFAULT, RateLimit
 from raytx.actors.runtime.providers.rejections import Rejections
+from raytx.actors.runtime.providers.shared_limit import PausedError, SharedLimit
 from raytx.actors.runtime.providers.turns import Claim, Group, Slots, Turns
 from raytx.actors.runtime.stored_state.cache import LruCache
 from raytx.orchestrator.app_code.threads import stack_of
@@ -44,7 +50,7 @@ from raytx.orchestrator.app_code.user_code import (
 from raytx.orchestrator.application.app_loop import take_app_loop
 from raytx.orchestrator.errors import ErrorCode, RaytxError
 from raytx.orchestrator.limits import clipped
-from raytx.orchestrator.retry import PROVIDER_IS_DOWN
+from raytx.orchestrator.retry import AWAITS_TURN, PROVIDER_IS_DOWN
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.watchdog import LoopProbe
 from raytx.orchestrator.values.redaction import redact
@@ -115,6 +121,7 @@ class AsyncCalls:
         )
         self._turns = Turns(rate_limit, slots)
         self._rejections = Rejections(self._turns, has_limit=rate_limit is not None)
+        self._shared_limit, self._has_declared_limit = SharedLimit(), rate_limit is not None
         self._calls = OutsideCalls()
         self._running: dict[Key, asyncio.Task[None]] = {}
         # The second call of a step whose first call may hang, or the timer that starts it.
@@ -171,12 +178,19 @@ class AsyncCalls:
         queued_ms = [
             call.since_ms[0]
             for key, call in self._calls.pending.items()
-            if not call.begun and (self._turns.is_limiting or self._rejections.wait_s(key))
+            if not call.begun
+            and (
+                self._turns.is_limiting
+                or self._rejections.wait_s(key)
+                or self._shared_limit.holds(call.command)
+            )
         ]
         if not (queued_ms or self._turns.has_limit):
             return {}
         waited_ms = _now_ms() - min(queued_ms) if queued_ms else 0
-        return self._turns.report() | {"waiting": len(queued_ms), "waited_ms": waited_ms}
+        report = self._turns.report()
+        report["paused_ms"] = max(report["paused_ms"], self._shared_limit.paused_ms)
+        return report | {"waiting": len(queued_ms), "waited_ms": waited_ms}
 
     async def close(self) -> None:
         calls = [*self._running.values(), *self._seconds.values()]
@@ -218,6 +232,9 @@ class AsyncCalls:
                 found = await self._undo_unknown(pending)
             else:
                 found = await self._run_in_turn(pending)
+        except PausedError:
+            self._send_back(key)
+            return
         except BaseException as error:
             # An exception from the app's code counts as a transient failure of this attempt.
             if isinstance(error, asyncio.CancelledError):
@@ -261,7 +278,17 @@ class AsyncCalls:
         pending.is_set_aside |= wait_s > 0 or claim.group is Group.DOUBTFUL
         if wait_s:
             await asyncio.sleep(wait_s)
-        return claim, await self._turns.take(claim) or wait_s > 0
+        has_waited = await self._turns.take(claim) or wait_s > 0
+        # Look only now, because the pause may have begun while this call was waiting for a slot.
+        if not self._shared_limit.holds(command):
+            return claim, has_waited
+        self._turns.release(claim)
+        # All these calls may belong to one customer, so the shard must keep admitting others.
+        pending.is_set_aside, pending.reported = True, 0
+        was_rejected = self._rejections.was_rejected(pending.key)
+        await self._shared_limit.wait(command, claim.group, was_rejected=was_rejected)
+        await self._turns.take(claim)
+        return claim, True
 
     def _claim_of(self, pending: RunningCall) -> Claim:
         kinds = {work.command.kind for work in pending.waiting}
@@ -275,10 +302,11 @@ class AsyncCalls:
         if not kinds.isdisjoint(FINISHERS):
             return Claim(Group.FINISHING, has_no_caller)
         if pending.command.kind is Kind.PERFORM:
-            return Claim(Group.PERFORMS)
+            return Claim(Group.PERFORMS, backlog=pending.command.backlog)
         if pending.command.has_slept_briefly:
             return Claim(Group.RESUMED)
-        return Claim(Group.UNATTENDED if has_no_caller else Group.AWAITED)
+        group = Group.UNATTENDED if has_no_caller else Group.AWAITED
+        return Claim(group, backlog=pending.command.backlog)
 
     def _plan_second_call(self, pending: RunningCall) -> None:
         """Repeat a prepare's call after half of the time that its transaction had left.
@@ -308,6 +336,7 @@ class AsyncCalls:
         pending.begun += 1
         pending.running += 1
         pending.is_early = self._rejections.is_early(pending.key)
+        began_s = asyncio.get_running_loop().time()
         try:
             async with asyncio.timeout(operation.call_ms_max / 1_000) as limit:
                 found = await self._thread.run(call)
@@ -316,6 +345,7 @@ class AsyncCalls:
                 raise
         else:
             self._rejections.note_answer(pending.key)
+            self._shared_limit.note_answer(command, began_s)
             return found
         finally:
             pending.running -= 1
@@ -348,6 +378,16 @@ class AsyncCalls:
         await asyncio.sleep(settled_s - time_s())
         return await self._run_in_turn(pending)
 
+    def _send_back(self, key: Key) -> None:
+        """Have a step's shard repeat it after the pause, without counting this attempt."""
+        self._cancel(key)
+        wait_ms = max(self._shared_limit.paused_ms, PAUSE_MS_DEFAULT)
+        more = {"retry_after_ms": wait_ms, "is_set_aside": True, "is_excused": True}
+        code, waiting = ErrorCode.OVERLOADED, self._calls.dropped(key)
+        self._reply(
+            [Handled(w, call_failed(w.command, code, AWAITS_TURN, **more)) for w in waiting]
+        )
+
     def _failed(self, pending: RunningCall, error: BaseException) -> None:
         key, command = pending.key, pending.command
         known = _expected_message(error)
@@ -358,6 +398,8 @@ class AsyncCalls:
             code = str(ErrorCode.OVERLOADED)
             if command.kind is Kind.PREPARE and pending.begun == 1:
                 self._sent.forget(key)
+            if not (delay.is_for_all or self._has_declared_limit):
+                self._shared_limit.note_rejection(command, delay.ms)
         wait_ms = delay.ms
         if delay.is_rejection:
             left_ms = command.left_ms and max(command.left_ms - _now_ms() + pending.since_ms[0], 1)
@@ -386,6 +428,7 @@ class AsyncCalls:
             if is_unreachable(error) and not isinstance(error, _TooLongError):
                 message = clipped(message + PROVIDER_IS_DOWN)
             more = {"retry_after_ms": wait_ms, "is_set_aside": delay.is_rejection}
+            more["is_bad_request"] = command.kind is Kind.PERFORM and is_bad_request(error)
             # The retry of a rejected prepare waits here, so that its shard extends its deadline.
             if delay.is_rejection and command.kind is Kind.PREPARE:
                 more |= {"retry_after_ms": 0, "is_excused": pending.is_early}

@@ -52,6 +52,9 @@ _UNREACHABLE_ERRNOS = (
 )
 # 501 Not Implemented is excluded, because it concerns the request rather than the server.
 _SERVER_ERRORS: Final = frozenset(range(500, 600)) - {501}
+_CLIENT_ERRORS: Final = frozenset(range(400, 500)) - {HTTPStatus.REQUEST_TIMEOUT}
+# How smtplib and aiosmtplib report a bad address.
+_BAD_RECIPIENT_NAMES: Final = ("SMTPRecipientRefused", "SMTPRecipientsRefused")
 
 
 class Provider:
@@ -182,6 +185,16 @@ def is_unreachable(error: BaseException) -> bool:
     Statuses such as 400 or 402 concern a single request, and do not count.
     """
     return _is_unreachable(error) or _is_unreachable(error.__cause__)
+
+
+def is_bad_request(error: BaseException) -> bool:
+    """Whether an error or its cause shows that a healthy provider has objected to one request."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_bad_request, error.exceptions))
+    return not is_unreachable(error) and any(
+        _statuses(one) & _CLIENT_ERRORS or type(one).__name__ in _BAD_RECIPIENT_NAMES
+        for one in (error, error.__cause__)
+    )
 
 
 def _is_unreachable(error: BaseException | None) -> bool:

@@ -34,7 +34,7 @@ class Rejections:
     Many providers limit each merchant or recipient separately, so a rejection normally concerns
     only its step. It concerns all calls if the handler says so, or if the service declares one
     limit for all of them. Even then, a step that keeps being rejected stops pausing the others
-    once one of them has succeeded.
+    once one of them has succeeded. `SharedLimit` detects an undeclared limit on all calls.
     """
 
     def __init__(self, turns: Turns, *, has_limit: bool) -> None:
@@ -79,12 +79,15 @@ class Rejections:
         Release 0.4.0 held such a call back, and flows with few attempts rely on that.
         """
         is_delayed = asyncio.get_running_loop().time() < self._delayed_until_s
-        return is_delayed and not self._steps.peek(key, _NEVER_REJECTED).times
+        return is_delayed and not self.was_rejected(key)
 
     def wait_s(self, key: Key) -> float:
         """Return how long a step must still wait before its next call."""
         rejected = self._steps.peek(key, _NEVER_REJECTED)
         return max(rejected.due_s - asyncio.get_running_loop().time(), 0) if rejected.times else 0
+
+    def was_rejected(self, key: Key) -> bool:
+        return self._steps.peek(key, _NEVER_REJECTED).times > 0
 
     def is_persistent(self, key: Key) -> bool:
         return self._steps.peek(key, _NEVER_REJECTED).times >= REJECTIONS_MAX

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from enum import IntEnum, auto
 from typing import Any, Final, NamedTuple
 
@@ -23,6 +23,8 @@ CATCH_UP_S: Final = 0.01
 RAMP_CALLS_PER_S, RAMP_FACTOR, RAMP_S = 10.0, 4.0, 5.0
 # After this many orders have overtaken the background groups, one of those gets a turn.
 OVERTAKES_MAX: Final = 9
+# Background work leaves one in this many slots to orders, and as many to commits and rollbacks.
+RESERVE_ONE_IN: Final = 8
 
 
 class Group(IntEnum):
@@ -51,6 +53,8 @@ class Claim(NamedTuple):
 
     group: Group
     has_no_caller: bool = False
+    # See `Command.backlog`.
+    backlog: str = ""
 
     @property
     def is_background(self) -> bool:
@@ -71,17 +75,23 @@ class Slots:
     ) -> None:
         self._all_free = calls_max
         self._new_free = max(1, calls_max * 3 // 4) if has_finishers else calls_max
-        self._background_free = max(1, calls_max // 2) if has_prepares else calls_max
+        reserve = max(1, calls_max // RESERVE_ONE_IN) if has_prepares else 0
+        self._background_free = max(1, calls_max - reserve * (1 + has_finishers))
+        # These slots are for orders, even if background work has all of those for new calls.
+        self._reserve_free = min(reserve, max(calls_max - 2, 0))
 
     def has_room(self, group: Group) -> bool:
         if group is Group.FINISHING or self._all_free <= 0:
             return self._all_free > 0
-        return self._new_free > 0 and (group is Group.AWAITED or self._background_free > 0)
+        if group is Group.AWAITED:
+            return self._new_free > 0 or self._reserve_free > 0
+        return self._new_free > 0 and self._background_free > 0
 
     def count(self, claim: Claim, change: int) -> None:
         self._all_free -= change
         self._new_free -= change * (claim.group is not Group.FINISHING)
         self._background_free -= change * claim.is_background
+        self._reserve_free -= change * (claim.group is Group.AWAITED)
 
 
 class Turns:
@@ -89,7 +99,7 @@ class Turns:
 
     def __init__(self, limit: RateLimit | None, slots: Slots) -> None:
         self._limit, self._slots = limit, slots
-        self._queues = {group: _Queue() for group in Group}
+        self._queues = {group: _Backlogs() for group in Group}
         self._background = deque(group for group in Group if group > Group.AWAITED)
         self._waiting = self._overtakes = 0
         # These are times on the loop's clock.
@@ -115,7 +125,7 @@ class Turns:
             self._next_s = since_s + self._gap_s(since_s)
             return False
         queue, turn = self._queues[claim.group], loop.create_future()
-        queue.claims[turn] = claim
+        queue.add(turn, claim)
         self._waiting += 1
         self._set_timer()
         try:
@@ -183,25 +193,49 @@ class Turns:
 
     def _gap_s(self, now_s: float) -> float:
         gap_s = HEADROOM / self._limit.calls_per_s if self._limit else 0.0
-        if (resumed_s := now_s - self._paused_until_s) < RAMP_S:
-            return max(gap_s, 1 / (RAMP_CALLS_PER_S * math.pow(RAMP_FACTOR, resumed_s)))
-        return gap_s
+        return max(gap_s, ramp_gap_s(now_s - self._paused_until_s))
+
+
+def ramp_gap_s(resumed_s: float) -> float:
+    """Return the shortest gap between two calls, this long after the end of a pause."""
+    return 1 / (RAMP_CALLS_PER_S * math.pow(RAMP_FACTOR, resumed_s)) if resumed_s < RAMP_S else 0.0
+
+
+class _Backlogs:
+    """The waiting calls of one group. Each backlog has a queue, and the queues take turns."""
+
+    def __init__(self) -> None:
+        self.claims: dict[asyncio.Future[None], Claim] = {}
+        self._queues: defaultdict[str, _Queue] = defaultdict(_Queue)
+
+    def add(self, turn: asyncio.Future[None], claim: Claim) -> None:
+        self.claims[turn] = claim
+        self._queues[claim.backlog].turns[turn] = None
+
+    def pop(self, now_s: float) -> tuple[asyncio.Future[None], Claim]:
+        backlog = next(name for name, queue in self._queues.items() if queue.turns)
+        queue = self._queues[backlog] = self._queues.pop(backlog)
+        turn = queue.pop(now_s)
+        return turn, self.claims.pop(turn)
+
+    def give_up(self, turn: asyncio.Future[None], since_s: float, now_s: float) -> None:
+        self._queues[self.claims.pop(turn).backlog].give_up(turn, since_s, now_s)
 
 
 class _Queue:
-    """The waiting calls of one group. The oldest goes first, unless the oldest keep giving up."""
+    """The calls of one backlog. The oldest goes first, unless the oldest keep giving up."""
 
     def __init__(self) -> None:
-        self.claims: OrderedDict[asyncio.Future[None], Claim] = OrderedDict()
+        self.turns: OrderedDict[asyncio.Future[None], None] = OrderedDict()
         self._overloaded_until_s = self._gave_up_s = -math.inf
 
-    def pop(self, now_s: float) -> tuple[asyncio.Future[None], Claim]:
-        return self.claims.popitem(last=now_s < self._overloaded_until_s)
+    def pop(self, now_s: float) -> asyncio.Future[None]:
+        return self.turns.popitem(last=now_s < self._overloaded_until_s)[0]
 
     def give_up(self, turn: asyncio.Future[None], since_s: float, now_s: float) -> None:
         """Remove a call. One may have been cancelled, but a second suggests that all time out."""
-        if turn is next(iter(self.claims)):
+        if turn is next(iter(self.turns)):
             if self._gave_up_s >= since_s:
                 self._overloaded_until_s = now_s + (now_s - since_s)
             self._gave_up_s = now_s
-        del self.claims[turn]
+        del self.turns[turn]

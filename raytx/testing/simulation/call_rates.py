@@ -16,6 +16,9 @@ RAMP_GAP_MS, SLACK = 100, 1.1
 SHARE_MIN, SHARE_MAX = 5, 20
 # How often a step may pause a service whose other calls partly succeed, and partly are rejected.
 PAUSES_MAX = 3
+# While this many steps are being rejected, a service may pause without having declared a limit. Its
+# calls are then slowed down for a while longer.
+SEVERAL_STEPS, SLOW_START_MS = 3, 5_000
 
 
 class CallRates:
@@ -23,6 +26,7 @@ class CallRates:
 
     Attributes:
         paused_until_ms: the end of the pauses that may delay all calls.
+        suspected_until_ms: until when the service may assume an undeclared limit on all calls.
     """
 
     def __init__(self, limit: RateLimit | None) -> None:
@@ -32,7 +36,7 @@ class CallRates:
         self.gap_ms = SLACK * max(self._window_ms / self._calls_max, RAMP_GAP_MS)
         self._starts_ms: deque[int] = deque(maxlen=self._calls_max)
         self._pauses_ms: list[tuple[int, int]] = []
-        self.paused_until_ms = self._answers = 0
+        self.paused_until_ms = self.suspected_until_ms = self._answers = 0
         self._latest: Step | None = None
         # For each rejected step: its rejections, the answers before the first, and its delay's end.
         self._rejected: dict[Step, tuple[int, int, int]] = {}
@@ -45,6 +49,9 @@ class CallRates:
         """Record a 429, or with `is_for_all` a `RateLimited`."""
         times, answers, _ = self._rejected.get(step, (0, self._answers, 0))
         self._rejected[step] = times + 1, answers, now_ms + delay_ms
+        if len(self._rejected) >= SEVERAL_STEPS and not (is_for_all or self._is_declared):
+            until_ms = now_ms + delay_ms + SLOW_START_MS
+            self.suspected_until_ms = max(self.suspected_until_ms, until_ms)
         is_among_others, self._latest = step != self._latest and times < PAUSES_MAX, step
         if (is_for_all or self._is_declared) and (is_among_others or answers == self._answers):
             self._pauses_ms.append((now_ms, now_ms + delay_ms))
@@ -87,8 +94,8 @@ class ServedCalls:
         self._rejected.add(step)
 
     def note_running(self, calls: int, now_ms: int) -> None:
-        """Record how many calls are running. From half of the slots on, some may have to wait."""
-        if calls >= CALLS_AT_ONCE_MAX // 2:
+        """Record how many calls are running. From 3/4 of the slots on, some may have to wait."""
+        if calls >= CALLS_AT_ONCE_MAX * 3 // 4:
             self._crowded_ms = now_ms
 
     def note_wait(self, step: Step, now_ms: int, *, has_caller: bool) -> None:
@@ -99,7 +106,7 @@ class ServedCalls:
         """Record that any call stops waiting, with or without a turn; return what is wrong."""
         wrong = self._idleness(now_ms, continued_ms)
         waiter = self._waiters.pop(step, None)
-        if wrong or waiter is None or self._crowded_ms >= waiter.since_ms:
+        if wrong or waiter is None or self._is_excused(waiter):
             return wrong
         name, turns = " ".join(step), self._turns - waiter.turns
         if waiter.has_caller and turns[False] > 1 + turns[True] // SHARE_MIN:
@@ -114,9 +121,12 @@ class ServedCalls:
         if has_caller or (has_caller is not None and step not in self._rejected):
             self._turns[has_caller] += 1
 
+    def _is_excused(self, waiter: _Waiter) -> bool:
+        return max(self._crowded_ms, self._rates.suspected_until_ms - 1) >= waiter.since_ms
+
     def _idleness(self, now_ms: int, continued_ms: int) -> str:
         step, oldest = next(iter(self._waiters.items()), ((), None))
-        if oldest is None or self._crowded_ms >= oldest.since_ms:
+        if oldest is None or self._is_excused(oldest):
             return ""
         free_ms = max(oldest.since_ms, self._turn_ms, self._rates.paused_until_ms, continued_ms)
         if now_ms - free_ms <= self._rates.gap_ms:
