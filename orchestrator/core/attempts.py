@@ -15,6 +15,9 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.retry import REMIND_MS
 from raytx.orchestrator.wire.messages import Kind, Reply, Status
 
+# The longer a backlog is, the less often each of its steps is repeated while it awaits its turn.
+BACKLOG_REMINDERS_PER_S = 50
+
 
 class Attempts:
     """Records the result of an attempt that did not finish its step."""
@@ -58,6 +61,9 @@ class Attempts:
         step = progress.step
         policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
         remind_ms = max(policy.attempt_timeout_ms, REMIND_MS)
+        if progress.is_unattended and _is_limited_prepare(reply):
+            backlog = len(self._open.waiting.get(txn.begun.saga, ()))
+            remind_ms = max(remind_ms, backlog * 1_000 // BACKLOG_REMINDERS_PER_S)
         # A slow call uses up no further attempts, but the last attempt does time out.
         is_spared = reply.calls and not policy.exhausted(progress.failures)
         if is_spared or reply.code == ErrorCode.OVERLOADED:

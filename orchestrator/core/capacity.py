@@ -30,6 +30,8 @@ class Capacity:
         self._waiting_max = max(1, open_max // 2)
         # How many steps may wait for the external calls of one operation.
         self._outside_max = max(1, open_max // 4)
+        # A saga may have this many children or ticks even if a backlog has filled their bulkheads.
+        self._share = open_max // 64
         # The result of `_overload_of` for each saga, during one batch of submits.
         self._overloads: dict[str, Overload | None] = {}
 
@@ -96,6 +98,8 @@ class Capacity:
     def _overload_of_steps(self, saga: str, *, has_caller: bool) -> Overload | None:
         if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
             return Overload("", f"{count} transactions of {saga} are parked or waiting on NotYet")
+        if not has_caller and len(self._open.started.get(saga, ())) < self._share:
+            return None
         operations = self.needs.get(saga, NO_NEEDS).operations
         return self._limits.find_overload(
             operations,

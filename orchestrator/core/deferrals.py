@@ -68,6 +68,8 @@ class Deferrals:
         elif reply.is_set_aside:
             # The provider may have limited only this step's recipient.
             return
+        elif reply.is_bad_request:
+            self._outlets.note_bad_request(progress.step)
         elif reply.status in (Status.ERROR, Status.NOT_SERVING) or (
             reply.status is Status.NOT_YET and reply.code
         ):

@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from raytx.orchestrator.core.effects import CoreCall, LogEvent
-from raytx.orchestrator.core.flows.wake_cause import is_woken_by_timer
+from raytx.orchestrator.core.flows.wake_cause import has_waited, is_woken_by_timer
 from raytx.orchestrator.core.outlets import Outlets
 from raytx.orchestrator.core.service_limits import ServiceLimits
 from raytx.orchestrator.core.states import Phase
@@ -73,7 +73,7 @@ class Delivery:
         if progress.due_ms < txn.armed_ms:
             self.arm(txn, progress.due_ms)
         effects = self._call.effects
-        caution, restarts, left_ms = _NO_CAUTION, 0, 0
+        caution, restarts = _NO_CAUTION, 0
         may_skip_sync = is_speculative = False
         if progress.execution:
             # Send without delay, because other transactions may be waiting for this step's locks.
@@ -87,8 +87,6 @@ class Delivery:
                 if caution is _STRICT and restarts < DOUBTED_RESTARTS_MAX:
                     # While this step waits, another service may void the votes behind its request.
                     is_speculative |= len(execution.entries) > 1
-        elif kind is _PREPARE and step.service in self._calling_services:
-            left_ms = _left_ms(txn, progress, now_ms)
         command = Command(
             txn.id,
             step.name,
@@ -108,12 +106,12 @@ class Delivery:
             restarts,
             may_skip_sync,
         )
-        if left_ms:
-            command = replace(command, left_ms=left_ms)
         begun = txn.begun
         if txn.held.execution or txn.databases or begun.origin or begun.start_ms or txn.woken_ms:
             command = _completed(command, txn, step.service)
             progress.set_unattended(is_unattended=command.has_no_caller)
+        if step.service in self._calling_services:
+            command = _for_provider(command, txn, progress, now_ms)
         effects.commands[step.service].append(command)
 
     def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
@@ -206,14 +204,32 @@ class Delivery:
             return False
         policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
         # Add jitter, so that postponed messages do not all become due at the same time.
-        self.retry_at(txn, progress, policy.postponed_ms(now_ms, f"{txn.id}/{step.name}"))
+        wait_ms = policy.postponed_ms(now_ms, f"{txn.id}/{step.name}")
+        if progress.waits and progress.is_unattended:
+            wait_ms = max(wait_ms, self.service_limits.queue_for_budget(progress, now_ms))
+        self.retry_at(txn, progress, wait_ms)
         return True
+
+
+def _for_provider(
+    command: Command, txn: Transaction, progress: StepProgress, now_ms: int
+) -> Command:
+    """Add the fields by which a service schedules its external calls."""
+    if command.kind is _PREPARE and not progress.execution:
+        backlog = _backlog_of(txn) if progress.is_unattended else ""
+        return replace(command, left_ms=_left_ms(txn, progress, now_ms), backlog=backlog)
+    return replace(command, backlog=txn.begun.saga) if progress.step.after_commit else command
 
 
 def _left_ms(txn: Transaction, progress: StepProgress, now_ms: int) -> int:
     if progress.step.prepare_retry.exhausted(progress.failures):
         return 0
     return max(min(txn.expires_ms, progress.timeout_ms) - now_ms, 1)
+
+
+def _backlog_of(txn: Transaction) -> str:
+    """Keep the sagas apart, and within each one the flows that have slept from the new ones."""
+    return f"{txn.begun.saga}/woken" if has_waited(txn) else txn.begun.saga
 
 
 def _completed(command: Command, txn: Transaction, service: str) -> Command:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from raytx.orchestrator.core.states import Phase, RunState
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.wire.ids import partition_of
@@ -26,6 +28,8 @@ class OpenTransactions:
             caller, by saga. Parents are not included.
         parents: ids of the parents that wait, by saga.
         unattended: ids of the transactions that have no caller and take a whole slot.
+        started: ids of the transactions that a schedule or a flow has started, by saga.
+        on_slot_update: called with the id of a transaction that may have ceased to be idle.
         parent_count: the number of those parents.
         reserved: how many slots those parents have reserved; the length includes these slots.
     """
@@ -37,6 +41,8 @@ class OpenTransactions:
         self.waiting: dict[str, set[str]] = {}
         self.parents: dict[str, set[str]] = {}
         self.unattended: set[str] = set()
+        self.started: dict[str, set[str]] = {}
+        self.on_slot_update: Callable[[str], None] = lambda _: None
         self.parent_count = self.reserved = 0
         self._reserved_max = reserved_max
         # The ids of parked and waiting transactions.
@@ -53,11 +59,15 @@ class OpenTransactions:
         self.by_id[txn.id] = self.by_key[txn.begun.key] = txn
         if txn.begun.origin is not None or txn.begun.start_ms:
             self.unattended.add(txn.id)
+            is_started = txn.begun.origin is not None
+            _set_member(self.started, txn.begun.saga, txn.id, is_member=is_started)
 
     def forget(self, txn: Transaction) -> None:
         self.by_id.pop(txn.id, None)
         if self.unattended:
             self.unattended.discard(txn.id)
+        if self.started:
+            _set_member(self.started, txn.begun.saga, txn.id, is_member=False)
         if txn.id in self._idle:
             self._lagging.discard(txn.id)
             self.update_slot(txn)
@@ -72,6 +82,7 @@ class OpenTransactions:
 
     def update_slot(self, txn: Transaction) -> None:
         """Recompute whether a transaction takes a whole slot or is idle."""
+        self.on_slot_update(txn.id)
         is_open, saga = txn.id in self.by_id, txn.begun.saga
         is_parent = is_open and _waits_to_send(txn)
         is_waiting = is_open and not is_parent and (txn.is_waiting or _waits_for_retry(txn))

@@ -23,7 +23,8 @@ class Outlet:
     Attributes:
         calling: those whose first attempt is under way, or that have just woken.
         resting: those whose step has failed or waits, and is retried from memory.
-        failures: how many attempts have failed since the last success, not counting those retries.
+        failures: how many attempts have failed since the provider last answered, not counting
+            those retries.
         credit: how many more transactions may wake; it is topped up at `top_up_ms`.
     """
 
@@ -74,6 +75,10 @@ class Outlets:
             outlet.failures = 0
             if has_woken and transaction in outlet.calling:
                 outlet.credit = min(outlet.credit + 2, self.calling_max)
+
+    def note_bad_request(self, step: AnyStep) -> None:
+        """Record that the provider is available, although it has objected to one request."""
+        self.get(outlet_of(step)).failures = 0
 
     def note_failure(self, transaction: str, step: AnyStep) -> None:
         outlet = self.get(outlet_of(step))

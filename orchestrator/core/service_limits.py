@@ -21,6 +21,8 @@ SLOW_FACTOR = 3
 SLOW_MS_MAX = 5_000
 # A full bulkhead has stalled if none of its steps is answered for this long.
 STALLED_MS = 5_000
+# Postponed polls ask for more tokens than a budget gains by time, because answers add tokens too.
+LOOKS_PER_TOKEN = 8
 # Enum members are bound to globals for speed; see `two_phase_commit`.
 _SENT = Phase.SENT
 
@@ -171,6 +173,16 @@ class ServiceLimits:
         return progress.is_rejected or (load.poll_budget if progress.waits else load.budget).take(
             now_ms
         )
+
+    def queue_for_budget(self, progress: StepProgress, now_ms: int) -> int:
+        """Return the ms until a poll that has found the budget empty may look again.
+
+        The looks are spaced out, so that their cost does not grow with the number of polls.
+        """
+        load = self._load_of(progress)
+        gap_ms = 1_000 / (LOOKS_PER_TOKEN * self._policy.repeats_per_s)
+        load.last_look_ms = max(load.last_look_ms, now_ms) + gap_ms
+        return int(load.last_look_ms) - now_ms
 
     def breaker_wait_ms(self, transaction: str, progress: StepProgress, now_ms: int) -> int:
         """Return how long the service's breaker delays the step's message; 0 means send now."""

@@ -296,4 +296,6 @@ class ServiceLoad:
         # Moving average of the time to answer a first attempt.
         self.answer_ms = 0.0
         self.budget, self.poll_budget = budget, poll_budget
+        # When the last of the postponed polls without a caller will look for a token.
+        self.last_look_ms = 0.0
         self.breaker = breaker

@@ -139,6 +139,14 @@ def no_flow_records(_sql: Sql, flows: Sequence[str]) -> dict[str, FlowRecords]:
     return {txn: FlowRecords() for txn in flows}
 
 
+def load_begun(sql: Sql, transactions: Sequence[str]) -> list[Begun]:
+    query = (
+        "SELECT r.data FROM transactions t JOIN records r ON r.sequence = t.begun_sequence "
+        "WHERE t.txn IN"
+    )
+    return [_begun(data) for (data,) in sql.rows_in(query, transactions)]
+
+
 def load_stored(
     sql: Sql,
     transactions: Sequence[str],

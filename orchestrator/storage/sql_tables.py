@@ -16,6 +16,7 @@ from raytx.orchestrator.storage.log_rows import (
     bound_to,
     count_queues,
     is_whole,
+    load_begun,
     load_parked,
     load_pauses,
     load_stored,
@@ -26,6 +27,7 @@ from raytx.orchestrator.storage.log_rows import (
 from raytx.orchestrator.storage.long_flows import LongFlows
 from raytx.orchestrator.storage.tables import (
     ALL_ROWS,
+    BEFORE_SLEEPERS,
     LEDGER_COLUMNS,
     LOCK_COLUMNS,
     OPEN_STATES,
@@ -43,6 +45,7 @@ from raytx.orchestrator.storage.tables import (
 from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     Act,
+    Begun,
     Sent,
     StoredTransaction,
     TransactionState,
@@ -177,6 +180,9 @@ class SqlLogTables(LogTables):
     def stored(self, transactions: Sequence[str]) -> list[StoredTransaction]:
         return load_stored(self.sql, transactions, self._long_flows.load)
 
+    def begun_records(self, transactions: Sequence[str]) -> list[Begun]:
+        return load_begun(self.sql, transactions)
+
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
         known = self._long_flows.sizes(self.sql, transactions)
         return stored_sizes(self.sql, transactions, known)
@@ -191,11 +197,18 @@ class SqlLogTables(LogTables):
     def due_sagas(self, now_ms: int) -> list[str]:
         return [saga for (saga,) in self.sql.rows(_DUE_SAGAS, (now_ms,))]
 
-    def due(self, partitions: Collection[int], saga: str, now_ms: int, limit: int) -> list[Columns]:
+    def due(
+        self,
+        partitions: Collection[int],
+        saga: str,
+        now_ms: int,
+        limit: int,
+        after: tuple[int, str] = BEFORE_SLEEPERS,
+    ) -> list[Columns]:
         return self.sql.rows(
-            "SELECT wake_ms, txn, stage FROM sleepers WHERE saga = ? AND wake_ms > ? "
+            "SELECT wake_ms, txn, stage FROM sleepers WHERE saga = ? AND (wake_ms, txn) > (?, ?) "
             f"AND wake_ms <= ? AND {_in_partitions(partitions)} ORDER BY wake_ms, txn LIMIT ?",
-            (saga, WAKE_CANCELLED, now_ms, limit),
+            (saga, *after, now_ms, limit),
         )
 
     def first_wake_ms(self) -> float:

@@ -21,7 +21,15 @@ from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.restores import Restore
 from raytx.orchestrator.wire.ids import partition_of
 from raytx.orchestrator.wire.log_messages import Pauses
-from raytx.orchestrator.wire.records import Act, Decided, Parked, Resolved, StoredTransaction
+from raytx.orchestrator.wire.records import (
+    WAKE_SIGNALLED,
+    Act,
+    Begun,
+    Decided,
+    Parked,
+    Resolved,
+    StoredTransaction,
+)
 
 # The values of one row, in the order of its table's columns.
 Columns = tuple[Any, ...]
@@ -67,6 +75,8 @@ LAST_VERSION: Final = "raytx_version"
 # began then, and the sequence of the last record before that history.
 CUTS: Final = "cuts"
 ANY_LENGTH: Final = 1 << 29
+# A (wake_ms, txn) that follows the cancelled sleepers, and precedes all others.
+BEFORE_SLEEPERS: Final = (WAKE_SIGNALLED, "")
 # The `ended_sequence` of a sleeper. This value keeps sleepers out of the index of open
 # transactions, so that sleepers do not slow down recovery, drains and reports.
 ASLEEP: Final = -1
@@ -490,6 +500,10 @@ class LogTables(Tables):
         """Return the stored transactions with these ids, in any order."""
 
     @abstractmethod
+    def begun_records(self, transactions: Sequence[str]) -> list[Begun]:
+        """Like `stored`, but read only the Begun records."""
+
+    @abstractmethod
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
         """Estimate the bytes that `stored` returns for each transaction, without reading them."""
 
@@ -502,8 +516,18 @@ class LogTables(Tables):
         """Return the sagas that have a due sleeper, without reading every sleeper."""
 
     @abstractmethod
-    def due(self, partitions: Collection[int], saga: str, now_ms: int, limit: int) -> list[Columns]:
-        """(wake_ms, txn, stage) of a saga's first undecided sleepers that are due, sorted."""
+    def due(
+        self,
+        partitions: Collection[int],
+        saga: str,
+        now_ms: int,
+        limit: int,
+        after: tuple[int, str] = BEFORE_SLEEPERS,
+    ) -> list[Columns]:
+        """(wake_ms, txn, stage) of a saga's first undecided sleepers that are due, sorted.
+
+        `after` is the (wake_ms, txn) of the last sleeper to skip.
+        """
 
     @abstractmethod
     def first_wake_ms(self) -> float:

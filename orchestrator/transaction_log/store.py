@@ -21,7 +21,6 @@ from raytx.orchestrator.storage.log_rows import (
     TimeIndex,
     decode_label_names,
     decode_pins,
-    split_queue,
 )
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.restores import (
@@ -59,6 +58,7 @@ from raytx.orchestrator.transaction_log.sleeper_counts import (
     without_deferred,
 )
 from raytx.orchestrator.transaction_log.undone_work import Undone, UndoneWork, is_failure
+from raytx.orchestrator.transaction_log.wake_order import WakeOrder
 from raytx.orchestrator.transaction_log.watermark import Watermark
 from raytx.orchestrator.version import VERSION
 from raytx.orchestrator.wire.erasure import ForgetReply, ForgetRequest
@@ -147,6 +147,7 @@ class LogStore:
         self._memory: LogMemory
         self._watermark: Watermark
         self._sleepers: SleeperCounts
+        self._wake_order: WakeOrder
         self._schedules: ScheduleStates
         self.undone: UndoneWork
         self.last_record = 0
@@ -267,26 +268,14 @@ class LogStore:
     def due(self, request: DueRequest) -> list[DueSleeper]:
         """Return the sleepers to wake.
 
-        Cancelled sleepers come first, then those whose event has arrived, and then the others in
-        the order of their timeouts.
+        Cancelled sleepers come first; `WakeOrder` chooses the others.
         """
         tables, partitions, now_ms = self.tables, request.partitions, request.now_ms
         self._first_wake_ms = tables.first_wake_ms()
         due = [DueSleeper(*row) for row in tables.cancelled(partitions, CANCELLED_DUE_MAX)]
         # On a full disk, only cancelled sleepers wake, because waking them releases their holds.
         if tables.has_room(now_ms):
-            rows = [
-                (*row, name)
-                for queue in tables.due_sagas(now_ms)
-                if (
-                    limit := request.limits.get(
-                        name := split_queue(queue)[1] or queue, request.limit
-                    )
-                )
-                > 0
-                for row in tables.due(partitions, queue, now_ms, limit)
-            ]
-            due += [DueSleeper(*row[1:]) for row in sorted(rows)]
+            due += self._wake_order.due(request)
         # Limit the total size, so that the wakes fit into one append and do not delay other records
         # for long.
         sizes = tables.sizes([sleeper.transaction for sleeper in due])
@@ -415,6 +404,7 @@ class LogStore:
             results = [batch.apply(request, admitting=admitting) for request in requests]
             batch.finish()
             self._sleepers.update(changes, known.stored, batch.queues)
+            self._wake_order.update(changes)
             self._save_sequences(requests, changes)
             if failed := {row[-1]: row[4] for row in changes.aborted if is_failure(row[4])}:
                 self.undone.add(
@@ -569,6 +559,7 @@ class LogStore:
         self.last_record = self.tables.meta("last_record")
         self._first_wake_ms = self.tables.first_wake_ms()
         self._sleepers = SleeperCounts(self.tables)
+        self._wake_order = WakeOrder(self.tables)
         self.undone = UndoneWork(self.tables)
         self._branch = OwnBranch(self.tables, self._branch_name)
         self._label_names = decode_label_names(self.tables.meta(LABEL_NAMES))

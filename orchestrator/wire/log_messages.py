@@ -142,11 +142,12 @@ class DueRequest(Wire, frozen=True):
     partitions: list[int]
     # The current time, in Unix ms by the wall clock.
     now_ms: int
-    # The maximum number of undecided sleepers per saga, earliest first. Decided sleepers do not
-    # count.
+    # The maximum number of undecided sleepers per saga. Decided sleepers do not count.
     limit: int
     # Overrides `limit` for individual sagas, and for the outlets of deferred transactions.
     limits: dict[str, int] = {}  # noqa: RUF012
+    # How many of a saga's sleepers may be delayed transactions that have yet to begin, if not all.
+    starts: dict[str, int] = {}  # noqa: RUF012
 
 
 class DueSleeper(Wire, frozen=True):

@@ -91,9 +91,11 @@ class Sleepers:
         self._resuming: dict[str, Resident] = {}
         # When to query the log next. At most one query is in flight.
         self._ask_ms, self._is_asking = NEVER_MS, False
-        # When each saga's quota became full, and when to check the full quotas again.
+        # Since when each saga has had no room for starts, and when to check those sagas again.
         self._full: dict[str, int] = {}
         self._check_ms = NEVER_MS
+        # Those of them that have no room for any sleeper.
+        self._closed: set[str] = set()
         # The times at which short waits expire, in units of `INTERVAL_MS`.
         self._timeouts: set[int] = set()
 
@@ -206,19 +208,27 @@ class Sleepers:
         if (now_ms < self._ask_ms and now_ms < self._check_ms) or self._is_asking or self._waking:
             return
         rooms, were_full = self._quota.measure(), self._full
-        self._full = {saga: were_full.get(saga, now_ms) for saga in rooms if not rooms[saga]}
+        starts = {saga: self._quota.room_for_starts(saga) for saga in rooms}
+        self._full = {saga: were_full.get(saga, now_ms) for saga in rooms if not starts[saga]}
+        were_closed, self._closed = self._closed, {saga for saga in rooms if not rooms[saga]}
         if not self._full:
             self._check_ms = NEVER_MS
         elif not now_ms < self._check_ms < NEVER_MS:
             self._check_ms = now_ms + FULL_CHECK_MS
             self._delivery.arm_tick(self._check_ms)
-        if now_ms >= self._ask_ms or were_full.keys() - self._full.keys():
+        if (
+            now_ms >= self._ask_ms
+            or were_full.keys() - self._full.keys()
+            or were_closed - self._closed
+        ):
             self._ask_ms, self._is_asking = NEVER_MS, True
             partitions, wall_ms = list(self._open.epochs), self._call.wall_ms
             outlets = self._delivery.outlets
             outlets.keep_only(self._open.by_id, now_ms)
             rooms |= {name: outlets.room(name, now_ms) for name in outlets.by_name}
-            self._call.effects.due = DueRequest(partitions, wall_ms, self._quota.room(), rooms)
+            self._call.effects.due = DueRequest(
+                partitions, wall_ms, self._quota.room(), rooms, starts
+            )
 
     def on_due(self, due: Sequence[DueSleeper]) -> None:
         """Wake the sleepers that the log returned, as far as the shared capacity allows."""

@@ -1,8 +1,13 @@
-"""Tells the flows that a timer has woken from those that an event has woken."""
+"""Tells what has woken a flow: an event, a timer, or the time of its start."""
 
 from __future__ import annotations
 
 from raytx.orchestrator.core.transaction import Transaction
+
+
+def has_waited(txn: Transaction) -> bool:
+    """Whether a flow has woken from a wait of its own, and not just from the delay of its start."""
+    return txn.flow is not None and len(txn.flow.records.wakes) > bool(txn.begun.start_ms)
 
 
 def is_woken_by_timer(txn: Transaction) -> bool:

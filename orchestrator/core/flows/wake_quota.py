@@ -4,6 +4,10 @@ Undecided flows that have woken share half of a shard's slots. A saga may use on
 slots as remain free. A single saga thus gets a quarter of the shard's slots, and other sagas always
 find some room. As in admission, a parked or polling flow takes an eighth of a slot. So does
 a committed flow that waits to start others, or such flows could accumulate without limit.
+
+Delayed transactions that have yet to begin, the *starts*, leave a part of their saga's quota to the
+flows that have begun. They also stay in the log while a provider's queue is long: for them, a flow
+that awaits its turn takes a whole slot.
 """
 
 from __future__ import annotations
@@ -17,29 +21,38 @@ from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.sends import OWN_SERVICE, SignalStep, decode_send
 
+# Starts leave one in this many of the shared slots.
+RESERVE_ONE_IN = 8
+
 
 class WakeQuota:
     """Counts the flows that have woken; call `measure` before `room`."""
 
     def __init__(self, open_transactions: OpenTransactions, open_max: int) -> None:
         self._open, self._shared = open_transactions, max(2, open_max // 2) * PARKED_PER_SLOT
-        self._woken: set[str] = set()
+        self._reserve = open_max // (4 * RESERVE_ONE_IN) * 2 * PARKED_PER_SLOT
+        # The flows that `measure` must look at. Idle ones are counted once, until they change.
+        self._active: set[str] = set()
+        # The saga of each idle flow, and whether the flow is in a provider's queue.
+        self._idle: dict[str, tuple[str, bool]] = {}
+        self._idle_counts: Counter[tuple[str, bool]] = Counter()
         # The capacity that each saga uses, in eighths of a slot.
         self._used: Counter[str] = Counter()
+        open_transactions.on_slot_update = self._note_change
 
     def add(self, transaction: str) -> None:
-        self._woken.add(transaction)
+        self._note_change(transaction)
+        self._active.add(transaction)
 
     def measure(self) -> dict[str, int]:
         """Recount the woken flows, and return the remaining capacity of each of their sagas."""
-        by_id, is_idle = self._open.by_id, self._open.is_idle
-        self._woken = {txn for txn in self._woken if txn in by_id}
         self._used.clear()
-        for identity in self._woken:
-            txn = by_id[identity]
-            is_parent = identity in self._open.parents.get(txn.begun.saga, ())
-            if txn.decided is None or (is_parent and not _waits_for_a_wake(txn)):
-                self._used[txn.begun.saga] += 1 if is_idle(identity) else PARKED_PER_SLOT
+        active, self._active = self._active, set()
+        for identity in active:
+            if (txn := self._open.by_id.get(identity)) is not None:
+                self._count(identity, txn)
+        for (saga, _), count in (+self._idle_counts).items():
+            self._used[saga] += count
         return {saga: self.room(saga) for saga in sorted(self._used)}
 
     def room(self, saga: str = "") -> int:
@@ -47,9 +60,11 @@ class WakeQuota:
 
         Without a saga's name, the result applies to any saga that has no flow awake.
         """
-        used = self._used[saga]
-        free = (self._shared - self._used.total() - used) // (2 * PARKED_PER_SLOT)
-        return max(min(BATCH_MAX, free), 0 if used else 1)
+        return self._room(saga, self._shared)
+
+    def room_for_starts(self, saga: str) -> int:
+        queued = self._idle_counts[saga, True] * (PARKED_PER_SLOT - 1)
+        return self._room(saga, self._shared - self._reserve - 2 * queued)
 
     def take(self, saga: str) -> bool:
         """Reserve room for one flow until the next `measure`; return False if there is no room."""
@@ -57,6 +72,29 @@ class WakeQuota:
             return False
         self._used[saga] += PARKED_PER_SLOT
         return True
+
+    def _room(self, saga: str, shared: int) -> int:
+        used = self._used[saga]
+        free = (shared - self._used.total() - used) // (2 * PARKED_PER_SLOT)
+        return max(min(BATCH_MAX, free), 0 if used else 1)
+
+    def _count(self, identity: str, txn: Transaction) -> None:
+        saga, is_idle = txn.begun.saga, self._open.is_idle(identity)
+        if is_idle and txn.decided is None:
+            # A step that its provider has rejected is in no queue, and delays nobody.
+            kind = saga, any(step.waits and step.awaits_outside for step in txn.steps.values())
+            self._idle[identity] = kind
+            self._idle_counts[kind] += 1
+            return
+        self._active.add(identity)
+        is_parent = identity in self._open.parents.get(saga, ())
+        if txn.decided is None or (is_parent and not _waits_for_a_wake(txn)):
+            self._used[saga] += 1 if is_idle else PARKED_PER_SLOT
+
+    def _note_change(self, transaction: str) -> None:
+        if (kind := self._idle.pop(transaction, None)) is not None:
+            self._idle_counts[kind] -= 1
+            self._active.add(transaction)
 
 
 def _waits_for_a_wake(txn: Transaction) -> bool:

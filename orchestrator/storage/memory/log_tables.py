@@ -13,6 +13,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.log_rows import StoredAct, decode_record, digest_of_key, stored_act
 from raytx.orchestrator.storage.memory.tables import Contents, MemoryTables
 from raytx.orchestrator.storage.tables import (
+    BEFORE_SLEEPERS,
     Columns,
     LogChanges,
     LogMemory,
@@ -26,6 +27,7 @@ from raytx.orchestrator.wire.log_messages import Pause, Pauses
 from raytx.orchestrator.wire.records import (
     WAKE_CANCELLED,
     Act,
+    Begun,
     FlowRecords,
     Parked,
     Staged,
@@ -238,6 +240,9 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
     def sizes(self, transactions: Sequence[str]) -> Counter[str]:
         return self.contents.sizes(transactions)
 
+    def begun_records(self, transactions: Sequence[str]) -> list[Begun]:
+        return [stored.begun for stored in self.stored(transactions)]
+
     def cancelled(self, partitions: Collection[int], limit: int) -> list[Columns]:
         found = sorted(
             (txn, stage)
@@ -249,11 +254,21 @@ class MemoryLogTables(MemoryTables[LogContents], LogTables):
     def due_sagas(self, now_ms: int) -> list[str]:
         return sorted({row[2] for row in self.contents.sleepers.values() if row[-1] <= now_ms})
 
-    def due(self, partitions: Collection[int], saga: str, now_ms: int, limit: int) -> list[Columns]:
+    def due(
+        self,
+        partitions: Collection[int],
+        saga: str,
+        now_ms: int,
+        limit: int,
+        after: tuple[int, str] = BEFORE_SLEEPERS,
+    ) -> list[Columns]:
         found = sorted(
             (wake_ms, txn, stage)
             for txn, partition, name, _, stage, _, wake_ms in self.contents.sleepers.values()
-            if partition in partitions and name == saga and WAKE_CANCELLED < wake_ms <= now_ms
+            if partition in partitions
+            and name == saga
+            and wake_ms <= now_ms
+            and (wake_ms, txn) > after
         )
         return list(found[:limit])
 

@@ -1,0 +1,157 @@
+"""Chooses which due sleepers wake first, when there is no room for all of them.
+
+Within a saga, the flows whose event has arrived go first. Then come the submitted flows, then the
+other flows that have begun, and last the *starts*: delayed transactions that have yet to begin.
+
+The index of sleepers is sorted by time alone, so the urgent ones may lie behind a long backlog. A
+`_Search` reads through that backlog once, and remembers how far it has come.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from raytx.orchestrator.storage.log_rows import split_queue
+from raytx.orchestrator.storage.tables import LogChanges, LogTables
+from raytx.orchestrator.wire.log_messages import DueRequest, DueSleeper
+from raytx.orchestrator.wire.records import WAKE_SIGNALLED, Begun
+
+# How many sleepers a search reads at once. Each may have an input of several megabytes.
+PAGE_ROWS: Final = 64
+# A search continues at the next request after this many pages or bytes, because appends are
+# waiting.
+PAGES_MAX, BYTES_MAX = 64, 16 * 1024 * 1024
+# A search that would have to remember more sleepers begins again instead.
+REMEMBERED_MAX: Final = 8_192
+
+
+class _Row(NamedTuple):
+    wake_ms: int
+    transaction: str
+    stage: int
+
+
+class WakeOrder:
+    """Answers the shards' requests for undecided and deferred sleepers."""
+
+    def __init__(self, tables: LogTables) -> None:
+        self._tables = tables
+        # The searches of each backlog, by saga and partitions, the most urgent first.
+        self._searches: dict[tuple[str, frozenset[int]], list[_Search]] = {}
+
+    def due(self, request: DueRequest) -> list[DueSleeper]:
+        ranked: list[tuple[tuple[int, int], _Row, str]] = []
+        queues = self._tables.due_sagas(request.now_ms)
+        self._searches = {key: kept for key, kept in self._searches.items() if key[0] in queues}
+        for queue in queues:
+            saga, outlet = split_queue(queue)
+            if (limit := request.limits.get(outlet or saga, request.limit)) <= 0:
+                continue
+            found = self._tables.due(request.partitions, queue, request.now_ms, limit)
+            oldest = [_Row(*row) for row in found]
+            if outlet:
+                # The sagas of an outlet take turns, and a varying one has the first.
+                lot = zlib.crc32(f"{request.now_ms}{queue}{oldest[:1]}".encode())
+                ranked += [((turn, lot), row, outlet) for turn, row in enumerate(oldest)]
+            else:
+                ranks = self._ranks(request, saga, oldest, limit)
+                ranked += [((rank, 0), row, saga) for row, rank in ranks.items()]
+        return [DueSleeper(row.transaction, row.stage, name) for _, row, name in sorted(ranked)]
+
+    def update(self, changes: LogChanges) -> None:
+        for searches in self._searches.values():
+            for search in searches:
+                search.update(changes)
+
+    def _ranks(
+        self, request: DueRequest, saga: str, oldest: list[_Row], limit: int
+    ) -> dict[_Row, int]:
+        """Return up to `limit` sleepers of a saga, with rank 0 for the most urgent ones."""
+        key, starts_max = (saga, frozenset(request.partitions)), request.starts.get(saga, limit)
+        if len(oldest) < limit and len(oldest) <= starts_max:
+            self._searches.pop(key, None)
+            return dict.fromkeys(oldest, 0)
+        if key not in self._searches:
+            tests = (_is_submitted, _has_begun)
+            self._searches[key] = [_Search(self._tables, *key, test) for test in tests]
+        ranks = {row: 0 for row in oldest if row.wake_ms == WAKE_SIGNALLED}
+        for rank, search in enumerate(self._searches[key]):
+            rows = [row for row in search.first(request.now_ms, limit) if row not in ranks]
+            ranks |= dict.fromkeys(rows[: limit - len(ranks)], rank)
+        starts = [row for row in oldest if row not in ranks][: min(starts_max, limit - len(ranks))]
+        return ranks | dict.fromkeys(starts, len(self._searches[key]))
+
+
+class _Search:
+    """Finds the sleepers of a saga whose timers have expired, and that pass a test."""
+
+    def __init__(
+        self,
+        tables: LogTables,
+        saga: str,
+        partitions: frozenset[int],
+        test: Callable[[Begun, int], bool],
+    ) -> None:
+        self._tables, self._saga, self._partitions, self._test = tables, saga, partitions, test
+        self._begin()
+
+    def first(self, now_ms: int, limit: int) -> list[_Row]:
+        size = 0
+        for _ in range(PAGES_MAX):
+            if size >= BYTES_MAX or not (page := self._next_page(now_ms, limit)):
+                break
+            size += self._examine(page)
+        return sorted(row for row in self._found.values() if row.wake_ms <= now_ms)[:limit]
+
+    def update(self, changes: LogChanges) -> None:
+        """Follow the changes to the part of the index that has been read."""
+        for (txn,) in changes.woken:
+            self._forget(txn)
+        for txn, partition, saga, _, stage, _, wake_ms in changes.slept:
+            is_passed = wake_ms > WAKE_SIGNALLED and (wake_ms, txn) <= self._read_until
+            if is_passed and saga == self._saga and partition in self._partitions:
+                self._missed[txn] = _Row(wake_ms, txn, stage)
+        # These sleepers are cancelled, or their event has arrived.
+        for _, txn in changes.due:
+            self._forget(txn)
+        if len(self._found) + len(self._missed) > REMEMBERED_MAX:
+            self._begin()
+
+    def _begin(self) -> None:
+        # Up to this (wake_ms, txn), every sleeper that passes the test is in one of the two dicts.
+        self._read_until = WAKE_SIGNALLED + 1, ""
+        self._found: dict[str, _Row] = {}
+        self._missed: dict[str, _Row] = {}
+
+    def _forget(self, transaction: str) -> None:
+        self._found.pop(transaction, None)
+        self._missed.pop(transaction, None)
+
+    def _next_page(self, now_ms: int, limit: int) -> list[_Row]:
+        if self._missed:
+            return [self._missed.popitem()[1] for _ in range(min(len(self._missed), PAGE_ROWS))]
+        if len(self._found) >= limit:
+            return []
+        rows = self._tables.due(self._partitions, self._saga, now_ms, PAGE_ROWS, self._read_until)
+        if page := [_Row(*row) for row in rows]:
+            self._read_until = page[-1].wake_ms, page[-1].transaction
+        return page
+
+    def _examine(self, page: Sequence[_Row]) -> int:
+        """Keep the sleepers that pass the test, and return how many bytes of input were read."""
+        rows = {row.transaction: row for row in page}
+        records = self._tables.begun_records(list(rows))
+        for begun in records:
+            if self._test(begun, (row := rows[begun.transaction]).stage):
+                self._found[row.transaction] = row
+        return sum(len(begun.input) for begun in records)
+
+
+def _is_submitted(begun: Begun, _stage: int) -> bool:
+    return not begun.has_no_caller
+
+
+def _has_begun(begun: Begun, stage: int) -> bool:
+    return stage > 0 or not begun.start_ms
