@@ -83,7 +83,7 @@ def _place(client: Client, plan: Plan, before: Measured) -> dict[str, float]:
         return client.submit(work.saga, work.input | waits, key=work.key).waiting()
 
     began_s = time.perf_counter()
-    _request_all(submit, range(count), plan.concurrency)
+    request_all(submit, range(count), plan.concurrency)
     placed_s = time.perf_counter() - began_s
     _wait_until(lambda: _inquiries_are_over(client))
     after = _load(client, plan)
@@ -106,7 +106,7 @@ def _approve(plan: Plan, place: Place) -> Measured:
         with deploy(plan, plan.history, FLOW_SHOP) as client:
             began_s = time.perf_counter()
             approve = partial(client.signal, review, {"approved": True})
-            _request_all(lambda one: approve(transaction=one), ids, plan.concurrency)
+            request_all(lambda one: approve(transaction=one), ids, plan.concurrency)
             _wait_until(lambda: _count(place) == (0, 0))
             measured.wall_s = time.perf_counter() - began_s
         with closing(place.read_log()) as log:
@@ -121,7 +121,7 @@ def _approve(plan: Plan, place: Place) -> Measured:
     return measured
 
 
-def _request_all(request: Callable[[Any], Any], items: Iterable[Any], concurrency: int) -> None:
+def request_all(request: Callable[[Any], Any], items: Iterable[Any], concurrency: int) -> None:
     pending: deque[Any] = deque()
     for item in items:
         if len(pending) == concurrency:
