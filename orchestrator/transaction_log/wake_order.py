@@ -69,8 +69,8 @@ class WakeOrder:
         self, request: DueRequest, saga: str, oldest: list[_Row], limit: int
     ) -> dict[_Row, int]:
         """Return up to `limit` sleepers of a saga, with rank 0 for the most urgent ones."""
-        key, starts_max = (saga, frozenset(request.partitions)), request.starts.get(saga, limit)
-        if len(oldest) < limit and len(oldest) <= starts_max:
+        key, starts_max = (saga, frozenset(request.partitions)), request.starts.get(saga)
+        if starts_max is None or len(oldest) <= min(limit - 1, starts_max):
             self._searches.pop(key, None)
             return dict.fromkeys(oldest, 0)
         if key not in self._searches:

@@ -146,7 +146,8 @@ class DueRequest(Wire, frozen=True):
     limit: int
     # Overrides `limit` for individual sagas, and for the outlets of deferred transactions.
     limits: dict[str, int] = {}  # noqa: RUF012
-    # How many of a saga's sleepers may be delayed transactions that have yet to begin, if not all.
+    # The sagas that may have a backlog, whose sleepers are chosen by urgency instead of by time.
+    # Each has a limit for its delayed transactions that have yet to begin; see `wake_order`.
     starts: dict[str, int] = {}  # noqa: RUF012
 
 

@@ -60,7 +60,8 @@ def test_a_backlog_is_read_once_and_in_portions(name, request, monkeypatch) -> N
     flows.append(wait(customer := flows.flow(), 0, NOW + 1))
     found, work = [], [counted.work(flows)]
     for _ in range(3):
-        found.append(flows.due(LATER, 1) == [customer])
+        (first,) = flows.store.due(DueRequest([7], LATER, 1, starts={start(customer).saga: 1}))
+        found.append(first.transaction == customer)
         work.append(counted.work(flows))
     flows.store.close()
     assert found == [False, True, True]

@@ -96,6 +96,8 @@ class Sleepers:
         self._check_ms = NEVER_MS
         # Those of them that have no room for any sleeper.
         self._closed: set[str] = set()
+        # The sagas in the log's latest reply, which may have more sleepers that are due.
+        self._due_sagas: list[str] = []
         # The times at which short waits expire, in units of `INTERVAL_MS`.
         self._timeouts: set[int] = set()
 
@@ -208,7 +210,7 @@ class Sleepers:
         if (now_ms < self._ask_ms and now_ms < self._check_ms) or self._is_asking or self._waking:
             return
         rooms, were_full = self._quota.measure(), self._full
-        starts = {saga: self._quota.room_for_starts(saga) for saga in rooms}
+        starts = {saga: self._quota.room_for_starts(saga) for saga in (*rooms, *self._due_sagas)}
         self._full = {saga: were_full.get(saga, now_ms) for saga in rooms if not starts[saga]}
         were_closed, self._closed = self._closed, {saga for saga in rooms if not rooms[saga]}
         if not self._full:
@@ -236,6 +238,7 @@ class Sleepers:
         if self._polls:
             self.ask_soon(POLL_MS)
         outlets = {item.saga for item in due if item.stage == DEFERRED_STAGE}
+        self._due_sagas = sorted({item.saga for item in due if item.saga} - outlets)
         rooms = {name: self._delivery.outlets.room(name, self._call.now_ms) for name in outlets}
         for due_flow in due:
             identity = due_flow.transaction

@@ -89,6 +89,14 @@ def test_an_outage_does_not_fill_the_room_for_timers_with_parked_starts() -> Non
     assert bench.calls("customer")
 
 
+def test_a_timer_passes_a_backlog_whose_orders_end_at_once() -> None:
+    bench = Backlog(None)
+    bench.submit("customer", SLEEPS)
+    bench.tick(880)
+    bench.start(300)
+    assert bench.sent.index(bench.calls("customer")[0]) < len(bench.sent) / 2
+
+
 def test_flows_that_have_slept_have_their_own_queue_at_the_provider() -> None:
     bench = Backlog(QUEUED)
     bench.start(1, SLEEPS)
