@@ -30,7 +30,8 @@ _FOR_REQUEST: Final = (
 )
 _OTHER_ENGINE: Final = (
     "the app reads the table {} through another engine, which cannot see the flow's writes to it: "
-    "give Join both, as in engine=[primary, replica]"
+    "read through Join's engine or, if they have the same driver, give Join both, as in "
+    "engine=[primary, replica]"
 )
 _OTHER_THREAD: Final = (
     "the app reads the table {} on a connection that cannot see the flow's writes to it: connect "
