@@ -13,6 +13,7 @@ from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.web_services.definition import (
     base_url_of,
     check_definition,
+    check_staying_open,
     signer_of,
     tls_of,
 )
@@ -39,8 +40,9 @@ class WebService(DatabaseService):
     sends requests with the `Web` client and returns a result or `Refused`. The app prepares the
     request's PostgreSQL transaction at once, and raytx commits it if and only if the flow commits.
 
-    A flow may send any number of reads to a service, and then one writing request or one
-    `web.send_all`. Rows stay locked until the flow's decision, so a flow cannot wait after a step.
+    Without `stays_open`, a flow may send any number of reads to a service, and then one writing
+    request or one `web.send_all`. Rows stay locked until the flow's decision, so a flow cannot wait
+    after a step.
     Handlers run in several threads, and may run again after a conflict or a lost response.
 
     Unless the handler catches its error, a 4xx response refuses the step as `HTTP_409`, for
@@ -69,6 +71,9 @@ class WebService(DatabaseService):
         lock_timeout_ms: how long the web app may wait for a lock before raytx runs the flow's steps
             again; 2,000 by default.
         statement_timeout_ms: how long a request or a `send_all` may take; 10 s by default.
+        stays_open: lets a flow write and read any number of times. From its first write on, it then
+            occupies one of the app's workers or threads, so you must also set `connections_max`.
+        open_timeout_ms: how long a flow may occupy that worker; 25 s by default.
 
     Raises:
         DefiniteError: E_SERVICE_DEFINITION, naming the method or attribute that is wrong; E_CONFIG
@@ -81,6 +86,8 @@ class WebService(DatabaseService):
     tls_certificate_files: Any = None
     refusals: Mapping[Any, str] = MappingProxyType({})
     statement_timeout_ms: int = 10_000
+    stays_open: bool = False
+    open_timeout_ms: int = 25_000
 
     def __init__(
         self,
@@ -94,6 +101,7 @@ class WebService(DatabaseService):
         if secret is not None:
             self.secret = secret
         check_definition(self, DatabaseService.audit)
+        check_staying_open(self, DatabaseService)
         super().__init__(url)
         if find_spec("httpx2") is None:
             message = f"service {self.name!r} needs httpx2: pip install 'raytx[http,postgres]'"

@@ -2,7 +2,7 @@
 
 The same two requests are sent as a flow, and one after the other without any transaction. Their
 endpoint either computes or waits for 10 ms. The last line is the middleware's cost to an ordinary
-request.
+request. With `--open`, flows with `stays_open` are compared with flows without it.
 """
 
 import base64
@@ -25,7 +25,7 @@ from pydantic import BaseModel
 
 from benchmarks import web_app
 from benchmarks.paired_runs import compare, parser_for, say
-from raytx import App, Flow, Tx, Web, WebService, connect
+from raytx import App, Client, Flow, Tx, Web, WebService, connect
 from raytx.testing.postgres_server import PostgresServer
 from raytx_web import Join
 
@@ -39,7 +39,8 @@ class Order(BaseModel):
 
 class Counts(WebService):
     def __init__(self, name: str) -> None:
-        self.name = name
+        self.name, self.connections_max = name, IN_FLIGHT
+        self.stays_open = "BENCHMARK_STAYS_OPEN" in os.environ
         super().__init__()
 
     def transact_count(self, web: Web, order: Order) -> int:
@@ -97,8 +98,12 @@ def ordinary_cost_us() -> float:
 
 
 def main() -> None:
-    def in_flow(path: str) -> None:
+    def in_flow(client: Client, path: str) -> None:
         client.submit("order", {"path": path}).applied().answer()
+
+    def deployed() -> Callable[[str], None]:
+        data = enter(TemporaryDirectory(dir=options.dir))
+        return partial(in_flow, enter(connect(data, app="benchmarks.web_services:app")))
 
     def plainly(path: str) -> None:
         for url in urls:
@@ -106,6 +111,7 @@ def main() -> None:
 
     parser = parser_for(__doc__)
     parser.add_argument("--orders", type=int, default=400)
+    parser.add_argument("--open", action="store_true")
     options, numbers = parser.parse_args(), count()
     with ExitStack() as stack:
         enter = stack.enter_context
@@ -113,9 +119,10 @@ def main() -> None:
         urls = [enter(served(one.name, on)) for one, on in zip(services, servers, strict=True)]
         http = enter(httpx2.Client(trust_env=False, timeout=60))
         plainly(f"/counts/{next(numbers)}/waiting")
-        data = enter(TemporaryDirectory(dir=options.dir))
-        client = enter(connect(data, app="benchmarks.web_services:app"))
-        sides = {"flows": in_flow, "no transaction": plainly}
+        sides = {"flows": deployed(), "no transaction": plainly}
+        if options.open:
+            os.environ["BENCHMARK_STAYS_OPEN"] = "1"
+            sides = {"stays_open": deployed(), "flows": sides["flows"]}
         run = partial(measure, numbers=numbers, size=options.orders)
         compare({name: partial(run, place) for name, place in sides.items()}, options.pairs)
         if {server.sql("SELECT sum(count) FROM counts") for server in servers} != {next(numbers)}:

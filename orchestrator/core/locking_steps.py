@@ -38,6 +38,7 @@ from raytx.orchestrator.wire.ids import is_id
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,
     A_ROW,
+    A_WORKER,
     ALL_EXECUTIONS,
     Caution,
     Command,
@@ -410,6 +411,11 @@ def describe_wait(lock: LockWait) -> str:
         return f"its vote rests on transaction {lock.holder}, which is not decided yet"
     if lock.key == A_CONNECTION:
         return f"all of the service's connections are in use, one by transaction {lock.holder}"
+    if lock.key == A_WORKER:
+        return (
+            f"the web app has no free worker, and transaction {lock.holder} occupies one: add "
+            "workers or threads, or lower connections_max"
+        )
     if lock.key == A_ROW:
         return f"a row or table is locked by {'transaction ' * is_id(lock.holder)}{lock.holder}"
     return f"{_key_text(lock.key)} is locked by transaction {lock.holder}"

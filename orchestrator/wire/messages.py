@@ -30,7 +30,7 @@ BUILT_IN = (RESUME, UNDO, SEAL)
 # The operation that asks such a database whether an order has committed; see `receipt_checks`.
 RECEIPT = "(receipt)"
 # The keys of a `LockWait` in such a database.
-A_ROW, A_CONNECTION = "(a row)", "(a connection)"
+A_ROW, A_CONNECTION, A_WORKER = "(a row)", "(a connection)", "(a worker)"
 # The step and the operation of the lock row that stores a hold.
 HOLD = "(held)"
 # The request of a resume or seal, and the result of all built-in steps: an empty map as msgpack.

@@ -13,11 +13,16 @@ from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.telemetry.metrics import total
 from raytx.orchestrator.values.redaction import redact
 from raytx.orchestrator.wire.ids import is_id
-from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, FlowWait
+from raytx.orchestrator.wire.messages import A_CONNECTION, A_ROW, A_WORKER, FlowWait
 
 _LINES_MAX = 5
 _QUOTED_CHARS_MAX = 80
-_NOT_KEYS = {None: "pending writes", A_ROW: "a row or table", A_CONNECTION: "a connection"}
+_NOT_KEYS = {
+    None: "pending writes",
+    A_ROW: "a row or table",
+    A_CONNECTION: "a connection",
+    A_WORKER: "a worker of the web app",
+}
 
 
 class LockWaiter(NamedTuple):

@@ -86,6 +86,13 @@ class LentSession:
             )
         self._steps[position] = []
 
+    def undo(self, position: int) -> None:
+        """Roll back the steps from this position on, and release their row locks."""
+        release = f"RELEASE raytx_{position}" if position else ""
+        self.link.rows(f"ROLLBACK TO raytx_{position}; {release}")
+        self._steps = {at: step for at, step in self._steps.items() if at < position}
+        self.triggers.undo(position)
+
     def new_loan(self, *, is_query: bool = False) -> Loan:
         """Return the loan for the latest step's handler."""
         link, position = self.link, max(self._steps)

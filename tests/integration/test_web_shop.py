@@ -98,7 +98,8 @@ ROUND = [
 ]
 
 
-def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path):
+@pytest.mark.parametrize("app", ["checkout:app", "integration.open_shop:app"])
+def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path, app):
     def place(order):
         handle = client.submit("checkout", order, key=order.reference, deadline_ms=600_000)
         return handle.applied().answer(800)
@@ -106,7 +107,7 @@ def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path):
     orders = [shop.checkout.example(number) for number in range(ORDERS)]
     faults, data = Faults(shop.running, tmp_path / "data"), tmp_path / "data"
     with (
-        connect(data, app="checkout:app", settings=Settings(shards=2)) as client,
+        connect(data, app=app, settings=Settings(shards=2)) as client,
         ThreadPoolExecutor(16) as callers,
     ):
         pending = [callers.submit(place, order) for order in orders]
@@ -116,6 +117,8 @@ def test_every_table_matches_the_outcomes_whatever_is_killed(shop, tmp_path):
             fault(faults)
         outcomes = [one.result() for one in pending]
         until(lambda: not shop.running["payment"].sql("TABLE pg_prepared_xacts"))
+        is_open = "SELECT 1 FROM pg_stat_activity WHERE application_name LIKE 'raytx:%'"
+        until(lambda: not shop.running["payment"].sql(is_open))
 
     assert [one.code for one in outcomes] == [REFUSALS.get(n % 10, "") for n in range(ORDERS)]
     committed = [order for order, one in zip(orders, outcomes, strict=True) if one.committed]

@@ -40,19 +40,20 @@ app = generated_sql.app_with(_TABLES, plan_of)
 
 
 class WebWorkload(SqlWorkload):
-    def __init__(self) -> None:
-        Workload.__init__(self, app, "flow")
+    def __init__(self, first: App = app) -> None:
+        Workload.__init__(self, first, "flow")
+        self._first = first
 
     def migrated(self, migrations: int) -> App:
-        return _with_tables(generated.GeneratedWorkload.migrated(self, migrations))
+        return _with_tables(self._first, generated.GeneratedWorkload.migrated(self, migrations))
 
     def wrong_errors(self, errors: Iterable[str]) -> Iterator[str]:
         return super().wrong_errors(text for text in errors if "has already written" not in text)
 
 
 @cache
-def _with_tables(release: App) -> App:
-    return replace(app, services=[*release.services, *_TABLES])
+def _with_tables(first: App, release: App) -> App:
+    return replace(first, services=[*release.services, *map(first.by_service.get, SQL)])
 
 
 @cache

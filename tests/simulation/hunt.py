@@ -19,6 +19,7 @@ from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.search import Case, Search, by_count, by_time, run_cases, run_searches
 from simulation import (
     generated,
+    generated_open,
     generated_sql,
     generated_web,
     invoices,
@@ -34,7 +35,15 @@ ON_DISK_EVERY, FOCUSED_ON_DISK_EVERY = 32, 16
 SQL_EVERY = 4
 # Each of these workloads gets one seed in 16, by its remainder.
 AIMED_EVERY = 16
-AIMED = {3: transfers, 5: popular_rows, 7: outages, 9: invoices, 11: purchases, 13: generated_web}
+AIMED = {
+    1: generated_open,
+    3: transfers,
+    5: popular_rows,
+    7: outages,
+    9: invoices,
+    11: purchases,
+    13: generated_web,
+}
 
 
 def report(run: Run, workload: ModuleType = generated, *, on_disk: bool = False) -> str:

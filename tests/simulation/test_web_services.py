@@ -7,6 +7,9 @@ from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.web_services.early_vote import EarlyVote
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.testing import Options
+from simulation import generated_open
+from simulation.databases.lanes import SimulatedDatabase
+from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.server import Server
 from simulation.databases.web import SimulatedWebDatabase
 from simulation.generated import BLOCK, FOCUSED
@@ -42,7 +45,7 @@ BUGS = {
 }
 
 
-def runs(**options):
+def runs(simulator=simulator, **options):
     for seed in range(SEEDS_MAX):
         chosen = Options(first_example=FOCUSED.start + BLOCK * seed, **SMALL | options)
         yield simulator().run(seed, chosen)
@@ -54,3 +57,11 @@ def test_a_planted_bug_is_found(rule: str) -> None:
     with bug:
         run = next(one for one in runs(**options) if one.violation and words in one.violation[1])
     assert simulator().run(run.seed, run.options).violation is None
+
+
+def test_a_deadlock_over_workers_is_found_if_the_service_cannot_see_it(monkeypatch) -> None:
+    monkeypatch.setattr(SimulatedOpenDatabase, "_do", SimulatedDatabase._do)
+    crowds = runs(generated_open.simulator, transactions=8, spread_ms=0)
+    run = next(one for one in crowds if one.violation and "left to a timeout" in one.violation[1])
+    monkeypatch.undo()
+    assert generated_open.simulator().run(run.seed, run.options).violation is None

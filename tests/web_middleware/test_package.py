@@ -13,6 +13,7 @@ import raytx
 WEB = Path(__file__).parents[2] / "web"
 LENDING = WEB.parent / "raytx" / "lending"
 OF_THE_APP = {"asgiref", "django", "psycopg", "sqlalchemy"}
+OF_EXTRAS = {"cryptography"}
 
 
 def foreign_imports(source: str) -> set[str]:
@@ -23,7 +24,7 @@ def foreign_imports(source: str) -> set[str]:
             names |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.level != 1:
             names.add("." * node.level or node.module.partition(".")[0])
-    return names - sys.stdlib_module_names - OF_THE_APP
+    return names - sys.stdlib_module_names - OF_THE_APP - OF_EXTRAS
 
 
 @pytest.mark.parametrize("folder", [LENDING, WEB / "raytx_web"])

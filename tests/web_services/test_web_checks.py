@@ -270,6 +270,24 @@ def test_a_write_that_survives_the_rollback_is_reported(site):
     assert finding.told.startswith("POST /notes or POST /notes/")
 
 
+@pytest.mark.parametrize("escapes", [False, True])
+def test_the_later_calls_of_an_open_transaction_are_checked_too(site, tmp_path, escapes):
+    class OpenNotes(Notes):
+        stays_open, connections_max = True, 2
+
+        def transact_add(self, web: Web, note: Note) -> int:
+            web.post("/items/a/take")
+            return super().transact_add(web, note)
+
+    site.serve(escapes=escapes)
+    flow = Flow(
+        name="add", input=Note, run=add, services=[OpenNotes()], example=lambda _: {"text": "a"}
+    )
+    site.app = sys.modules["notes_app"].app = App(flow.services, [flow])
+    assert doctor(tmp_path) == FINE
+    assert [finding.rule for finding in site.report().findings] == [Rule.CONFINED] * escapes
+
+
 def test_an_app_that_caches_its_answers_is_reported(site):
     site.serve(caches=True)
     assert any("Idempotency-Key" in finding.told for finding in site.report().findings)

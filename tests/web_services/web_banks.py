@@ -148,6 +148,8 @@ class Site(ExitStack):
             return self.joined(environ, start_response)
         body = environ["wsgi.input"].read(int(environ["CONTENT_LENGTH"]))
         self.envelopes.append(json.loads(body))
+        if not self.faults:
+            return self.joined(environ | {"wsgi.input": io.BytesIO(body)}, start_response)
 
         def deliver(app=self.joined, content=body):
             head = []
@@ -155,7 +157,7 @@ class Site(ExitStack):
             parts = app(given, lambda status, headers, *_: head.extend((status, headers)))
             return *head, b"".join(parts)
 
-        status, headers, content = self.faults.pop(0)(deliver) if self.faults else deliver()
+        status, headers, content = self.faults.pop(0)(deliver)
         start_response(status, [one for one in headers if one[0].lower() != "content-length"])
         return [content]
 

@@ -21,7 +21,7 @@ from .lending.greenlets import is_on
 from .lending.loan import LOAN, Loan
 from .lending.sqlalchemy_connection import turns_of
 from .own_threads import fulfil, hook_into_executor, use_own_threads
-from .participant import Participant
+from .participant import Emit, Participant, Server
 from .reception import Reception
 
 Receive = Callable[[], Awaitable[Message]]
@@ -76,14 +76,17 @@ class AsgiEndpoint:
         }
         body = await _read(receive, self._reception.bytes_max + 1)
         found = self._reception.admit(scope["method"], lambda name: headers.get(name, ""), body)
+        reply = _Reply(send)
         if not isinstance(found, Envelope):
-            await _reply(send, found)
+            await reply.write(found)
         elif shared := self._stalled_loop():
             busy = Answer(Outcome.CONFLICT, BLOCKED, _LOCK_TIMEOUT).as_response(found.claim)
             async with shared.alone(found.lock_timeout_ms / 1_000) as has_turn:
-                await _reply(send, await self._answer(app, scope, found) if has_turn else busy)
+                await reply.write(
+                    await self._answer(app, scope, found, reply.emit) if has_turn else busy
+                )
         else:
-            await _reply(send, await self._answer(app, scope, found))
+            await reply.write(await self._answer(app, scope, found, reply.emit))
 
     async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
         """Delay the shutdown until the callbacks have run, even if the app has no lifespan."""
@@ -105,7 +108,9 @@ class AsgiEndpoint:
             for _ in ("startup", "shutdown"):
                 await send({"type": f"{(await received())['type']}.complete"})
 
-    async def _answer(self, app: AsgiApp, scope: Message, envelope: Envelope) -> Response:
+    async def _answer(
+        self, app: AsgiApp, scope: Message, envelope: Envelope, emit: Emit
+    ) -> Response:
         shared = self._shared_loop()
         loop, run = shared.loop, partial(_run, app, scope)
         if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
@@ -116,7 +121,7 @@ class AsgiEndpoint:
 
             # Django's synchronous code then runs in the envelope's thread, with its connection.
             in_thread = sync_to_async(answer, thread_sensitive=False, executor=_NewThread())
-            response: Response = await in_thread(async_to_sync(run).__call__, loop)
+            response: Response = await in_thread(Server(async_to_sync(run).__call__, emit, loop))
             return response
 
         def call(request: Request, budget: Budget, loan: Loan) -> Response:
@@ -125,7 +130,9 @@ class AsgiEndpoint:
             return work.result()
 
         pause = LoopPause(shared)
-        answered = _NewThread().submit(copy_context().run, answer, call, loop, pause.begin)
+        answered = _NewThread().submit(
+            copy_context().run, answer, Server(call, emit, loop, pause.begin)
+        )
         return await pause.result_of(answered)
 
     def _shared_loop(self) -> SharedLoop:
@@ -138,6 +145,23 @@ class AsgiEndpoint:
     def _stalled_loop(self) -> SharedLoop | None:
         shared: SharedLoop | None = getattr(self._thread, "shared", None)
         return shared if shared and shared.has_stalled and is_on(shared.loop) else None
+
+
+class _Reply:
+    """The response to an envelope, which may come in several parts."""
+
+    def __init__(self, send: Send) -> None:
+        self._send, self._loop, self._has_started = send, asyncio.get_running_loop(), False
+
+    async def write(self, part: Response, *, has_more: bool = False) -> None:
+        if not self._has_started:
+            self._has_started = True
+            own = [(name.lower().encode(), value.encode()) for name, value in part.headers]
+            await self._send({"type": "http.response.start", "status": part.status, "headers": own})
+        await self._send({"type": "http.response.body", "body": part.body, "more_body": has_more})
+
+    def emit(self, part: Response) -> None:
+        asyncio.run_coroutine_threadsafe(self.write(part, has_more=True), self._loop).result()
 
 
 class _Front:
@@ -199,12 +223,6 @@ async def _run(
         await turns_of(loan).await_stragglers()
         refuse_outer_sessions(loan, inherited)
     return response
-
-
-async def _reply(send: Send, response: Response) -> None:
-    encoded = [(name.lower().encode(), value.encode()) for name, value in response.headers]
-    await send({"type": "http.response.start", "status": response.status, "headers": encoded})
-    await send({"type": "http.response.body", "body": response.body})
 
 
 async def _read(receive: Receive, bytes_max: int) -> bytes:

@@ -76,6 +76,17 @@ class Connection(LentSession):
             link.close()
             raise
 
+    @property
+    def sees_commits(self) -> bool:
+        """Whether each statement of the transaction has a new snapshot."""
+        return self._isolation.startswith("read ")
+
+    def keep_only(self, count: int) -> None:
+        if count > len(self._steps):
+            raise RuntimeError("raytx counts on writes that the transaction does not have")
+        if count < len(self._steps):
+            self.undo(count)
+
     def close(self) -> None:
         # An asynchronous driver can do nothing once its loop has stopped.
         if self.loop is None or self.loop.is_running() or not getattr(self.link, "is_async", False):

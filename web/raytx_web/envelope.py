@@ -25,6 +25,7 @@ _TARGET: Final = re.compile(r"/[!-~]*")
 _BASE_URL: Final = re.compile(r"https?://[!-~]+")
 _HEADER_VALUE: Final = re.compile(r"[\t -~\x80-\xff]*")
 _SQL_TEXT: Final = re.compile(r"[^\x00\ud800-\udfff]*")
+_KEY: Final = re.compile(r"[0-9a-f]{64}")
 _NUMBER: Final = re.compile(r"[0-9]{1,19}")
 _INT_MAX: Final = 2**31 - 1
 
@@ -39,11 +40,14 @@ class MalformedError(Exception):
 
 
 class Reason(enum.StrEnum):
-    """The refusals that raytx treats in a way of their own."""
+    """The failures that raytx treats in a way of their own."""
 
     MISSING_FIELD = "missing_field"
     UNUSED = "unused"
     REPLAYED = "replayed"
+    EXPIRED = "expired"
+    TOO_LARGE = "too_large"
+    MALFORMED = "malformed"
 
 
 class CannotJoinError(Exception):
@@ -59,6 +63,7 @@ class ConflictError(Exception):
 
 
 class Outcome(enum.StrEnum):
+    OPEN = "open"
     PREPARED = "prepared"
     ROLLED_BACK = "rolled_back"
     CONFLICT = "conflict"
@@ -128,7 +133,17 @@ class Prepare:
 
 
 @dataclass(frozen=True, slots=True)
+class Open:
+    """Asks to wait for another envelope, which `key` decrypts, instead of preparing."""
+
+    key: bytes
+    timeout_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class Envelope:
+    """`kept` counts the earlier requests of an open transaction whose writes stay."""
+
     claim: int
     session: str
     lock_timeout_ms: int
@@ -136,6 +151,8 @@ class Envelope:
     prepare: Prepare | None
     requests: Sequence[Request]
     checks_keys: bool = False
+    open: Open | None = None
+    kept: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,13 +167,23 @@ class Answer:
     warnings: Sequence[str] = ()
 
     def as_response(self, claim: int) -> Response:
+        return _own_response(
+            200, "application/json", self._json(claim), ("Raytx-Claim", str(claim))
+        )
+
+    def as_event(self, claim: int) -> Response:
+        """Return a part of a streamed response, which a proxy must not buffer."""
+        headers = [("Content-Type", "text/event-stream"), ("X-Accel-Buffering", "no")]
+        headers += [("Raytx-Version", "1"), ("Raytx-Claim", str(claim))]
+        return Response(200, headers, b"data: %b\n\n" % self._json(claim))
+
+    def _json(self, claim: int) -> bytes:
         responses = [
             {"status": one.status, "headers": one.headers, "body": _base64(one.body)}
             for one in self.responses
         ]
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__}
-        body = json.dumps({**fields, "responses": responses}).encode()
-        return _own_response(200, "application/json", body, ("Raytx-Claim", str(claim)))
+        return json.dumps({**fields, "claim": claim, "responses": responses}).encode()
 
 
 class Secrets:
@@ -194,9 +221,10 @@ def parse(body: bytes) -> Envelope:
     except (ValueError, RecursionError):
         raise MalformedError("the envelope is not JSON") from None
     requests = _typed(fields.get("requests"), list, "requests")
-    if len(requests) > REQUESTS_MAX:
+    kept = _number(fields.get("kept", 0), "kept", 0, REQUESTS_MAX)
+    if (count := kept + len(requests)) > REQUESTS_MAX:
         raise MalformedError(
-            f"one call may have at most {REQUESTS_MAX:,} requests, not {len(requests):,}"
+            f"a transaction may have at most {REQUESTS_MAX:,} requests, not {count:,}"
         )
     return Envelope(
         _number(fields.get("claim"), "claim", 0, 2**63 - 1),
@@ -206,7 +234,14 @@ def parse(body: bytes) -> Envelope:
         None if fields.get("prepare") is None else _prepare(fields["prepare"]),
         [_request(request, at) for at, request in enumerate(requests)],
         fields.get("checks_keys") is True,
+        None if fields.get("open") is None else _open(_typed(fields["open"], dict, "open")),
+        kept,
     )
+
+
+def _open(fields: dict[str, object]) -> Open:
+    key = bytes.fromhex(_text(fields.get("key"), _KEY, "open.key"))
+    return Open(key, _number(fields.get("timeout_ms"), "open.timeout_ms", 1, _INT_MAX))
 
 
 def _prepare(value: object) -> Prepare:

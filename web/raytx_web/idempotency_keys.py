@@ -21,7 +21,8 @@ SELECT sum(pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updat
     + pg_stat_get_xact_tuples_deleted(oid))
 FROM pg_class WHERE relkind = 'r' AND relname <> 'raytx_marks'"""
 # After a restore from a dump, a row may name a transaction that this server has not reached.
-_STATUS: Final = "CASE WHEN id < txid_current() THEN txid_status(id) END"
+_STATUS: Final = """
+CASE WHEN steps LIKE '% undone' THEN 'aborted' WHEN id < txid_current() THEN txid_status(id) END"""
 _REPLAYED: Final = (
     "{} has succeeded without writing, but an earlier write under its Idempotency-Key was rolled "
     "back, so the app seems to have answered from a cache: let the app keep its keys in the same "
@@ -36,9 +37,10 @@ class KeyedWrites:
         self, link: Link, prepare: Prepare, outside: Callable[[str], list[list[str]]]
     ) -> None:
         self._link, self._prepare, self._outside = link, prepare, outside
-        self._own: set[str] = set()
+        # The position of each key's write, and the identity of its row.
+        self._own: dict[str, tuple[int, str]] = {}
 
-    def checked(self, request: Request, run: Callable[[], Response]) -> Response:
+    def checked(self, position: int, request: Request, run: Callable[[], Response]) -> Response:
         """Run a request. `request` still has its placeholders, which a rerun does not change."""
         keys = [value for name, value in request.headers if name.endswith("idempotency-key")]
         if not keys or request.is_read:
@@ -51,19 +53,29 @@ class KeyedWrites:
             if self._link.rows(_ROWS_WRITTEN) == before:
                 self._check(request, name, bodies)
             else:
-                self._note(name, bodies)
+                self._own[name] = position, self._note(name, bodies)
         return response
 
-    def _note(self, name: str, bodies: tuple[str, str]) -> None:
+    def undo(self, position: int) -> None:
+        """Mark the writes that stay undone even if the transaction commits."""
+        for name in [name for name, (at, _) in self._own.items() if at >= position]:
+            self._outside(
+                f"{assume_role(self._prepare)}; UPDATE {table(self._prepare)} "
+                f"SET steps = steps || ' undone' WHERE store = {literal(self._prepare.receipt[0])} "
+                f"AND identity = {literal(self._own.pop(name)[1])}"
+            )
+
+    def _note(self, name: str, bodies: tuple[str, str]) -> str:
         store, _, transaction, *_ = self._prepare.receipt
         ((xid,),) = self._link.rows("SELECT txid_current()")
         names = store, f"(key) {name} {xid}", f"{transaction}:{name}:{xid}"
         row = *names, "0", "0", " ".join(bodies)
         self._outside(
             f"{assume_role(self._prepare)}; INSERT INTO {table(self._prepare)} "
-            f"VALUES ({', '.join(map(literal, row))}) ON CONFLICT DO NOTHING"
+            f"VALUES ({', '.join(map(literal, row))}) "
+            "ON CONFLICT (store, identity) DO UPDATE SET steps = excluded.steps"
         )
-        self._own.add(name)
+        return names[1]
 
     def _check(self, request: Request, name: str, bodies: tuple[str, str]) -> None:
         rows = self._outside(

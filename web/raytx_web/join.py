@@ -61,7 +61,7 @@ class Join:
                 raise ValueError(f"Join: `{name}` must be a positive integer, not {value!r}")
         self._app, self._reception = app, Reception(Secrets(secret), bytes_max)
         database = _database(app, engine, alias)
-        self._participant = Participant(database, bytes_max, duration_ms_max)
+        self._participant = Participant(database, self._reception, duration_ms_max)
         self._asgi = AsgiEndpoint(
             app, self._reception, self._participant, database, is_django=engine is None
         )

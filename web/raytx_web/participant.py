@@ -1,50 +1,42 @@
-"""Runs the requests of an envelope in one database transaction, and prepares it."""
+"""Begins the transaction of an envelope, keeps it open for later ones if asked, and prepares it."""
 
+import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
-from . import footprint, receipts
+from . import receipts
 from .blocked_loop import BlockedLoopError
-from .cookies import Cookies
 from .database import CONFLICT_STATES, ENDED, Connection, Connections, Database, Loop, Ready
 from .decisions import Decisions, Undecided
-from .envelope import (
-    Answer,
-    CannotJoinError,
-    ConflictError,
-    Envelope,
-    Outcome,
-    Prepare,
-    Reason,
-    Request,
-    Response,
-)
-from .idempotency_keys import KeyedWrites
+from .envelope import Answer, CannotJoinError, Envelope, Outcome, Prepare, Reason, Response
 from .inner_requests import Budget, OverdueError
 from .lending.app_errors import UnsupportedCodeError
 from .lending.driver_errors import database_error, text_of
 from .lending.escapes import EscapedWriteError
-from .lending.loan import Loan
 from .lending.own_sql import literal
 from .lending.psycopg_names import Error, TransactionStatus
-from .lending.watched_threads import watching
-from .references import resolved
+from .mailbox import ExpiredError, Mailbox
+from .reception import Reception
 from .reports import LOGGER, app_line
+from .transaction import Call, Transaction
 
-# Runs one request through the app, and returns when the app has finished.
-Call = Callable[[Request, Budget, Loan], Response]
+# Sends a part of the response at once. Only the first part's status and headers count.
+Emit = Callable[[Response], None]
 
 # The name is taken, or all of `max_prepared_transactions` are in use.
 _BUSY_STATES: Final = (*CONFLICT_STATES, "42710", "53200")
 # PREPARE does not support something that the app has used, or a deferred constraint is violated.
 _APP_FAULTS: Final = ("0A", "23", "P0")
 _UNKNOWN_SAVEPOINT: Final = "3B001"
-_SERVER_ERROR: Final = 500
-_UNUSED: Final = (
-    "{} has succeeded without using the database that Join has received, so an abort could not "
-    "undo it: check Join's `engine` or `alias`, or call this endpoint from an HttpService"
+_EXPIRED: Final = (
+    "the flow has occupied one of the app's workers for longer than `open_timeout_ms` or Join's "
+    "`duration_ms_max`: raise that limit, or write later in the flow"
+)
+_BLOCKS_LOOP: Final = (
+    "the app runs a synchronous driver on its event loop, where one waiting request would stop a "
+    "flow with `stays_open`: declare such endpoints and dependencies with `def`, not `async def`"
 )
 _UNPREPARABLE: Final = (
     "the database cannot prepare the transaction: {}. A request in a flow must satisfy its "
@@ -52,40 +44,59 @@ _UNPREPARABLE: Final = (
 )
 
 
+@dataclass(slots=True)
+class Server:
+    """What the web server provides for one HTTP request."""
+
+    call: Call
+    emit: Emit
+    loop: Loop = None
+    ready: Ready = None
+    # Once the response is a stream: the claim of the envelope that awaits its answer, or 0.
+    claim: int | None = None
+
+
 class Participant:
     """Its methods block, and may be called from several threads, but not from the event loop."""
 
-    def __init__(self, database: Database, bytes_max: int, duration_ms_max: int) -> None:
+    def __init__(self, database: Database, reception: Reception, duration_ms_max: int) -> None:
         self._database, self._connections = database, Connections(database)
         self._decisions = Decisions(database, self._connections)
-        self._bytes_max, self._duration_ms_max = bytes_max, duration_ms_max
+        self._reception, self._duration_ms_max = reception, duration_ms_max
 
-    def answer(self, envelope: Envelope, call: Call, loop: Loop, ready: Ready = None) -> Response:
+    def answer(self, envelope: Envelope, server: Server) -> Response:
+        """Return the response, or the rest of it."""
         envelope = replace(envelope, timeout_ms=min(envelope.timeout_ms, self._duration_ms_max))
         try:
-            answer = self._answer(envelope, call, loop, ready)
+            answer = self._answer(envelope, server)
         except BlockedLoopError as error:
             self._connections.warnings.add(str(error))
             answer = Answer(Outcome.CONFLICT, str(error))
+        except ExpiredError:
+            answer = Answer(Outcome.ERROR, _EXPIRED, reason=Reason.EXPIRED)
         except Exception as error:  # noqa: BLE001 - every failure has an outcome
             answer = _failure(error)
-        if answer.outcome in (Outcome.REFUSED, Outcome.ERROR) and not answer.reason:
-            LOGGER.warning("a request could not join its flow: %s", answer.message)
-        answer = replace(answer, warnings=self._connections.warnings.texts)
-        return answer.as_response(envelope.claim)
+        if server.claim is None:
+            return self._reported(answer).as_response(envelope.claim)
+        return self._reported(answer).as_event(server.claim)
 
     def close(self) -> None:
         self._decisions.wait()
         self._connections.close()
 
-    def _answer(self, envelope: Envelope, call: Call, loop: Loop, ready: Ready) -> Answer:
-        budget = Budget(self._bytes_max, envelope.timeout_ms)
-        connection, is_claimed = self._connections.take(loop, partial(_begin, envelope))
-        connection.ready = ready
+    def _reported(self, answer: Answer) -> Answer:
+        if answer.outcome in (Outcome.REFUSED, Outcome.ERROR) and not answer.reason:
+            LOGGER.warning("a request could not join its flow: %s", answer.message)
+        return replace(answer, warnings=self._connections.warnings.texts)
+
+    def _answer(self, envelope: Envelope, server: Server) -> Answer:
+        budget = self._budget(envelope)
+        connection, is_claimed = self._connections.take(server.loop, partial(_begin, envelope))
+        connection.ready = server.ready
         try:
             if not is_claimed:
                 return Answer(Outcome.UNCLAIMED, "nobody holds the claim in the app's database")
-            return self._outcome(connection, envelope, call, budget)
+            return self._serve(connection, envelope, server, budget)
         except OverdueError:
             # One of the app's threads may still be using it.
             connection.close()
@@ -100,84 +111,67 @@ class Participant:
                 connection.rollback()
             self._connections.give_back(connection)
 
-    def _outcome(
-        self, connection: Connection, envelope: Envelope, call: Call, budget: Budget
+    def _serve(
+        self, connection: Connection, envelope: Envelope, server: Server, budget: Budget
     ) -> Answer:
-        link, responses = connection.link, list[Response]()
-        try:
-            self._run_all(connection, envelope, call, budget, responses)
-        except ConflictError as error:
-            return Answer(Outcome.CONFLICT, str(error))
-        except CannotJoinError as error:
-            if error.reason is None:
-                raise
-            return Answer(Outcome.REFUSED, str(error), responses=responses, reason=error.reason)
-        if envelope.prepare is None:
-            return Answer(Outcome.ROLLED_BACK, responses=responses)
-        has_written = link.status() is TransactionStatus.INTRANS and footprint.has_written(link)
-        if not all(one.is_success for one in responses):
-            return Answer(Outcome.ROLLED_BACK, responses=responses, has_written=has_written)
-        # A read is prepared too, because only PREPARE reveals a pending NOTIFY.
-        is_read = not (has_written or connection.callbacks or footprint.has_locks(link))
+        outside, mailbox = partial(self._outside, server.loop), None
+        if envelope.open and envelope.prepare:
+            end_s = time.monotonic() + min(envelope.open.timeout_ms, self._duration_ms_max) / 1_000
+            mailbox = Mailbox(connection, outside, envelope.prepare, self._reception.secrets, end_s)
+        transaction = Transaction(self._database, connection, outside, envelope, server.call)
+        answer = self._run(transaction, envelope, budget)
+        # A read needs no worker. It is prepared too, because only that reveals a pending NOTIFY.
+        stays = answer.outcome is Outcome.OPEN and not answer.is_read
+        while stays and mailbox and envelope.open:
+            server.claim = 0
+            server.emit(self._reported(answer).as_event(envelope.claim))
+            if (body := mailbox.after(envelope)) is None:
+                return Answer(Outcome.UNCLAIMED, "raytx has given the transaction up")
+            envelope, refusal = self._reception.admit_later(body)
+            server.claim, budget = envelope.claim, self._budget(envelope)
+            transaction.keep_only(envelope.kept)
+            answer = refusal or self._run_later(transaction, envelope, budget)
+        if envelope.prepare is None or answer.outcome is not Outcome.OPEN:
+            return answer
         self._prepare(connection, envelope.prepare, budget)
-        return Answer(Outcome.PREPARED, responses=responses, is_read=is_read)
+        return replace(answer, outcome=Outcome.PREPARED)
 
-    def _run_all(
-        self,
-        connection: Connection,
-        envelope: Envelope,
-        call: Call,
-        budget: Budget,
-        responses: list[Response],
-    ) -> None:
-        """Append to `responses`, up to the first that is not 2xx."""
-        documents, cookies, keys, is_used = dict[int, object](), Cookies(), None, False
-        if envelope.prepare and envelope.checks_keys:
-            outside = partial(self._outside, connection.loop)
-            keys = KeyedWrites(connection.link, envelope.prepare, outside)
-        for position, given in enumerate(envelope.requests):
-            connection.enter(position)
-            loan, request = (
-                connection.new_loan(),
-                cookies.added_to(resolved(given, responses, documents)),
-            )
-            run = partial(self._run, loan, partial(call, request, budget))
-            responses.append(response := keys.checked(given, run) if keys else run())
-            is_used |= loan.is_used
-            if not response.is_success:
-                return
-            cookies.note(request, response)
-        write = next((one for one in envelope.requests if not one.is_read), None)
-        if write and not is_used:
-            reason = None if connection.callbacks else Reason.UNUSED
-            raise CannotJoinError(_UNUSED.format(write), reason)
+    def _run(self, transaction: Transaction, envelope: Envelope, budget: Budget) -> Answer:
+        self._check_loop(envelope)
+        answer = transaction.run(envelope, budget)
+        self._check_loop(envelope)
+        return answer
+
+    def _run_later(self, transaction: Transaction, envelope: Envelope, budget: Budget) -> Answer:
+        """A failure undoes only this envelope, unless it has ruined the transaction."""
+        try:
+            answer = self._run(transaction, envelope, budget)
+        except BlockedLoopError:
+            raise
+        except Exception as error:
+            answer = _failure(error)
+            if answer.outcome is Outcome.ERROR or answer.message.startswith((ENDED, _BLOCKS_LOOP)):
+                raise
+        if answer.outcome is not Outcome.OPEN:
+            transaction.keep_only(envelope.kept)
+        return answer
+
+    def _check_loop(self, envelope: Envelope) -> None:
+        if envelope.open and self._database.blocks_loop:
+            raise CannotJoinError(_BLOCKS_LOOP)
+
+    def _budget(self, envelope: Envelope) -> Budget:
+        return Budget(self._reception.bytes_max, min(envelope.timeout_ms, self._duration_ms_max))
 
     def _outside(self, loop: Loop, statements: str) -> list[list[str]]:
-        connection, rows = self._connections.take(loop, lambda one: one.link.rows(statements))
+        def run(connection: Connection) -> list[list[str]]:
+            rows = connection.link.rows(f"BEGIN ISOLATION LEVEL READ COMMITTED; {statements}")
+            connection.link.rows("COMMIT")
+            return rows
+
+        connection, found = self._connections.take(loop, run)
         self._connections.give_back(connection)
-        return rows
-
-    def _run(self, loan: Loan, call: Callable[[Loan], Response]) -> Response:
-        def handle() -> Response:
-            with self._database.lending(loan):
-                response: Response = watching(loan, call, loan)
-            if response.is_success and not (loan.orm or loan.failure):
-                with loan.link.turn():
-                    loan.savepoints.finish()
-            return response
-
-        try:
-            response = loan.run(handle, lambda response: response.is_success)
-        finally:
-            # A thread that the request has left behind may be in the middle of a statement.
-            with loan.link.turn():
-                pass
-        if loan.link.status() is TransactionStatus.IDLE:
-            raise CannotJoinError(ENDED)
-        # The app has probably turned this error into its own response.
-        if response.status >= _SERVER_ERROR and loan.savepoints.conflict:
-            raise loan.savepoints.conflict
-        return response
+        return found
 
     def _prepare(self, connection: Connection, prepare: Prepare, budget: Budget) -> None:
         callbacks = connection.callbacks

@@ -1,6 +1,7 @@
 """Serves an envelope under WSGI, in the server's own thread."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from http import HTTPStatus
 from typing import Any
 
@@ -8,7 +9,7 @@ from .database import refuse_outer_sessions
 from .envelope import Envelope, Request, Response
 from .inner_requests import Budget, WsgiApp, call_wsgi
 from .lending.loan import Loan
-from .participant import Participant
+from .participant import Participant, Server
 from .reception import Reception
 
 
@@ -27,10 +28,24 @@ def serve_wsgi(
             refuse_outer_sessions(loan, environ.values())
         return response
 
+    def start(response: Response) -> Any:
+        if not writers:
+            status = f"{response.status} {HTTPStatus(response.status).phrase}"
+            writers.append(start_response(status, [*response.headers]))
+        return writers[0]
+
+    def emit(part: Response) -> None:
+        # If raytx has hung up, it frees its claim too.
+        with suppress(OSError):
+            start(part)(part.body)
+
+    writers: list[Any] = []
     body = _read(environ, reception.bytes_max + 1)
     found = reception.admit(environ["REQUEST_METHOD"], header, body)
-    response = participant.answer(found, call, None) if isinstance(found, Envelope) else found
-    start_response(f"{response.status} {HTTPStatus(response.status).phrase}", [*response.headers])
+    response = (
+        participant.answer(found, Server(call, emit)) if isinstance(found, Envelope) else found
+    )
+    start(response)
     return [response.body]
 
 

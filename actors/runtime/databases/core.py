@@ -8,6 +8,7 @@ execution, so a stale shard can do no harm and needs no fence.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -40,6 +41,8 @@ from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
 
 # A permanent error refuses its step at this attempt. Earlier ones may only have lost a race.
 CONSTRAINT_ATTEMPTS: Final = 3
+# How many flows are remembered whose open transaction a web app has ended.
+EXPIRED_MAX: Final = 1_000
 _PERMANENT: Final = (FailureCause.CONSTRAINT, FailureCause.INVALID)
 _CONFLICTS: Final = (FailureCause.LOCKED, FailureCause.STALE, FailureCause.CONFLICT)
 _MAY_HAVE_PREPARED: Final = (FailureCause.LOST, FailureCause.WORKER_LOST)
@@ -94,6 +97,7 @@ class DatabaseCore:
         self.next_ticket = self._number = first_ticket
         self.queue = LaneQueue(lanes, self.by_lane.values(), self.is_live)
         self._free = list(reversed(range(lanes)))
+        self._expired: deque[str] = deque(maxlen=EXPIRED_MAX)
         # The commits and rollbacks that wait for a running `Finish` of their transaction.
         self._ending: dict[str, list[Work]] = {}
 
@@ -378,6 +382,8 @@ class DatabaseCore:
         self._tell(entry, entry.note_answer(answer or _DONE))
 
     def _fail(self, entry: SqlEntry, failure: Failure) -> None:
+        if failure.cause is FailureCause.EXPIRED:
+            failure = self._after_expiry(entry, failure)
         (cause, code, message, retry_after_ms), work = failure, entry.works[len(entry.answers)]
         command, is_seal = work.command, work.command.operation == SEAL
         if (
@@ -407,6 +413,14 @@ class DatabaseCore:
         is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT) and not is_seal
         if not (is_usable and entry.works):
             self.drop(entry)
+
+    def _after_expiry(self, entry: SqlEntry, failure: Failure) -> Failure:
+        """Run a flow again once. If it is too slow again, it probably always is."""
+        command = entry.works[len(entry.answers)].command
+        if entry.transaction in self._expired and not (command.may_park or command.has_no_caller):
+            return Failure(FailureCause.MISFIT, ErrorCode.TIMEOUT, failure.message)
+        self._expired.append(entry.transaction)
+        return failure._replace(cause=FailureCause.CONFLICT)
 
     def _is_answer(self, failure: Failure, command: Command) -> bool:
         """Whether a failure refuses its step like a handler, so that the execution goes on."""

@@ -56,7 +56,7 @@ class Receipt(NamedTuple):
 
 
 class FailureCause(Enum):
-    """Why a job has failed. After the last five, an open transaction is unusable."""
+    """Why a job has failed. After the last six, an open transaction is unusable."""
 
     # The handler raised, violated a constraint, or caused another error of the database that a
     # retry will not cure. Its step was undone.
@@ -71,6 +71,8 @@ class FailureCause(Enum):
     STALE = auto()
     # A deadlock, a lock that the app would not wait for, or a second receipt for the same order.
     CONFLICT = auto()
+    # A web app has ended a transaction that stayed open for too long.
+    EXPIRED = auto()
     # The connection or the transaction was lost. A seal or a commit may still have taken effect.
     LOST = auto()
     # The same, because the worker has stopped answering during the job, which may have killed it.
@@ -206,6 +208,7 @@ class FindWaits(NamedTuple):
 
 
 # A ticket, a vote, or the description of a session that does not belong to the service.
+# `A_WORKER` blocks an envelope that no worker has begun, and waits for the flows that occupy one.
 Blocker = int | Vote | str
 Waits = dict[Blocker, list[Blocker]]
 

@@ -397,6 +397,8 @@ class PostgresLane:
         receipt = seal.receipt
         try:
             callbacks = self._current().seal(seal)
+        except jobs.StepFailedError as error:
+            return error.failure
         except psycopg.Error as error:
             is_second = isinstance(error, psycopg.IntegrityError) and "raytx_receipts" in str(error)
             if is_second or app.is_conflict(error):

@@ -21,6 +21,7 @@ from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.wire.messages import (
     A_CONNECTION,
     A_ROW,
+    A_WORKER,
     Inquiry,
     LockWait,
     Status,
@@ -150,7 +151,8 @@ class Sweeper:
         for entry in (entry for entry in current if waits.get(entry.ticket)):
             ahead = list(_blockers(entry.ticket, waits))
             root = next((blocker for blocker in ahead if blocker not in waits), ahead[0])
-            if entry.lock != (lock := LockWait(A_ROW, _name_of(owners.get(root, root)))):
+            key = A_WORKER if ahead[0] == A_WORKER else A_ROW
+            if entry.lock != (lock := LockWait(key, _name_of(owners.get(root, root)))):
                 entry.lock = lock
                 core.report(entry)
             for other in filter(None, map(owners.get, ahead)):
@@ -200,7 +202,8 @@ class Sweeper:
     def _note_programs(self, waits: Waits) -> None:
         """Report the holders that other programs wait for, so that the stalled ones give way."""
         owners = self._owners()
-        ahead = (one for key in waits if isinstance(key, str) for one in _blockers(key, waits))
+        programs = (key for key in waits if isinstance(key, str) and key != A_WORKER)
+        ahead = (one for key in programs for one in _blockers(key, waits))
         found = dict.fromkeys(owners[one] for one in ahead if one in owners)
         holders = [
             entry

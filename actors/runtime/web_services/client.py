@@ -79,7 +79,7 @@ class Web(httpx2.Client):
 
     A response other than 2xx raises `httpx2.HTTPStatusError`, and the request's writes are
     discarded. So are those of a GET or HEAD. After any other request has written, the flow can
-    send nothing more to this service: read first, and send all writes together with `send_all`.
+    send nothing more to this service, unless the service sets `stays_open`.
 
     The client's requests join the flow. Each step gets a new client.
     """

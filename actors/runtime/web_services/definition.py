@@ -16,6 +16,7 @@ from raytx.actors.runtime.sql.sql_methods import (
 )
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.errors import DefiniteError, config_error
+from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.rpc.http_connections import Signer, is_http_url
 
 _CLIENT_ERRORS: Final = range(400, 500)
@@ -36,6 +37,24 @@ def check_definition(service: Any, inherited_audit: object) -> None:
         if method is not inherited_audit and (problem := _problem_of(cls, name, method)):
             raise definition_error(cls, name, problem)
     _check_refusals(cls, service.refusals)
+
+
+def check_staying_open(service: Any, base: type) -> None:
+    """`base` has the default of `connections_max`."""
+    cls = type(service)
+    if type(service.stays_open) is not bool:
+        raise definition_error(cls, "stays_open", "must be True or False")
+    if not service.stays_open:
+        return
+    if next(one for one in (service, *cls.__mro__) if "connections_max" in vars(one)) is base:
+        problem = (
+            "is required with stays_open, because each open flow occupies one of the app's "
+            "workers: set it below the app's number of workers or threads"
+        )
+        raise definition_error(cls, "connections_max", problem)
+    if not (type(limit_ms := service.open_timeout_ms) is int and 0 < limit_ms <= LOCK_MS_MAX):
+        problem = f"must be a whole number from 1 to {LOCK_MS_MAX:,}; got {limit_ms!r}"
+        raise definition_error(cls, "open_timeout_ms", problem)
 
 
 def base_url_of(service: Any) -> str:

@@ -1,10 +1,15 @@
 """The rules for a transaction that a web service prepares before the seal, without I/O."""
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raytx.actors.runtime.databases.jobs import Failure, FailureCause, StepFailedError, Vote
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.wire.messages import Command
+
+_ADVICE: Final = (
+    "read first, and send all writes together with web.send_all, or set `stays_open = True` on the "
+    "service"
+)
 
 
 class EarlyWrite(NamedTuple):
@@ -27,8 +32,8 @@ class EarlyVote:
     may be a vote that a predecessor has sealed.
     """
 
-    def __init__(self, service: str) -> None:
-        self._service = service
+    def __init__(self, service: str, advice: str = "") -> None:
+        self._service, self._advice = service, advice or _ADVICE
         self._write: EarlyWrite | None = None
 
     def check_may_send(self, request: str) -> None:
@@ -36,8 +41,8 @@ class EarlyVote:
         if self._write is not None:
             message = (
                 f"step {self._write.command.step!r} has already written to service "
-                f"{self._service!r}, and a later request ({request}) could not see its rows: read "
-                "first, and send all writes together with web.send_all"
+                f"{self._service!r}, and a later request ({request}) could not see its rows: "
+                f"{self._advice}"
             )
             raise StepFailedError(
                 Failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, message)

@@ -5,7 +5,8 @@ docs/reference/web-protocol.md specifies the messages.
 
 import ssl
 import time
-from contextlib import closing
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager
 from enum import StrEnum
 from functools import cache
 from http import HTTPStatus
@@ -30,6 +31,7 @@ _NOT_FOUND: Final = (
 
 
 class WebOutcome(StrEnum):
+    OPEN = "open"
     PREPARED = "prepared"
     ROLLED_BACK = "rolled_back"
     CONFLICT = "conflict"
@@ -39,11 +41,14 @@ class WebOutcome(StrEnum):
 
 
 class WebReason(StrEnum):
-    """The refusals that raytx treats in a way of their own. A later middleware may know more."""
+    """The failures that raytx treats in a way of their own. A later middleware may know more."""
 
     MISSING_FIELD = "missing_field"
     UNUSED = "unused"
     REPLAYED = "replayed"
+    EXPIRED = "expired"
+    TOO_LARGE = "too_large"
+    MALFORMED = "malformed"
 
 
 class Reference(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -90,7 +95,14 @@ class Prepare(msgspec.Struct, frozen=True):
     receipt: tuple[str, str, str, str, str]
 
 
-class WebEnvelope(msgspec.Struct, frozen=True):
+class Open(msgspec.Struct, frozen=True):
+    """Asks to wait for another envelope, which `key` encrypts. An old middleware ignores this."""
+
+    key: str
+    timeout_ms: int
+
+
+class WebEnvelope(msgspec.Struct, frozen=True, omit_defaults=True):
     """Requests for one transaction. raytx holds the advisory lock `claim` while it waits."""
 
     claim: int
@@ -100,6 +112,9 @@ class WebEnvelope(msgspec.Struct, frozen=True):
     prepare: Prepare | None
     requests: list[WebRequest]
     checks_keys: bool = False
+    open: Open | None = None
+    # How many of the open transaction's earlier requests stay.
+    kept: int = 0
 
 
 class WebResponse(msgspec.Struct, frozen=True):
@@ -117,6 +132,10 @@ class WebReply(msgspec.Struct, frozen=True):
     is_read: bool = False
     has_written: bool = False
     warnings: list[str] = []
+    claim: int = 0
+
+
+Replies = Generator[WebReply, None, None]
 
 
 class EndpointError(Exception):
@@ -147,6 +166,10 @@ class NoAnswerError(EndpointError):
     """The envelope may have been run."""
 
 
+class SilenceError(NoAnswerError):
+    """The time limit has passed."""
+
+
 _REPLY: Final = msgspec.json.Decoder(WebReply)
 
 
@@ -169,11 +192,34 @@ class WebEndpoint:
 
     def post(self, envelope: WebEnvelope, traceparent: str = "") -> WebReply:
         """Send an envelope once, and return the reply or raise an `EndpointError`."""
+        with closing(self.replies(envelope, traceparent)) as replies:
+            return next(replies)
+
+    def replies(self, envelope: WebEnvelope, traceparent: str = "") -> Replies:
+        """Like `post`, but go on to yield the replies to an open transaction's later envelopes."""
         body, claim = msgspec.json.encode(envelope), str(envelope.claim)
         headers = {"content-type": "application/json", "user-agent": "raytx"}
         headers |= self.signer.headers(claim, int(time.time()), body)
         headers |= {"traceparent": traceparent} if traceparent else {}
-        response, content = self._exchange(headers, body)
+        content, until_s = bytearray(), time.monotonic() + self._limit_s
+        with self._exchange(headers, body) as response:
+            is_stream = response.headers.get("content-type", "").startswith("text/event-stream")
+            for part in response.iter_bytes():
+                content += part
+                if len(content) > REPLY_BYTES_MAX or time.monotonic() > until_s:
+                    raise NoAnswerError(f"the answer of {self._url} does not end")
+                while is_stream and b"\n" in part and b"\n\n" in content:
+                    event, _, content = content.partition(b"\n\n")
+                    yield self._reply(response, claim, event.removeprefix(b"data:"))
+                    until_s = time.monotonic() + self._limit_s
+        if is_stream:
+            raise NoAnswerError(f"{self._url} has ended its answer")
+        yield self._reply(response, claim, content)
+
+    def close(self) -> None:
+        self._transport.close()
+
+    def _reply(self, response: httpx2.Response, claim: str, content: bytearray) -> WebReply:
         if response.headers.get("raytx-claim") != claim:
             raise self._error_of(response, content)
         try:
@@ -181,28 +227,21 @@ class WebEndpoint:
         except msgspec.DecodeError as error:
             raise NoAnswerError(f"{self._url} gave an invalid answer: {error}") from None
 
-    def close(self) -> None:
-        self._transport.close()
-
-    def _exchange(self, headers: dict[str, str], body: bytes) -> tuple[httpx2.Response, bytearray]:
+    @contextmanager
+    def _exchange(self, headers: dict[str, str], body: bytes) -> Iterator[httpx2.Response]:
         request = httpx2.Request(
             "POST", self._url, headers=headers, content=body, extensions={"timeout": self._timeout}
         )
-        content, until_s = bytearray(), time.monotonic() + self._limit_s
         try:
             with closing(self._transport.handle_request(request)) as response:
-                for part in response.iter_bytes():
-                    content += part
-                    if len(content) > REPLY_BYTES_MAX or time.monotonic() > until_s:
-                        raise NoAnswerError(f"the answer of {self._url} does not end")
+                yield response
         except (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError) as error:
             raise CannotConnectError(f"cannot connect to {self.base_url}: {error}") from None
         except httpx2.TimeoutException:
             message = f"{self._url} did not answer within {self.timeout_ms:,} ms"
-            raise NoAnswerError(message) from None
+            raise SilenceError(message) from None
         except httpx2.RequestError as error:
             raise NoAnswerError(f"{self._url} gave no whole answer: {error}") from None
-        return response, content
 
     def _error_of(self, response: httpx2.Response, content: bytearray) -> EndpointError:
         status = response.status_code

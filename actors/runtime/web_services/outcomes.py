@@ -13,6 +13,7 @@ from raytx.actors.runtime.web_services.envelope import (
     RejectedError,
     WebEnvelope,
     WebOutcome,
+    WebReason,
     WebReply,
     WebRequest,
     retry_after_ms,
@@ -27,6 +28,10 @@ _RETRIED: Final = (401, 403, 408, 425, 429)
 _AFTER_A_FORM: Final = (302, 303)
 _REQUEST_CHARS_MAX: Final = 200
 _LOCK_NOT_AVAILABLE, _SERIALIZATION_FAILURE = "55P03", "40001"
+_CODES: Final[Mapping[str | None, str]] = {
+    WebReason.TOO_LARGE: ErrorCode.TOO_LARGE,
+    WebReason.MALFORMED: ErrorCode.INVALID_INPUT,
+}
 _UNCLAIMED: Final = "the app does not see raytx's lock: check that both use the same database"
 
 
@@ -78,7 +83,8 @@ def failure_of_reply(
             cause = _conflict_cause(reply.sqlstate, may_repeat=may_repeat)
             return failure(cause, "", reply.message or "a conflict in the web service's database")
         case WebOutcome.REFUSED:
-            return failure(FailureCause.MISFIT, ErrorCode.SERVICE_DEFINITION, reply.message)
+            code = _CODES.get(reply.reason, ErrorCode.SERVICE_DEFINITION)
+            return failure(FailureCause.MISFIT, code, reply.message)
         case WebOutcome.UNCLAIMED:
             return failure(FailureCause.RAISED, ErrorCode.UNAVAILABLE, _UNCLAIMED)
         case WebOutcome.ERROR:
@@ -129,6 +135,8 @@ def _contradiction(envelope: WebEnvelope, reply: WebReply, *, is_prepared: bool)
     is_complete = len(successes) == len(envelope.requests) and all(successes)
     is_refused = 0 < len(successes) <= len(envelope.requests) and not successes[-1]
     is_due = is_complete and envelope.prepare is not None
+    if reply.outcome is WebOutcome.OPEN:
+        return "" if is_due and envelope.open else "has kept writes that it should not have kept"
     if not (is_complete or is_refused) or is_due != (reply.outcome is WebOutcome.PREPARED):
         return f"answered {reply.outcome}, which does not fit its responses"
     return "answered prepared, but the database disagrees" if is_due and not is_prepared else ""

@@ -2,19 +2,35 @@
 
 import secrets
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any, Final
 
 import psycopg
+from msgspec.structs import replace
 
 from raytx.actors.runtime.databases.connection import DatabaseConnection, literal
 from raytx.actors.runtime.databases.connector import Connector
-from raytx.actors.runtime.web_services.envelope import Prepare, WebEnvelope, WebReply, WebRequest
+from raytx.actors.runtime.web_services.envelope import (
+    EndpointError,
+    Prepare,
+    WebEndpoint,
+    WebEnvelope,
+    WebOutcome,
+    WebReply,
+    WebRequest,
+)
+from raytx.actors.runtime.web_services.open_transaction import (
+    OLD_MIDDLEWARE,
+    cause_of_silence,
+    new_open,
+)
 from raytx.actors.runtime.web_services.session import CLAIM_BITS
 
 # The stores of probes begin with this, which no deployment's store does.
 _STORE: Final = "probe-"
 _LOCK_MS: Final = 300
+# How long a probe waits for one more worker, while it occupies the others.
+OPEN_MS_MAX: Final = 2_000
 _OWN_VOTES: Final = """
 SELECT gid FROM pg_prepared_xacts WHERE database = current_database() AND owner = current_user"""
 _LOGIN: Final = """
@@ -64,6 +80,27 @@ class Probe:
             yield
         finally:
             self.connection.rows("ROLLBACK")
+
+    def occupy_workers(self, count: int) -> tuple[int, str]:
+        """Keep transactions open for a moment. Return how many could, and why no more could."""
+        own = self.endpoint
+        with ExitStack() as stack:
+            quick = WebEndpoint(own.base_url, own.signer, min(own.timeout_ms, OPEN_MS_MAX), own.tls)
+            stack.callback(quick.close)
+            self.connection.rows("BEGIN")
+            stack.callback(self.roll_back)
+            stack.callback(self.connection.rows, "ROLLBACK")
+            for number in range(count):
+                first = replace(self.envelope([]), open=new_open(4 * OPEN_MS_MAX))
+                first = replace(first, session=f"{first.session}:{number}")
+                self.connection.rows(f"SELECT pg_advisory_xact_lock({first.claim:d})")
+                try:
+                    reply = next(stack.enter_context(closing(quick.replies(first))))
+                except EndpointError as error:
+                    return number, cause_of_silence(self.connection, first, error) or str(error)
+                if reply.outcome is not WebOutcome.OPEN:
+                    return number, reply.message if reply.claim else OLD_MIDDLEWARE
+        return count, ""
 
     def roll_back(self) -> int:
         """Roll back the transactions that were prepared under raytx's role, and count them."""

@@ -6,8 +6,10 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Mapping
+from contextlib import closing, suppress
 from typing import Any, Final, NoReturn, Protocol, TypeVar
 
+import httpx2
 import psycopg
 from msgspec.structs import replace
 from psycopg.pq import TransactionStatus
@@ -36,6 +38,12 @@ from raytx.actors.runtime.web_services.envelope import (
     WebRequest,
     WebResponse,
 )
+from raytx.actors.runtime.web_services.open_transaction import (
+    OLD_MIDDLEWARE,
+    OpenTransaction,
+    cause_of_silence,
+    new_open,
+)
 from raytx.actors.runtime.web_services.outcomes import (
     failure,
     failure_of_error,
@@ -46,7 +54,7 @@ from raytx.actors.runtime.web_services.outcomes import (
     summaries,
 )
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.limits import LOCK_MS_MAX, clipped
 from raytx.orchestrator.storage.postgres.app_transaction import Timeouts, TransactionLostError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.telemetry.tracer import current_traceparent
@@ -75,6 +83,8 @@ class WebSettings(Protocol):
 
     name: str
     refusals: Mapping[Any, str]
+    stays_open: bool
+    open_timeout_ms: int
 
     def endpoint(self) -> WebEndpoint: ...
 
@@ -96,7 +106,12 @@ class WebSession:
         self.connection, self._service = connection, service
         # A pooler announces a made-up process id.
         self._is_pooled = connection.rows("SELECT pg_backend_pid()") != [[str(connection.link.pid)]]
-        self._vote, self._sending = EarlyVote(service.name), threading.Lock()
+        self._stays_open, self._sending = service.stays_open is True, threading.Lock()
+        self._vote = EarlyVote(service.name, OLD_MIDDLEWARE if self._stays_open else "")
+        # This stays set until its first write is undone or sealed, even if the app has lost it.
+        self._open: OpenTransaction | None = None
+        # With `stays_open`, the cookies after each of the execution's steps, by position.
+        self._cookies: dict[int, httpx2.Cookies] = {}
         self._endpoint: WebEndpoint | None = None
         # raytx's role, and the schema of its receipts.
         self._owner: list[str] = []
@@ -111,7 +126,7 @@ class WebSession:
     def begin(self, ticket: int, identity: str, timeouts: Timeouts, _isolation: str) -> Began:
         if not self._is_pooled:
             self.connection.plan_look_up()
-        self._ticket, self._timeouts = ticket, timeouts
+        self._ticket, self._timeouts, self._cookies = ticket, timeouts, {}
         self._began = Began(*self.connection.look_up(identity))
         return self._began
 
@@ -125,7 +140,11 @@ class WebSession:
         endpoint = self._endpoint = self._endpoint or self._service.endpoint()
         try:
             with Web(endpoint.base_url, self._exchange) as web:
+                if self._cookies:
+                    web.cookies = self._cookies[max(self._cookies)]
                 result = handler(web)
+                if self._stays_open:
+                    self._cookies[self._run.command.position] = web.cookies
         except StatusError as error:
             if code := refusal_code(error.response.status_code, self._service.refusals):
                 return Refused(code, error.response.text or str(error))
@@ -147,12 +166,24 @@ class WebSession:
         """The app has checked its constraints before it prepared."""
 
     def undo(self, position: int) -> None:
+        self._cookies = {at: jar for at, jar in self._cookies.items() if at < position}
+        if (opened := self._open) and not (opened.kept and opened.kept[0] < position):
+            self._open = None
+            opened.end()
+        elif opened and opened.kept[-1] >= position:
+            opened.kept = [at for at in opened.kept if at < position]
+            # This only frees the rows. The next envelope would undo them too, or report a loss.
+            with suppress(StepFailedError):
+                opened.send(self._envelope([]))
         if write := self._vote.take(position):
             self.connection.finish(write.vote, commits=False)
 
     def seal(self, seal: Seal) -> list[Callable[[], object]]:
         """Store the answers of a write or, without one, occupy its name against stray copies."""
         connection, receipt = self.connection, seal.receipt
+        if self._open:
+            self._seal_open(self._open, receipt)
+            return []
         gid = literal(connection.gid(Vote(receipt.transaction, receipt.execution)))
         begin = f"{_BEGIN}; SET LOCAL lock_timeout = {self._timeouts.lock_ms:d}"
         if (write := self._vote.take()) is None:
@@ -168,7 +199,7 @@ class WebSession:
         return ""
 
     def rollback(self) -> None:
-        if self.connection.link.status() is not TransactionStatus.IDLE:
+        if not self._open and self.connection.link.status() is not TransactionStatus.IDLE:
             self.connection.rows("ROLLBACK")
         self.undo(0)
 
@@ -177,7 +208,21 @@ class WebSession:
 
     def close(self) -> None:
         self.connection.close()
+        if self._open:
+            self._open.close()
         self._forget_endpoint()
+
+    def _seal_open(self, opened: OpenTransaction, receipt: Receipt) -> None:
+        envelope = replace(self._envelope([]), prepare=self._prepare(), open=None)
+        if failed := failure_of_reply(
+            envelope, opened.send(envelope), is_prepared=True, waited_ms=0
+        ):
+            raise StepFailedError(failed)
+        insert, self._open = self.connection.insertion(answers_row(receipt)), None
+        with closing(opened):
+            if not self._proof(f"{_FLUSHED}; {insert}; COMMIT"):
+                raise TransactionLostError("lost its prepared transaction")
+            opened.await_end()
 
     def _exchange(self, requests: list[WebRequest]) -> list[WebResponse]:
         with self._sending:
@@ -195,6 +240,8 @@ class WebSession:
 
     def _has_left_trace(self) -> bool:
         """A running request may prepare at any moment, so look for its session first."""
+        if self._open:
+            return True
         try:
             return self._ticket in self.connection.tickets() or bool(self._proof(""))
         except psycopg.Error:
@@ -202,12 +249,12 @@ class WebSession:
 
     def _send(self, requests: list[WebRequest]) -> list[WebResponse]:
         traceparent = current_traceparent() or self._run.command.traceparent
-        envelope = self._claimed([_traced(request, traceparent) for request in requests])
+        envelope = self._envelope([_traced(request, traceparent) for request in requests])
         began_s = time.monotonic()
         try:
             reply = self._post(envelope, traceparent)
         finally:
-            proof = self._proof("ROLLBACK")
+            proof = "" if self._open else self._proof("ROLLBACK")
         waited_ms = int((time.monotonic() - began_s) * 1_000)
         self._has_written |= reply.has_written
         if reply.reason == WebReason.MISSING_FIELD:
@@ -220,20 +267,34 @@ class WebSession:
             raise StepFailedError(failed)
         if reply.outcome is WebOutcome.PREPARED:
             self._vote.note_prepared(EarlyWrite(self._run.command, proof, reply.is_read))
+        elif self._open and reply.outcome is WebOutcome.OPEN:
+            self._open.kept += [self._run.command.position] * len(requests)
+        if reply.outcome in (WebOutcome.PREPARED, WebOutcome.OPEN):
             self._unused = ""
         return reply.responses
 
-    def _claimed(self, requests: list[WebRequest]) -> WebEnvelope:
-        """Begin a transaction that holds a new claim, and return the envelope for it."""
+    def _envelope(self, requests: list[WebRequest]) -> WebEnvelope:
         prepare = self._prepare() if any(request.writes for request in requests) else None
-        claim, (lock_ms, timeout_ms) = secrets.randbits(CLAIM_BITS), self._timeouts
-        self.connection.rows(
-            f"{_BEGIN}; {self._naming()}; "
-            f"SET LOCAL idle_in_transaction_session_timeout = {timeout_ms + _CLAIM_GRACE_MS:d}; "
-            f"SELECT pg_advisory_xact_lock({claim:d})"
+        stays = self._stays_open and (prepare or self._open)
+        return WebEnvelope(
+            secrets.randbits(CLAIM_BITS),
+            self.connection.session_of(self._ticket),
+            *self._timeouts,
+            prepare,
+            requests,
+            checks_keys=True,
+            open=new_open(self._service.open_timeout_ms) if stays else None,
+            kept=len(self._open.kept) if self._open else 0,
         )
-        session = self.connection.session_of(self._ticket)
-        return WebEnvelope(claim, session, lock_ms, timeout_ms, prepare, requests, checks_keys=True)
+
+    def _claim(self, envelope: WebEnvelope) -> str:
+        """Begin a transaction that holds the claim, and return the SQL for its settings."""
+        idle_ms = envelope.timeout_ms + _CLAIM_GRACE_MS
+        idle_ms += LOCK_MS_MAX if envelope.open else 0
+        settings = f"{self._naming()}; SET LOCAL idle_in_transaction_session_timeout = {idle_ms:d}"
+        lock = f"SELECT pg_advisory_xact_lock({envelope.claim:d})"
+        self.connection.rows(f"{_BEGIN}; {settings}; {lock}")
+        return settings
 
     def _prepare(self) -> Prepare:
         connection, command, old = self.connection, self._run.command, self._began.receipt
@@ -247,18 +308,32 @@ class WebSession:
         return Prepare(connection.gid(self._own_vote()), role, schema, row)
 
     def _post(self, envelope: WebEnvelope, traceparent: str) -> WebReply:
-        assert self._endpoint is not None
         try:
-            reply = self._endpoint.post(envelope, traceparent)
-        except EndpointError as error:
+            reply = self._open.send(envelope) if self._open else self._first(envelope, traceparent)
+        except StepFailedError as error:
             self._log(envelope.requests, None, str(error))
-            # The service's `base_url` and `secret` may be functions with a newer answer.
-            self._forget_endpoint()
-            raise StepFailedError(failure_of_error(error)) from None
+            raise
         if self._warn:
             for text in reply.warnings:
                 self._warn(clipped(redact(text)))
         self._log(envelope.requests, reply)
+        return reply
+
+    def _first(self, envelope: WebEnvelope, traceparent: str) -> WebReply:
+        """Send an envelope that begins a transaction."""
+        connection, endpoint, settings = self.connection, self._endpoint, self._claim(envelope)
+        assert endpoint is not None
+        replies = endpoint.replies(envelope, traceparent)
+        try:
+            reply = next(replies)
+        except EndpointError as error:
+            # The service's `base_url` and `secret` may be functions with a newer answer.
+            self._forget_endpoint()
+            if cause := envelope.open and cause_of_silence(connection, envelope, error):
+                error.args = (f"{error}, probably because {cause}",)
+            raise StepFailedError(failure_of_error(error)) from None
+        if envelope.open and reply.outcome is WebOutcome.OPEN:
+            self._open = OpenTransaction(connection, settings, endpoint.signer, envelope, replies)
         return reply
 
     def _log(self, requests: list[WebRequest], reply: WebReply | None, error: str = "") -> None:

@@ -9,6 +9,7 @@ import psycopg
 from msgspec.structs import replace
 from psycopg.sql import Identifier
 
+from raytx.actors.runtime.databases.jobs import StepFailedError
 from raytx.actors.runtime.databases.requirements import may_use_receipts
 from raytx.actors.runtime.web_services.definition import base_url_of, signer_of
 from raytx.actors.runtime.web_services.envelope import (
@@ -47,7 +48,9 @@ def mistakes_of(service: Any) -> list[Mistake]:
     prefix = f"RAYTX_{service.name.upper()}"
     try:
         with closing(Probe(service)) as probe:
-            return [*_of_database(probe, service), *_of_middleware(probe, prefix)]
+            found = [*_of_database(probe, service), *_of_middleware(probe, prefix)]
+            probe.roll_back()
+            return found or (_of_streams(probe) if service.stays_open else [])
     except DefiniteError as error:
         return [Mistake(error.message, _SEE_THE_GUIDE)]
     except psycopg.Error as error:
@@ -61,8 +64,24 @@ def warnings_of(service: Any) -> list[Mistake]:
     """Ask one replica what it has noticed about the app. `mistakes_of` reports any failure."""
     with suppress(DefiniteError, psycopg.Error, EndpointError), closing(Probe(service)) as probe:
         texts = probe.send(replace(probe.envelope([]), prepare=None)).warnings
-        return [Mistake(*clipped(redact(text)).partition(": ")[::2]) for text in texts]
+        if service.stays_open:
+            # One worker must remain for ordinary requests.
+            count, problem = probe.occupy_workers(service.connections_max + 1)
+            texts += [f"with {count} open flows, {problem}"] if problem else []
+        return list(map(_mistake, texts))
     return []
+
+
+def _mistake(text: str) -> Mistake:
+    return Mistake(*clipped(redact(text)).partition(": ")[::2])
+
+
+def _of_streams(probe: Probe) -> list[Mistake]:
+    try:
+        _, problem = probe.occupy_workers(1)
+    except StepFailedError as error:
+        problem = str(error)
+    return [_mistake(problem)] if problem else []
 
 
 def _of_settings(service: Any) -> Iterator[Mistake]:

@@ -36,16 +36,16 @@ class Payment(WebService):
 
 class Shipping(WebService):
     name, refusals = "shipping", {422: "NO_CARRIER"}
+    # A flow calls this service twice, and occupies one of its 16 threads in between.
+    stays_open, connections_max = True, 6
 
     def transact_book(self, web: Web, order: Order) -> int:
         shipment = {"reference": order.reference, "country": order.country}
-        parcel = {"sku": order.sku, "count": order.count}
-        book = web.build_request("POST", "/shipments", json=shipment)
-        pack = web.build_request(
-            "POST", ["shipments", web.earlier(0, "id"), "parcels"], json=parcel
-        )
-        booked, _ = web.send_all([book, pack])
-        return int(booked.json()["id"])
+        return int(web.post("/shipments", json=shipment).json()["id"])
+
+    def transact_pack(self, web: Web, request: tuple[int, Order]) -> None:
+        shipment, order = request
+        web.post(["shipments", shipment, "parcels"], json={"sku": order.sku, "count": order.count})
 
 
 class Notifications(Service):
@@ -63,6 +63,7 @@ async def check_out(tx: Tx, order: Order) -> int:
     charge = Charge(reference=order.reference, owner=order.customer, amount=price)
     await tx.step(payment.transact_charge, charge)
     shipment = await tx.step(shipping.transact_book, order)
+    await tx.step(shipping.transact_pack, (shipment, order))
     tx.after_commit(notifications.perform_confirm, order)
     return shipment
 

@@ -3,7 +3,7 @@
 import base64
 import secrets
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
@@ -26,7 +26,7 @@ from raytx.orchestrator.rpc.http_connections import Signer
 
 # How long a write may follow its request, and still be noticed.
 ESCAPE_S_MAX = 1.0
-_TRIALS, _POLL_S = 3, 0.02
+TRIALS, _POLL_S = 3, 0.02
 _NOWHERE: Final = WebRequest("POST", "/_raytx/nowhere")
 _NEXT_ID: Final = "BEGIN; SELECT pg_current_xact_id()"
 
@@ -72,19 +72,25 @@ def commits_outside(probe: Probe, requests: Sequence[WebRequest]) -> bool | None
         probe.send(probe.envelope(requests))
         probe.roll_back()
 
-    if not all(_sees_commit(probe, send) for _ in range(_TRIALS)):
+    if not all(sees_commit(probe, send) for _ in range(TRIALS)):
         return False
-    return None if all(_sees_commit(probe, lambda: None) for _ in range(_TRIALS)) else True
+    return None if is_server_busy(probe) else True
 
 
-def _sees_commit(probe: Probe, act: Callable[[], None]) -> bool:
+def is_server_busy(probe: Probe) -> bool:
+    return all(sees_commit(probe, lambda: None) for _ in range(TRIALS))
+
+
+def sees_commit(probe: Probe, act: Callable[[], None], own: Container[str] = ()) -> bool:
+    """`own` has the short ids of the transactions that raytx or the middleware have committed."""
     first = _next_id(probe)
     act()
     until_s = time.monotonic() + ESCAPE_S_MAX
     while time.monotonic() < until_s:
         ids = f"generate_series({first:d}, {_next_id(probe):d}) id"
         committed = "pg_xact_status(id::text::xid8) = 'committed'"
-        if probe.connection.rows(f"SELECT FROM {ids} WHERE {committed}"):
+        found = probe.connection.rows(f"SELECT id % 4294967296 FROM {ids} WHERE {committed}")  # noqa: S608 - only numbers
+        if any(number not in own for (number,) in found):
             return True
         time.sleep(_POLL_S)
     return False

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from copy import copy
+from functools import partial
 from typing import Any
 
 from raytx.actors.runtime.databases.connection import literal
@@ -12,6 +13,7 @@ from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.lane import Shared
 from raytx.actors.runtime.web_services.addresses import ignored_variables
 from raytx.actors.runtime.web_services.envelope import (
+    Replies,
     WebEndpoint,
     WebEnvelope,
     WebOutcome,
@@ -22,10 +24,18 @@ from raytx.actors.runtime.web_services.probe import Probe
 from raytx.actors.runtime.web_services.setup_check import mistakes_of
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.wire.messages import BUILT_IN
 from raytx.orchestrator.wire.records import StepAnswer
 from raytx.testing.contract.lane_harness import LaneHarness
 from raytx.testing.contract.report import ContractReport, Rule
-from raytx.testing.contract.web_conformance import cached_answer, commits_outside, protocol_checks
+from raytx.testing.contract.web_conformance import (
+    TRIALS,
+    cached_answer,
+    commits_outside,
+    is_server_busy,
+    protocol_checks,
+    sees_commit,
+)
 
 _ESCAPED = (
     "{} commits a write that stays if the flow aborts: write through the engine or alias that "
@@ -62,6 +72,9 @@ class WebHarness(LaneHarness):
         # For each operation, the first requests that have written, or else some that were prepared.
         self._writes: dict[str, list[WebRequest]] = {}
         self._have_written: set[str] = set()
+        # Later calls need the open transaction, so they are watched as they run: see `answer`.
+        self._watched: dict[str, list[bool]] = {}
+        self._own_commits: set[str] = set()
         settings = copy(service)
         vars(settings)["endpoint"] = lambda: self._recording(service.endpoint())
         core = DatabaseCore(service.name, 1, 1, 0, prepares_early=True)
@@ -69,7 +82,15 @@ class WebHarness(LaneHarness):
 
     def answer(self, transaction: str, step: FlowStep) -> StepAnswer:
         self._operation = step.operation
-        return super().answer(transaction, step)
+        run, answers = partial(super().answer, transaction, step), list[StepAnswer]()
+        seen = self._watched.get(step.operation, [])
+        is_known = len(seen) == TRIALS or not all(seen)
+        if not self._service.stays_open or step.operation in BUILT_IN or is_known:
+            return run()
+        escapes = sees_commit(self._probe, lambda: answers.append(run()), self._own_commits)
+        if not answers[0].code:
+            self._watched[step.operation] = [*seen, escapes]
+        return answers[0]
 
     def finish(self, transaction: str, *, commits: bool) -> None:  # noqa: ARG002 - never commits
         super().finish(transaction, commits=False)
@@ -83,12 +104,8 @@ class WebHarness(LaneHarness):
                 del self._writes[operation]
         for case, problem in protocol_checks(self._probe, next(iter(self._writes.values()), [])):
             self._verdicts.expect(Rule.CONFORMS, not problem, case, problem)
-        for operation, requests in self._writes.items():
-            escapes, sent = (
-                commits_outside(self._probe, requests),
-                map(WebRequest.describe, requests),
-            )
-            problem = _ESCAPED.format(" or ".join(sent))
+        for operation, sent, escapes in self._escapes():
+            problem = _ESCAPED.format(sent)
             self._verdicts.expect(Rule.CONFINED, not escapes, operation, problem)
             if escapes is None:
                 notes += (_UNCHECKED.format(operation),)
@@ -100,16 +117,33 @@ class WebHarness(LaneHarness):
         store = literal(self._probe.store)
         self._probe.connection.rows(f"DELETE FROM raytx_receipts WHERE store = {store}")  # noqa: S608 - a quoted literal
 
+    def _escapes(self) -> Iterator[tuple[str, str, bool | None]]:
+        """Yield each operation with its requests, and with the result of `commits_outside`."""
+        for operation, seen in self._watched.items():
+            yield operation, "a request", all(seen) and (not is_server_busy(self._probe) or None)
+        for operation, requests in self._writes.items():
+            if operation not in self._watched:
+                sent = " or ".join(map(WebRequest.describe, requests))
+                yield operation, sent, commits_outside(self._probe, requests)
+
     def _recording(self, endpoint: WebEndpoint) -> WebEndpoint:
-        post = endpoint.post
+        replies, store = endpoint.replies, literal(self._probe.store)
+        writers = f"SELECT xmin::text, xmax::text FROM raytx_receipts WHERE store = {store}"  # noqa: S608 - a quoted literal
 
-        def record(envelope: WebEnvelope, traceparent: str = "") -> WebReply:
-            reply = post(envelope, traceparent)
-            if reply.outcome is WebOutcome.PREPARED and self._operation not in self._have_written:
-                self._writes[self._operation] = envelope.requests
-                if not reply.is_read:
-                    self._have_written.add(self._operation)
-            return reply
+        def record(envelope: WebEnvelope, traceparent: str = "") -> Replies:
+            with closing(replies(envelope, traceparent)) as received:
+                for number, reply in enumerate(received):
+                    self._own_commits.update(*self._probe.connection.rows(writers))
+                    if number == 0:
+                        self._note_first(envelope, reply)
+                    yield reply
 
-        vars(endpoint)["post"] = record
+        vars(endpoint)["replies"] = record
         return endpoint
+
+    def _note_first(self, envelope: WebEnvelope, reply: WebReply) -> None:
+        is_kept = reply.outcome in (WebOutcome.PREPARED, WebOutcome.OPEN)
+        if is_kept and self._operation not in self._have_written:
+            self._writes[self._operation] = envelope.requests
+            if not reply.is_read:
+                self._have_written.add(self._operation)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from raytx.actors.runtime.databases.jobs import Blocker, Vote
+from raytx.orchestrator.wire.messages import A_WORKER
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.shard import SimulatedShard
@@ -64,6 +65,9 @@ def _waits_at(service: SimulatedDatabaseService) -> Iterator[_Wait]:
     for waiter, (holder,) in service.cluster.databases[service.role].waits().items():
         if waiter in owners and holder in owners:
             yield owners[waiter], {owners[holder]}
+    for_workers = getattr(service.database, "worker_waits", dict)()
+    for waiter in for_workers.keys() & owners.keys():
+        yield owners[waiter], set(map(owners.get, for_workers[A_WORKER]))
     for entry in service.core.entries.values():
         if entry.lane is None and entry.next_work:
             yield entry.vote, set(owners.values())

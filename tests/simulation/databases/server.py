@@ -145,6 +145,9 @@ class Server:
         self.name, self.contents, self._soon = name, Contents(), soon
         self.open: list[OpenTransaction] = []
         self.down_until_ms = self.app_down_until_ms = self.era = self.version = 0
+        # With `stays_open`: the transactions that have a web worker, and those that wait for one.
+        self.served: list[OpenTransaction] = []
+        self.queued_ms: dict[OpenTransaction, int] = {}
         self.versions: dict[str, int] = {}
         self.lost: set[Vote] = set()
         self.settled: set[Vote] = set()

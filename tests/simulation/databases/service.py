@@ -32,6 +32,7 @@ from raytx.testing.simulation.service import SimulatedService
 from raytx.testing.simulation.shard import SimulatedShard
 from raytx.testing.simulation.situations import Situation
 from simulation.databases.lanes import SimulatedDatabase
+from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.web import SimulatedWebDatabase
 from simulation.databases.workers import SimulatedWorker
 
@@ -77,6 +78,8 @@ class SimulatedDatabaseService(SimulatedService):
         _failed: object,
     ) -> Database:
         kind = SimulatedWebDatabase if service.raytx_prepares_early else SimulatedDatabase
+        if getattr(service, "stays_open", False):
+            kind = SimulatedOpenDatabase
         self.database = kind(self, operations, service)
         return self.database
 

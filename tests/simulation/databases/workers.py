@@ -17,6 +17,7 @@ from raytx.orchestrator.rpc.transport import service_actor, service_of_worker
 from raytx.testing.simulation.guarantees import Guarantee
 from raytx.testing.simulation.process import NetworkMessage, SimulatedCall, SimulatedProcess
 from simulation.databases.lanes import Done, SimulatedDatabase
+from simulation.databases.open_web import SimulatedOpenDatabase
 from simulation.databases.web import SimulatedWebDatabase
 
 
@@ -45,6 +46,8 @@ class SimulatedWorker(SimulatedProcess, ServiceProcess):
         _failed: object,
     ) -> jobs.Database:
         kind = _CheckedWebLanes if service.raytx_prepares_early else _CheckedLanes
+        if getattr(service, "stays_open", False):
+            kind = _CheckedOpenLanes
         self.database = kind(self, operations, service)
         return self.database
 
@@ -93,4 +96,8 @@ class _CheckedLanes(SimulatedDatabase):
 
 
 class _CheckedWebLanes(_CheckedLanes, SimulatedWebDatabase):
+    pass
+
+
+class _CheckedOpenLanes(_CheckedLanes, SimulatedOpenDatabase):
     pass

@@ -59,3 +59,10 @@ def test_no_handler_runs_until_a_loss_of_commits_is_accepted():
     rig.sweep(top=7)
     rig.send(YOUNG)
     assert isinstance(rig.jobs[-1], jobs.Begin)
+
+
+def test_a_seal_for_a_transaction_that_the_service_has_lost_begins_no_other():
+    rig = DatabaseCoreRig()
+    rig.core.prepares_early = True
+    rig.send(OLD, operation=SEAL, position=1, ticket=TICKET - 1)
+    assert (rig.replies[-1].status, rig.core.entries) == (Status.DOUBTED, {})

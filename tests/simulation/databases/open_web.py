@@ -1,0 +1,51 @@
+"""The `Database` of a simulated web service with `stays_open`.
+
+From its first step until its seal, a transaction occupies one of two workers. The faults of
+`SimulatedDatabase` stand for broken responses and killed workers, and a transaction may expire.
+"""
+
+from functools import partial
+
+from raytx.actors.runtime.databases import jobs
+from raytx.actors.runtime.databases.jobs import FailureCause
+from raytx.orchestrator.wire.messages import A_WORKER
+from simulation.databases.lanes import LOST, SimulatedDatabase
+
+WORKERS, WAIT_MS_MAX, _POLL_MS = 2, 11_000, 20
+_EXPIRED = LOST._replace(cause=FailureCause.EXPIRED)
+
+
+class SimulatedOpenDatabase(SimulatedDatabase):
+    def __init__(self, *given) -> None:
+        super().__init__(*given)
+        self._served, self._queued_ms = self._server.served, self._server.queued_ms
+
+    def worker_waits(self) -> jobs.Waits:
+        self._served[:] = [db for db in self._served if db in self._server.open]
+        queued = {db.name: [A_WORKER] for db in self._queued_ms if db in self._server.open}
+        return queued | {A_WORKER: [db.name for db in self._served]} if self._served else {}
+
+    def _do(self, lane, job):
+        result = super()._do(lane, job)
+        if isinstance(job, jobs.FindWaits):
+            # As in PostgreSQL, a worker shows only while it waits for its flow's next envelope.
+            idle = [name for name in self.worker_waits().get(A_WORKER, ()) if name not in result]
+            return result | self.worker_waits() | {A_WORKER: idle} if idle else result
+        return result
+
+    def _continue(self, db, job, done) -> None:
+        cluster, chance = self._cluster, self._cluster.options.database_errors
+        since_ms = self._queued_ms.pop(db, cluster.now_ms)
+        if db in self._served and cluster.faulty and cluster.rng.hits("expiry", chance):
+            self._server.end(db)
+            done(_EXPIRED)
+        elif db in self._served or db not in self._server.open or not isinstance(job, jobs.Run):
+            super()._continue(db, job, done)
+        elif len(self.worker_waits().get(A_WORKER, ())) < WORKERS:
+            self._served.append(db)
+            super()._continue(db, job, done)
+        elif cluster.now_ms - since_ms > WAIT_MS_MAX:
+            done(LOST)
+        else:
+            self._queued_ms[db] = since_ms
+            cluster.after(_POLL_MS, None, partial(self._continue, db, job, done))

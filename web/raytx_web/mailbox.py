@@ -1,0 +1,91 @@
+"""Receives the later envelopes of an open transaction, which no load balancer could deliver.
+
+raytx commits each one as an encrypted row, and that commit frees the previous envelope's claim. A
+free claim without a row means that raytx has rolled the flow back, or has died.
+"""
+
+# ruff: noqa: S608 - the statements contain only numbers, quoted literals and quoted names
+
+import sys
+import time
+from collections.abc import Callable
+from typing import Any, Final
+
+from .database import Connection
+from .envelope import CannotJoinError, Envelope, MalformedError, Prepare, Secrets
+from .lending.own_sql import literal
+from .lending.psycopg_names import Error
+from .receipts import assume_role, table
+
+_NONCE_BYTES: Final = 12
+_LOCK_TIMEOUT: Final = "55P03"
+
+
+class ExpiredError(Exception):
+    """A flow has kept its transaction open for too long."""
+
+
+class Mailbox:
+    """`outside` runs statements on another connection. `end_s` is a monotonic time."""
+
+    def __init__(
+        self,
+        connection: Connection,
+        outside: Callable[[str], list[list[str]]],
+        owner: Prepare,
+        secrets: Secrets,
+        end_s: float,
+    ) -> None:
+        self._connection, self._outside, self._owner = connection, outside, owner
+        self._secrets, self._end_s, self._cipher = secrets, end_s, _cipher()
+
+    def after(self, last: Envelope) -> bytes | None:
+        """Wait for the next envelope, on the transaction's own connection."""
+        assert last.open is not None
+        if (left_ms := int((self._end_s - time.monotonic()) * 1_000)) <= 0:
+            raise ExpiredError
+        name = f"(next) {last.claim:d}"
+        try:
+            rows = self._awaited(name, last.claim, left_ms)
+        except Error as error:
+            raise ExpiredError if error.sqlstate == _LOCK_TIMEOUT else error from None
+        if not rows:
+            return None
+        row = bytes.fromhex(rows[0][0])
+        signed = self._cipher(last.open.key).decrypt(row[:_NONCE_BYTES], row[_NONCE_BYTES:], None)
+        signatures, _, body = bytes(signed).partition(b"\n")
+        if not self._secrets.have_signed(name, "0", signatures.decode("latin-1"), body):
+            raise MalformedError("a later envelope has a wrong signature")
+        return body
+
+    def _awaited(self, name: str, claim: int, left_ms: int) -> list[list[str]]:
+        link, owner = self._connection.link, self._owner
+        wait = (
+            "SAVEPOINT raytx_mail; SET LOCAL statement_timeout = 0; "
+            f"SET LOCAL lock_timeout = {left_ms:d}; SELECT pg_advisory_xact_lock_shared({claim:d})"
+        )
+        select = (
+            f"{assume_role(owner)}; SELECT encode(steps, 'hex') FROM {table(owner)} "
+            f"WHERE store = {literal(owner.receipt[0])} AND identity = '{name}'"
+        )
+        if link.driver and "gevent" in sys.modules:
+            # Unlike `rows`, psycopg's own wait lets other greenlets run.
+            link.driver.execute(wait.encode())
+            wait = "SELECT"
+        if self._connection.sees_commits:
+            rows = link.rows(f"{wait}; {select}")
+        else:
+            link.rows(wait)
+            rows = self._outside(select)
+        link.rows("ROLLBACK TO raytx_mail; RELEASE raytx_mail")
+        return rows
+
+
+def _cipher() -> Any:
+    try:
+        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # noqa: PLC0415 - it is optional
+    except ImportError:
+        raise CannotJoinError(
+            "`stays_open` needs cryptography in the web app: pip install 'raytx-web[stays-open]'"
+        ) from None
+    return AESGCM

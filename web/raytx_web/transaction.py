@@ -1,0 +1,121 @@
+"""Runs the requests of envelopes through the app, in one database transaction."""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from . import footprint
+from .cookies import Cookies
+from .database import ENDED, Connection, Database
+from .envelope import (
+    Answer,
+    CannotJoinError,
+    ConflictError,
+    Envelope,
+    Outcome,
+    Reason,
+    Request,
+    Response,
+)
+from .idempotency_keys import KeyedWrites
+from .inner_requests import Budget
+from .lending.loan import Loan
+from .lending.psycopg_names import TransactionStatus
+from .lending.watched_threads import watching
+from .references import resolved
+
+# Runs one request through the app, and returns when the app has finished.
+Call = Callable[[Request, Budget, Loan], Response]
+
+_SERVER_ERROR: Final = 500
+_UNUSED: Final = (
+    "{} has succeeded without using the database that Join has received, so an abort could not "
+    "undo it: check Join's `engine` or `alias`, or call this endpoint from an HttpService"
+)
+
+
+class Transaction:
+    """`outside` commits statements on another connection."""
+
+    def __init__(
+        self,
+        database: Database,
+        connection: Connection,
+        outside: Callable[[str], list[list[str]]],
+        first: Envelope,
+        call: Call,
+    ) -> None:
+        self._database, self._connection, self._call = database, connection, call
+        owner = first.prepare if first.checks_keys else None
+        self._keys = KeyedWrites(connection.link, owner, outside) if owner else None
+        self._is_used = False
+
+    def run(self, envelope: Envelope, budget: Budget) -> Answer:
+        """Unless the outcome is `open`, the caller must undo the requests."""
+        link, responses = self._connection.link, list[Response]()
+        try:
+            self._run_all(envelope, budget, responses)
+        except ConflictError as error:
+            return Answer(Outcome.CONFLICT, str(error))
+        except CannotJoinError as error:
+            if error.reason is None:
+                raise
+            return Answer(Outcome.REFUSED, str(error), responses=responses, reason=error.reason)
+        if envelope.prepare is None:
+            return Answer(Outcome.ROLLED_BACK, responses=responses)
+        if not all(one.is_success for one in responses):
+            has_written = link.status() is TransactionStatus.INTRANS and footprint.has_written(link)
+            return Answer(Outcome.ROLLED_BACK, responses=responses, has_written=has_written)
+        is_read = bool(responses) and not (envelope.kept or self._leaves_something())
+        return Answer(Outcome.OPEN, responses=responses, is_read=is_read)
+
+    def keep_only(self, count: int) -> None:
+        """Undo all requests but the first `count`."""
+        self._connection.keep_only(count)
+        if self._keys:
+            self._keys.undo(count)
+
+    def _leaves_something(self) -> bool:
+        link, callbacks = self._connection.link, self._connection.callbacks
+        return bool(callbacks) or footprint.has_written(link) or footprint.has_locks(link)
+
+    def _run_all(self, envelope: Envelope, budget: Budget, responses: list[Response]) -> None:
+        """Append to `responses`, up to the first that is not 2xx."""
+        connection, keys = self._connection, self._keys
+        documents, cookies = dict[int, object](), Cookies()
+        for position, given in enumerate(envelope.requests, envelope.kept):
+            connection.enter(position)
+            request = cookies.added_to(resolved(given, responses, documents))
+            loan = connection.new_loan()
+            run = partial(self._run, loan, partial(self._call, request, budget))
+            responses.append(response := keys.checked(position, given, run) if keys else run())
+            self._is_used |= loan.is_used
+            if not response.is_success:
+                return
+            cookies.note(request, response)
+        write = next((one for one in envelope.requests if not one.is_read), None)
+        if write and not self._is_used:
+            reason = None if connection.callbacks else Reason.UNUSED
+            raise CannotJoinError(_UNUSED.format(write), reason)
+
+    def _run(self, loan: Loan, call: Callable[[Loan], Response]) -> Response:
+        def handle() -> Response:
+            with self._database.lending(loan):
+                response: Response = watching(loan, call, loan)
+            if response.is_success and not (loan.orm or loan.failure):
+                with loan.link.turn():
+                    loan.savepoints.finish()
+            return response
+
+        try:
+            response = loan.run(handle, lambda response: response.is_success)
+        finally:
+            # A thread that the request has left behind may be in the middle of a statement.
+            with loan.link.turn():
+                pass
+        if loan.link.status() is TransactionStatus.IDLE:
+            raise CannotJoinError(ENDED)
+        # The app has probably turned this error into its own response.
+        if response.status >= _SERVER_ERROR and loan.savepoints.conflict:
+            raise loan.savepoints.conflict
+        return response
