@@ -225,6 +225,14 @@ def test_a_buffering_proxy_is_named(rig):
     assert rig.balances() == [100, 100]
 
 
+def test_a_wsgi_middleware_that_cannot_stream_is_named(rig):
+    def careless(environ, start):
+        return rig.site.joined(environ, lambda *head: start(*head) and None)
+
+    rig.site.faults.append(lambda deliver: deliver(careless))
+    assert "put Join around" in rig.call(lambda web: add(web, 1)).message
+
+
 def test_an_old_middleware_takes_one_write_and_is_named(rig, monkeypatch):
     def without_claim(deliver):
         *head, body = deliver()

@@ -152,10 +152,12 @@ class Site(ExitStack):
             return self.joined(environ | {"wsgi.input": io.BytesIO(body)}, start_response)
 
         def deliver(app=self.joined, content=body):
-            head = []
+            head, written = [], []
             given = environ | {"wsgi.input": io.BytesIO(content)}
-            parts = app(given, lambda status, headers, *_: head.extend((status, headers)))
-            return *head, b"".join(parts)
+            parts = app(
+                given, lambda status, headers, *_: head.extend((status, headers)) or written.append
+            )
+            return *head, b"".join([*written, *parts])
 
         status, headers, content = self.faults.pop(0)(deliver)
         start_response(status, [one for one in headers if one[0].lower() != "content-length"])

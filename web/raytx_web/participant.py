@@ -123,8 +123,9 @@ class Participant:
         # A read needs no worker. It is prepared too, because only that reveals a pending NOTIFY.
         stays = answer.outcome is Outcome.OPEN and not answer.is_read
         while stays and mailbox and envelope.open:
-            server.claim = 0
+            server.claim = envelope.claim
             server.emit(self._reported(answer).as_event(envelope.claim))
+            server.claim = 0
             if (body := mailbox.after(envelope)) is None:
                 return Answer(Outcome.UNCLAIMED, "raytx has given the transaction up")
             envelope, refusal = self._reception.admit_later(body)

@@ -3,14 +3,19 @@
 from collections.abc import Callable
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any
+from typing import Any, Final
 
 from .database import refuse_outer_sessions
-from .envelope import Envelope, Request, Response
+from .envelope import CannotJoinError, Envelope, Request, Response
 from .inner_requests import Budget, WsgiApp, call_wsgi
 from .lending.loan import Loan
 from .participant import Participant, Server
 from .reception import Reception
+
+_NO_STREAM: Final = (
+    "a WSGI middleware around Join does not return the result of start_response, which "
+    "`stays_open` needs to stream its answers: put Join around that middleware"
+)
 
 
 def serve_wsgi(
@@ -35,9 +40,11 @@ def serve_wsgi(
         return writers[0]
 
     def emit(part: Response) -> None:
+        if not callable(write := start(part)):
+            raise CannotJoinError(_NO_STREAM)
         # If raytx has hung up, it frees its claim too.
         with suppress(OSError):
-            start(part)(part.body)
+            write(part.body)
 
     writers: list[Any] = []
     body = _read(environ, reception.bytes_max + 1)
