@@ -13,6 +13,7 @@ import pytest
 
 from databases.banks import ONCE, PATIENCE_S, sql
 from polling import until
+from postgres.pgbouncer import pgbouncer
 from raytx import Abort, DefiniteError, Refused, StepError
 from raytx.actors.runtime.databases.connection import DatabaseConnection
 from raytx.actors.runtime.web_services import open_transaction, setup_check
@@ -140,9 +141,22 @@ def test_a_reply_for_another_claim_is_not_believed(rig, monkeypatch):
 
     replies = WebEndpoint.replies
     monkeypatch.setattr(WebEndpoint, "replies", repeating)
-    once(rig, str)
-    assert (rig.run(around).value, rig.balances()[0]) == (103, 103)
-    assert rig.site.requests.count("POST /accounts/0") in (3, 4)
+    seen = set()
+    assert rig.call(lambda web: seen.add((add(web, 1), add(web, 2)))).committed
+    assert (seen, rig.balances()[0]) == ({(101, 103)}, 103)
+
+
+def test_both_sides_may_be_behind_a_pooler_in_transaction_mode(rig):
+    rig.west.scripts["between"] = str
+    with (
+        pgbouncer(rig.server, rig.urls[0], pool_mode="transaction") as pooled,
+        Site(pooled) as site,
+    ):
+        rig.east.url, rig.east.base_url = pooled, site.url
+        handles = [rig.submit(around).applied() for _ in range(4)]
+        assert {one.answer(PATIENCE_S).value for one in handles} == {103, 106, 109, 112}
+        assert not sql(rig.urls[0], "SELECT 1 FROM pg_locks WHERE locktype = 'advisory'")
+        rig.stop()
 
 
 @pytest.mark.parametrize("fault", ["changed", "unsigned"])
