@@ -39,7 +39,7 @@ from raytx.orchestrator.telemetry.metrics import MetricsWindow
 from raytx.orchestrator.transaction_log.names import unknown_code_hint
 from raytx.orchestrator.transaction_log.queries import TransactionQuery
 from raytx.orchestrator.values.redaction import redact
-from raytx.web.pages import templates_of
+from raytx.web_safety.pages import templates_of
 
 # The browser's time zone, stored by the pages' script.
 ZONE_COOKIE = "raytx_zone"

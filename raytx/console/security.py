@@ -23,8 +23,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.storage.sqlite.disk import REAL_FILES
 from raytx.orchestrator.values.text_files import UnreadableFileError, read_text
-from raytx.web.hosts import WRONG_HOST, is_own_host
-from raytx.web.pages import HEADERS
+from raytx.web_safety.hosts import WRONG_HOST, is_own_host
+from raytx.web_safety.pages import HEADERS
 
 SESSION_S = 12 * 3_600
 NAME_LENGTH_MAX = 64

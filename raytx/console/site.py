@@ -18,7 +18,7 @@ from raytx.console.queries import Queries
 from raytx.console.security import Access, Guard, RequestRefused
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError, entry_of
 from raytx.orchestrator.values.redaction import redact
-from raytx.web.hosts import WRONG_HOST
+from raytx.web_safety.hosts import WRONG_HOST
 
 _PROBLEMS = {404: "There is no such page.", 405: "This address does not support that method."}
 _STATUS_OF: dict[str, int] = {

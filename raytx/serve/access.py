@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from raytx.orchestrator.errors import ErrorCode, config_error
 from raytx.serve.documents import RequestError
 from raytx.serve.tokens import TOKEN_CHARS_MIN, Caller, Token
-from raytx.web.hosts import WRONG_HOST, is_own_host
+from raytx.web_safety.hosts import WRONG_HOST, is_own_host
 
 ANY_HOST: Final = "*"
 HOSTS_KEPT: Final = 64

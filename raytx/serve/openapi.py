@@ -30,7 +30,7 @@ from raytx.orchestrator.wire.ids import KEY_BYTES_MAX
 from raytx.serve import documents
 from raytx.serve.documents import KEY_HEADER
 from raytx.serve.requests import CHANGES_LIMIT, SEARCH_LIMIT, SEARCH_LIMIT_MAX, WAIT_S, WAIT_S_MAX
-from raytx.web.pages import HEADERS, templates_of
+from raytx.web_safety.pages import HEADERS, templates_of
 
 Json = dict[str, Any]
 Schemas = dict[tuple[type[BaseModel], JsonSchemaMode], Json]

@@ -120,7 +120,7 @@ LAYERS = (
     "actors.bank",
     "actors",
     "admin",
-    "web",
+    "web_safety",
     "console",
     "serve",
     "checkers",

@@ -97,10 +97,10 @@ class World(ABC):
         # Each event that was sent, with its refusal code, or "" if it was accepted.
         self.signals: list[tuple[Signal, str]] = []
         self.snapshots: list[TimedSnapshot] = []
-        # The number of comparisons by the serial replay, by kind.
         # The result of each compensating step that has voted yes, by transaction and step.
         self.prepared_results: dict[str, dict[str, bytes]] = {}
         self.sql_answers = SqlAnswers()
+        # The number of comparisons by the serial replay, by kind.
         self.replayed: Counter[str] = Counter()
         # The epoch and shard that got the last reply, by service and partition.
         self.last_replies: dict[tuple[str, int], tuple[int, str]] = {}

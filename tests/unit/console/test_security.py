@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from base64 import b64encode
+from importlib import import_module
 
 import pytest
 
@@ -18,7 +19,7 @@ from raytx.console.security import (
 )
 from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
-from raytx.web.pages import HEADERS
+from raytx.web_safety.pages import HEADERS
 from unit.console.site import ConsoleSite, form_token, transaction_id, usual_records, write_log
 
 NEW_ACT = f"/acts/new?act=retry&id={transaction_id(2)}"
@@ -329,3 +330,7 @@ def test_user_names_are_validated():
     assert checked_name("  Ann Özil ") == "Ann Özil"
     with pytest.raises(DefiniteError, match="name: "):
         checked_name("\x1b[31m")
+
+
+def test_the_shared_code_keeps_its_earlier_import_path():
+    assert import_module("raytx.web.pages").HEADERS is HEADERS
