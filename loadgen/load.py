@@ -28,6 +28,7 @@ from raytx.loadgen.clients.snapshot_reader import SnapshotWatcher
 from raytx.loadgen.evidence import Evidence
 from raytx.loadgen.load_plan import LoadPlan, Prepared, prepare
 from raytx.loadgen.place import PlacedOrders, driver_processes, load_seed_data, place
+from raytx.loadgen.results.children import describe_children
 from raytx.loadgen.results.open_orders import explain_open_orders
 from raytx.loadgen.results.summary import Summary
 from raytx.loadgen.workloads.custom_saga import take_samples
@@ -123,6 +124,8 @@ class LoadSession:
         notes = [] if plan.arrivals is None else list(plan.arrivals.notes)
         if not self._all_ended or audited.open or placed.tally.orders.outcomes[Answer.UNKNOWN]:
             notes += explain_open_orders(place_at(plan.data), prepared.workload.run, placed.tally)
+        if any(saga.is_flow for saga in deployment.app.sagas):
+            notes += describe_children(place_at(plan.data), prepared.workload.run)
         if not self._all_ended:
             notes.append("transactions of the run were still open when it was audited")
         summary = Summary(

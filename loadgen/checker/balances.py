@@ -22,12 +22,14 @@ from raytx.loadgen.checker.report import CheckReport, Invariant
 from raytx.loadgen.checker.stores import LedgerView, Transactions
 from raytx.loadgen.clients.snapshot_reader import ABSENT, HELD, HOLDS, SETTLED, Balance, units_of
 from raytx.loadgen.workloads.workload import OPEN_BOOKS, PLACE_ORDER, RETURN_ITEMS
+from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerRow
 from raytx.orchestrator.storage.sqlite.database import scratch_database
 from raytx.orchestrator.values.notes import without_notes
 from raytx.orchestrator.wire.records import Begun, Decision
 
 SERVICES: Final = frozenset({"inventory", "payment", "shipping", "notification"})
+_EXAMPLE_PACKAGES: Final = ("raytx.actors.shop.", "raytx.actors.bank.")
 BANKS: Final = ("north_bank", "south_bank")
 # How each kind of transition changes a balance, per unit. `_CREDITS` lists the operations that
 # credit a balance at commit.
@@ -39,6 +41,15 @@ _CREDITS: Final = {
     ("payment", "refund"): _RETURN,
     ("payment", "deposit"): _RECEIVE,
 }
+
+
+def example_services(app: App) -> list[str]:
+    """Return the services of the example shop or banks. Any app may use the same names."""
+    return [
+        name
+        for name, service in app.by_service.items()
+        if any(base.__module__.startswith(_EXAMPLE_PACKAGES) for base in type(service).__mro__)
+    ]
 
 
 class Transition(NamedTuple):

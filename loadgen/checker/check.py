@@ -15,7 +15,13 @@ from typing import Final
 
 from raytx.admin.audit import AuditReport, audit
 from raytx.admin.audit_rules import Check
-from raytx.loadgen.checker.balances import Expected, NeverNegativeCheck, check_amounts, check_states
+from raytx.loadgen.checker.balances import (
+    Expected,
+    NeverNegativeCheck,
+    check_amounts,
+    check_states,
+    example_services,
+)
 from raytx.loadgen.checker.decisions import DecisionCheck, check_answers, check_events
 from raytx.loadgen.checker.isolation import VersionCheck, check_reads
 from raytx.loadgen.checker.lost_replies import delays_ms
@@ -191,8 +197,11 @@ def check_stores(
     """Check a history against open stores, without the audit, caps and minimum counts."""
     report.counts["recoveries"] += len(history.noted(RECOVERED))
     report.counts.update(records=0, ledger_rows=0)
+    examples = {
+        name: stores.ledgers[name] for name in example_services(app) if name in stores.ledgers
+    }
     asked = {operation.key for operation in history.operations if operation.asked}
-    expected = Expected(stores.ledgers, asked)
+    expected = Expected(examples, asked)
     found = read_log(stores, report, expected.decided)
     expected.close(found.open.values())
     check_epochs(stores, report)
@@ -207,9 +216,11 @@ def check_stores(
     for service, ledger in stores.ledgers.items():
         for row in ledger.rows():
             report.counts["ledger_rows"] += 1
-            for row_check in (decisions.row, prefixes.row, versions.row):
-                row_check(service, row)
-    prefixes.finish(stores.ledgers)
+            decisions.row(service, row)
+            if service in examples:
+                prefixes.row(service, row)
+                versions.row(service, row)
+    prefixes.finish(examples)
     versions.finish([name for name, ledger in stores.ledgers.items() if ledger.purged()])
     check_reads(history.reads, found, report)
     check_events(history.signals, found, report)

@@ -9,7 +9,7 @@ from polling import until
 from raytx import TransactionQuery, connect
 from raytx.cli.main import cli
 from raytx.loadgen.clients.loop import Loop
-from system.loadgen import visits
+from system.loadgen import namesake, visits
 
 
 @pytest.fixture
@@ -63,3 +63,14 @@ def test_a_wrong_event_is_refused(load):
     for event, words in ("admt", "no event"), ("admit=[", "--event admit"), ("admit=7", "boolean"):
         code, output = load("waiting", event)
         assert (code, words in output) == (2, True), output
+
+
+def test_an_app_with_the_shops_names_gets_a_report_on_its_children(tmp_path):
+    words = ["load", f"--data={tmp_path}/data", f"--workload={namesake.__name__}:order", "--json"]
+    with connect(tmp_path / "data", app=namesake.app, in_process=True):
+        done = CliRunner().invoke(cli, [*words, "--orders=4"], catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    assert json.loads(done.stdout)["notes"][-2:] == [
+        "children in flow pack: 2 aborted (ODD), 2 committed",
+        "children in flow remind: 2 still asleep",
+    ]
