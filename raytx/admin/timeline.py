@@ -117,6 +117,19 @@ class FlowView(msgspec.Struct, frozen=True):
     value: Any
 
 
+class ChildView(msgspec.Struct, frozen=True):
+    """A transaction that a step has started, or will start."""
+
+    step: str
+    key: str
+    saga: str
+    transaction: str
+    # A transaction's state, or SLEEPING, NOT_STARTED, or EXPIRED after the retention period.
+    state: str
+    code: str = ""
+    parked: bool = False
+
+
 class Timeline(msgspec.Struct, frozen=True):
     """A transaction with its secrets redacted; times are Unix ms, or 0 for "not yet".
 
@@ -160,6 +173,7 @@ class Timeline(msgspec.Struct, frozen=True):
     labels: dict[str, str] = {}
     # The steps that keep failing but are not parked yet; known only while the deployment runs.
     failing: list[Failing] = []
+    children: list[ChildView] = []
 
     @property
     def wait(self) -> FlowWait | None:
@@ -247,7 +261,7 @@ def join_timeline(
     events = [event for record in log.history(transaction) for event in log_events(record)]
     events += [event for service, row in rows for event in _row_events(service, row)]
     begun, decided = stored.begun, stored.decided or Decided(transaction, Decision.ABORT, 0)
-    place = parse(begun.traceparent)
+    place, steps = parse(begun.traceparent), step_views(app, stored, rows, locks)
     return Timeline(
         transaction=transaction,
         key=redact(begun.key),
@@ -269,7 +283,10 @@ def join_timeline(
         recoveries=stored.recoveries,
         parked=list(stored.parked),
         input=redact(shown_value(begun.input)),
-        steps=step_views(app, stored, rows, locks),
+        steps=steps,
+        children=[
+            _child(log, step) for step in steps if step.is_send and step.operation == "start"
+        ],
         events=[
             event for _, event in sorted(events, key=lambda ranked: (ranked[1].at_ms, ranked[0]))
         ],
@@ -282,6 +299,15 @@ def join_timeline(
         start_ms=begun.start_ms,
         flow=_flow_view(stored.flow, stored.decided) if stored.flow else None,
     )
+
+
+def _child(log: LogReader, step: StepView) -> ChildView:
+    names = step.step, step.request["key"], step.request.get("saga", ""), step.target
+    if (child := log.lookup(step.target) if step.target else None) is None:
+        return ChildView(*names, "EXPIRED" if step.target else "NOT_STARTED")
+    state = "SLEEPING" if child.wait and not child.decided_ms else child.state.upper()
+    code = child.parked_steps[0].code if child.parked_steps else child.code
+    return ChildView(*names, state, code, child.parked)
 
 
 def with_live_state(view: Timeline, statuses: Sequence[Mapping[str, Any]]) -> Timeline:

@@ -1,7 +1,8 @@
 """The steps of a transaction's timeline, each joined from the log and its service's ledger."""
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from math import inf
 from typing import Any
@@ -13,6 +14,7 @@ from raytx.deploy.app_outline import AppOutline
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import LedgerRow, LockedStep
 from raytx.orchestrator.core.flows.progress import logged_answers
+from raytx.orchestrator.core.flows.replacements import digest_of_answers
 from raytx.orchestrator.definitions.saga import decode_plain
 from raytx.orchestrator.errors import CATALOGUE
 from raytx.orchestrator.telemetry.event_log import iso
@@ -167,8 +169,8 @@ def step_views(
         )
     for service, lock in locks:
         views[lock.row.step, service] = _with_locks(views[lock.row.step, service], lock)
-    found = list(views.values())
-    return _in_flow_order(found, stored.flow, begun.began_ms) if stored.flow else found
+    found, end = list(views.values()), stored.decided.flow if stored.decided else None
+    return _in_flow_order(found, stored.flow, begun.began_ms, end) if stored.flow else found
 
 
 def _sql_step(step: StepView, stored: StoredTransaction) -> StepView:
@@ -291,33 +293,74 @@ def _send_view(step: LoggedStep, sent: Sent | None) -> StepView:
     return replace(view, state="DONE", finished_ms=sent.at_ms, target=sent.target)
 
 
-def _in_flow_order(steps: list[StepView], records: FlowRecords, began_ms: int) -> list[StepView]:
-    """Sort a flow's steps by start time.
+def _in_flow_order(
+    steps: list[StepView], records: FlowRecords, began_ms: int, end: FlowEnd | None = None
+) -> list[StepView]:
+    """Merge a flow's locking steps with its stages. The log has each of these in their order.
 
-    A locking step has no recorded start, so it is assumed to start at the last event before its
-    vote. A stage that voted in the same millisecond counts as earlier.
+    Times decide only for the steps of a part that is still running, and in older logs.
     """
-    staged_votes = {step.prepared_ms for step in steps if step.started_ms}
-    votes = {step.prepared_ms for step in steps if not step.is_performed}
-    known = sorted({began_ms, *(wake.at_ms for wake in records.wakes), *votes} - {0})
-    started = []
-    for step in steps:
-        voted_ms = step.prepared_ms or step.answered_ms
-        earlier = known[: bisect_left(known, voted_ms)] if voted_ms else known
-        if step.prepared_ms and step.prepared_ms in staged_votes:
-            earlier = [step.prepared_ms]
-        started_ms = step.started_ms or max(earlier[-1:], default=began_ms)
-        started.append(replace(step, started_ms=started_ms))
-    waits = [stage.number for stage in records.stages if stage.wait is not None]
-    prepared = sorted(
-        (step for step in started if not step.is_performed),
-        key=lambda step: (
-            bisect_left(waits, position_in_flow(step)),
-            step.started_ms,
-            step.stage is None,
-        ),
+    logged = {step.name for step in end.locking} if end else set()
+    locking = deque(
+        sorted(
+            (step for step in steps if step.stage is None and not step.is_performed),
+            key=lambda step: (
+                position_in_flow(step),
+                step.prepared_ms if step.part is None and step.step not in logged else 0,
+            ),
+        )
     )
-    return prepared + [step for step in started if step.is_performed]
+    bases, merged = _bases(records, end), []
+    borders = [stage.number for stage in records.stages if stage.wait or stage.part]
+    for call in (step for step in steps if step.stage is not None):
+        part = bisect_left(borders, position_in_flow(call))
+        earlier = [
+            count
+            for count, step in enumerate(locking, 1)
+            if (own := bisect_left(borders, position_in_flow(step))) < part
+            or (own == part and _precedes(step, call, bases))
+        ]
+        merged += [*(locking.popleft() for _ in range(max(earlier, default=0))), call]
+    merged += [*locking, *(step for step in steps if step.is_performed)]
+    return list(_with_starts(merged, records, began_ms))
+
+
+def _precedes(step: StepView, call: StepView, bases: dict[float, str]) -> bool:
+    if last := bases.get(position_in_flow(call)):
+        return step.step == last
+    return 0 < step.prepared_ms < call.started_ms
+
+
+def _bases(records: FlowRecords, end: FlowEnd | None) -> dict[float, str]:
+    """Return the last locking step before each stage, if the stage's digest of answers shows it."""
+    parts = [[answered.answer for answered in part.steps] for part in records.parts]
+    if end is not None:
+        own = {step.name for step in end.locking if step.operation not in BUILT_IN}
+        parts.append([answer for answer in end.answers if answer.step in own])
+    stages = [stage for stage in records.stages if stage.basis and stage.steps]
+    last = {
+        digest_of_answers(answers[:count]): answer.step
+        for answers in (parts if stages else ())
+        for count, answer in enumerate(answers, 1)
+    }
+    return {stage.number: last[stage.basis] for stage in stages if stage.basis in last}
+
+
+def _with_starts(steps: list[StepView], records: FlowRecords, began_ms: int) -> Iterator[StepView]:
+    """Assume that a locking step starts at the last wake or earlier step's vote before its own."""
+    for index, step in enumerate(steps):
+        # A refused step may have no row, or only one that was written after the decision.
+        later = (other.prepared_ms for other in steps[index:] if step.code and other.prepared_ms)
+        voted_ms = min(later, default=step.prepared_ms or step.answered_ms) or inf
+        wakes = (wake.at_ms for wake in records.wakes if wake.stage < position_in_flow(step))
+        # Locking steps that voted in the same millisecond have probably run side by side.
+        votes = (
+            other.prepared_ms
+            for other in steps[:index]
+            if not other.is_performed and (other.started_ms or other.prepared_ms != voted_ms)
+        )
+        known = (at_ms for at_ms in (*votes, *wakes) if 0 < at_ms <= voted_ms)
+        yield replace(step, started_ms=step.started_ms or max(known, default=began_ms))
 
 
 def shown_value(payload: bytes) -> Any:

@@ -67,7 +67,7 @@ def show(
 ) -> None:
     """Show the timeline of one transaction, and the traceback if a service's code raised.
 
-    For a flow, the command also shows the waits, the events received and the returned value. The
+    For a flow, the command also shows the waits, events, children and returned value. The
     deployment need not be running, but most locks, and failing steps, are shown only while it runs.
 
     Example: raytx show 01a20528b877ed0000000100000003e2
@@ -189,10 +189,13 @@ def _lock_lines(view: Timeline) -> Iterator[Text]:
 
 
 def _send_lines(view: Timeline) -> Iterator[Text]:
+    children = {child.step: child for child in view.children if child.transaction}
     for step in view.steps:
         if step.is_send:
             what, key = step.request.get("saga") or step.request["event"], step.request["key"]
             reached = step.target or "has not taken effect"
+            if child := children.get(step.step):
+                reached += f" {child.state}{' parked' * child.parked} {child.code}".rstrip()
             yield Text(f"step {step.step}: {what}, key {key}: {reached}")
 
 

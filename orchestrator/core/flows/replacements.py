@@ -91,7 +91,10 @@ class AbandonedCalls:
 
 def basis_of(steps: Iterable[FlowStep]) -> bytes:
     """Return a digest of the answers to the locking steps of the running part."""
-    answers = (step.answer for step in steps if step.answer)
+    return digest_of_answers(step.answer for step in steps if step.answer)
+
+
+def digest_of_answers(answers: Iterable[StepAnswer]) -> bytes:
     seen = sorted((answer.step, answer.result, answer.code, answer.message) for answer in answers)
     return blake2b(msgspec.msgpack.encode(seen), digest_size=8).digest() if seen else b""
 

@@ -33,6 +33,7 @@ def test_the_pages_link_parent_and_child(site) -> None:
     parent, child = (read(site, f"/transactions/{txn}") for txn in (PARENT, CHILD))
     assert f'href="/transactions/{CHILD}"' in parent
     assert f'href="/transactions/{PARENT}"' in child
+    assert "state-sleeping" in parent.partition(">Children<")[2].partition("</table>")[0]
     assert "never taken" in text_of(parent)
     assert "has not run a step yet" in text_of(child)
     assert not any(text in parent + child for text in ("canary", HOSTILE))
