@@ -255,7 +255,7 @@ def _old_name(name: str) -> str:
 
 @cache
 def _in_current_packages() -> dict[str, str]:
-    parts = (old.rpartition(".") for old in MOVED)
+    parts = (old.rpartition(".") for old in MOVED if "." in old)
     return {f"{current_name(package)}.{last}": f"{package}.{last}" for package, _, last in parts}
 
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import ModuleType
-from typing import Any, SupportsIndex
+from typing import TYPE_CHECKING, Any, SupportsIndex
 
 from pydantic import BaseModel
 
@@ -128,6 +128,18 @@ class App(Copyable):
         """Travel to a Ray task by name, as a class does. Services may hold sockets or passwords."""
         path = portable_path(self)
         return (load_app, (path,)) if path else object.__reduce_ex__(self, protocol)
+
+    if TYPE_CHECKING:
+
+        @property
+        def flows(self) -> Sequence[Saga]:
+            """The flows, in every version."""
+
+    else:
+
+        def __getattr__(self, name: str) -> Any:
+            # A property would keep a subclass from setting an attribute `flows` of its own.
+            return object.__getattribute__(self, "sagas" if name == "flows" else name)
 
     @property
     def serializable(self) -> frozenset[str]:

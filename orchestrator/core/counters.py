@@ -97,6 +97,7 @@ class Counts:
             of a commit is empty.
         ended: ms from decision to end, by (saga, code).
         recent: the time (Unix ms), code and transaction of each saga's latest decisions.
+        returned_refused: for each flow whose function has returned `Refused`, the last transaction.
     """
 
     def __init__(self) -> None:
@@ -105,6 +106,7 @@ class Counts:
         self.recent = defaultdict[str, deque[tuple[int, str, str]]](
             lambda: deque(maxlen=RECENT_MAX)
         )
+        self.returned_refused: dict[str, str] = {}
         self._codes: dict[str, set[str]] = {}
 
     def decide(self, saga: str, code: str, took_ms: int) -> None:

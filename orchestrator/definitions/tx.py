@@ -7,7 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from datetime import datetime, timedelta
 from operator import call
 from types import CoroutineType, FrameType
-from typing import Any, Concatenate, TypeVar, overload
+from typing import Any, Concatenate, Literal, Protocol, TypeVar, overload
 
 from raytx.orchestrator.app_code.coroutines import ASYNCIO_IN_A_FLOW, CallSite, caller_site
 from raytx.orchestrator.app_code.flow_log import FlowLogger, flow_logger
@@ -27,7 +27,7 @@ from raytx.orchestrator.definitions.asked import (
 )
 from raytx.orchestrator.definitions.attempt import Attempt
 from raytx.orchestrator.definitions.event import BodyT, Event, ReceivedEvent, check_item
-from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.no_result import NotYet, Refused
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import (
     CODE_CHARS_MAX,
@@ -42,6 +42,7 @@ from raytx.orchestrator.wire.replacements import plain_name
 from raytx.orchestrator.wire.sends import SignalStep, StartStep
 
 RequestT = TypeVar("RequestT")
+InputT_contra = TypeVar("InputT_contra", contravariant=True)
 ResultT = TypeVar("ResultT")
 BodyT2 = TypeVar("BodyT2")
 BodyT3 = TypeVar("BodyT3")
@@ -52,10 +53,14 @@ T3 = TypeVar("T3")
 _DEFAULT_WAIT_MS = timedelta(days=90) // MS
 
 
-class NoResult:
-    """Base of `Refused` and `NotYet`, so that type checkers leave them out of a step's result."""
+class _FlowWithInput(Protocol[InputT_contra]):
+    @property
+    def run(self) -> Callable[[Tx, InputT_contra], object]: ...
 
-    __slots__ = ()
+
+class _PlainSaga(Protocol):
+    @property
+    def is_flow(self) -> Literal[False]: ...
 
 
 class Abort(Exception):  # noqa: N818 - `raise Abort(...)` reads as the action that it is
@@ -154,7 +159,7 @@ class Tx:
     @overload
     def step(
         self,
-        handler: Callable[Concatenate[Any, RequestT, ...], Awaitable[ResultT | NoResult]],
+        handler: Callable[Concatenate[Any, RequestT, ...], Awaitable[ResultT | Refused | NotYet]],
         request: RequestT,
         *,
         name: str | None = None,
@@ -166,7 +171,7 @@ class Tx:
     @overload
     def step(
         self,
-        handler: Callable[Concatenate[Any, RequestT, ...], ResultT | NoResult],
+        handler: Callable[Concatenate[Any, RequestT, ...], ResultT | Refused | NotYet],
         request: RequestT,
         *,
         name: str | None = None,
@@ -347,9 +352,24 @@ class Tx:
             asked.refuse(f"{spelled(target)} is not a perform_ handler: call it with await tx.step")
         asked.performs.append(asked.new_step(target, request, name, finish_retry, caller_site()))
 
+    @overload
     def start(
         self,
-        saga: Saga | str,
+        saga: _FlowWithInput[T],
+        input: T | dict[str, Any],
+        *,
+        key: str,
+        at: datetime | None = None,
+    ) -> None: ...
+
+    @overload
+    def start(
+        self, saga: _PlainSaga | str, input: Any, *, key: str, at: datetime | None = None
+    ) -> None: ...
+
+    def start(
+        self,
+        saga: Any,
         input: Any,  # noqa: A002 - as in `Client.submit`
         *,
         key: str,
@@ -358,7 +378,8 @@ class Tx:
         """Start another transaction, exactly once, if and only if this transaction commits.
 
         Args:
-            saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
+            saga: a `Flow` or `Saga` of the app, or its name. The newest version runs, unless an
+                operator has pinned another.
             input: the flow's input, as a model or plain data.
             key: the new transaction's idempotency key. If a transaction already has this key,
                 nothing new starts.

@@ -307,7 +307,7 @@ class Shard(Actor):
         """
         lock_waits, crowded, failing = [], [], []
         epoch, detail, breakers, overloaded = 0, {"open": 0}, {}, {}
-        recent = {}
+        recent, returned_refused = {}, {}
         if self._state == "serving":
             epoch = max(self._core.epochs.values(), default=0)
             detail = {"open": self._core.open_count}
@@ -318,6 +318,7 @@ class Shard(Actor):
             lock_waits = [report._asdict() for report in self._core.lock_waits[:LOCK_WAITS_MAX]]
             failing = [step._asdict() for step in islice(self._core.failing_steps, FAILING_MAX)]
             recent = {saga: list(latest) for saga, latest in self._core.counts.recent.items()}
+            returned_refused = dict(self._core.counts.returned_refused)
         return self._status(
             "orchestrator",
             epoch=epoch,
@@ -330,6 +331,7 @@ class Shard(Actor):
             lock_waits=lock_waits,
             failing=failing,
             recent_decisions=recent,
+            returned_refused=returned_refused,
             schedules=[scheduler.report() for scheduler in self._schedulers],
         )
 

@@ -91,6 +91,7 @@ EVENTS: Final = {
         "worker_lost": "one of a service's `workers` processes does not answer, so its open "
         "transactions run again",
         "restarting": "the deployment starts again after a crash",
+        "returned_refused": "a flow returned `Refused`, which commits; logged once for each flow",
         "change_lost": "in the in-process mode, a handler changed a value without storing it",
         "restored": "the deployment has started from a backup",
         "paused": "an operator has paused a flow or a service",

@@ -74,7 +74,10 @@ def name_of_script() -> str | None:
 def is_running_script(module: ModuleType | None) -> bool:
     """Return whether a module was loaded from the same file as the running script."""
     file = getattr(module, "__file__", None)
-    return file is not None and file == getattr(sys.modules[MAIN], "__file__", None)
+    script = getattr(sys.modules[MAIN], "__file__", None)
+    if not (file and script) or Path(file).name != Path(script).name:
+        return False
+    return file == script or Path(file).resolve() == Path(script).resolve()
 
 
 def _classes_in(value: Any, seen: set[int]) -> set[type]:

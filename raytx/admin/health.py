@@ -28,6 +28,7 @@ from raytx.deploy.code_copy import fetch_code
 from raytx.deploy.loopback import is_loopback
 from raytx.deploy.open_votes import database_reports, votes_in
 from raytx.deploy.reload_requests import reload_in_progress
+from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_REFUSED
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
@@ -320,6 +321,14 @@ def own_databases(observed: Observed) -> Iterator[Advice]:
                 "`raytx settle --dry-run` says why, and `raytx settle` frees the rows",
                 observed.now_ms - old[0].age_ms,
             )
+
+
+def returned_refused(observed: Observed) -> Iterator[Advice]:
+    latest: dict[str, str] = {}
+    for actor in observed.actors:
+        latest |= actor.get("returned_refused") or {}
+    for flow, transaction in sorted(latest.items()):
+        yield warning(f"flow {flow} {RETURNED_REFUSED}, as in {transaction}", RAISE_ABORT)
 
 
 def overdue(observed: Observed) -> Iterator[Advice]:
@@ -625,6 +634,7 @@ RULES = (
     crowded,
     schedules,
     undone,
+    returned_refused,
     in_doubt,
     lock_waits,
     held_keys,

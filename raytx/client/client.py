@@ -509,6 +509,11 @@ class Client:
 
     @overload
     def query(
+        self, handler: Callable[[Any], AnswerT | Refused], /, *, timeout_s: float = QUERY_S_DEFAULT
+    ) -> QueryHandle[AnswerT]: ...
+
+    @overload
+    def query(
         self,
         handler: Callable[[Any, RequestT], AnswerT | Refused],
         request: RequestT | dict[str, Any] | None = None,

@@ -429,13 +429,19 @@ def _projects(data_dir: Path, modules: Mapping[str, ModuleType]) -> list[_Projec
 
 def _projects_with(data_dir: Path, files: Mapping[Path, Path]) -> list[_Project]:
     projects: dict[Path, _Project] = {}
-    for file, entry in files.items():
+    for file, entry in (map(_without_dots, pair) for pair in files.items()):
         top = _top_of_project(entry)
         tree = projects.setdefault(top, _Project(top, f"{len(projects)}/{top.name}", data_dir))
         tree.add_file(entry, file)
     for tree in projects.values():
         tree.finish()
     return list(projects.values())
+
+
+def _without_dots(path: Path) -> Path:
+    """Resolve a path up to its last `..`. Links after that may give a module its name."""
+    upward = next((one for one in (path, *path.parents) if one.name == ".."), None)
+    return upward.resolve() / path.relative_to(upward) if upward else path
 
 
 def _whole_folder(top: Path, data_dir: Path) -> _Project:
@@ -471,7 +477,7 @@ def _loaded(modules: Mapping[str, ModuleType]) -> Iterator[tuple[Path, str]]:
         for path in map(Path, list(getattr(module, "__path__", [])) or filter(None, [file])):
             is_named = path.exists() and path.name.partition(".")[0] == key
             if is_named and not is_installed(path.parent):
-                yield path.parent, key
+                yield _without_dots(path.parent), key
 
 
 def _names_in(file: Path) -> set[str]:

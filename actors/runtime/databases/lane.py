@@ -35,6 +35,7 @@ from raytx.actors.runtime.handlers.invocation import (
     RefusedRequest,
     encode_result,
     log_failure,
+    raised_refusal,
     read_request,
 )
 from raytx.actors.runtime.handlers.operation import Operation, Refused
@@ -365,6 +366,7 @@ class PostgresLane:
         return refusal_for(self._service, error)
 
     def _failure_of(self, command: Command, error: BaseException) -> Failure:
+        error = raised_refusal(error) or error
         if isinstance(error, RefusedRequest):
             return Failure(FailureCause.MISFIT, *error.args)
         if message := self._misfit(command, error):

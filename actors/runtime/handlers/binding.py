@@ -35,6 +35,7 @@ HANDLER = re.compile(r"(prepare|commit|rollback|perform|ask)_([a-z][a-z0-9_]{0,6
 _MISNAMED = re.compile(r"(prepare|commit|rollback|perform)_(.+)")
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _STATE_AND_REQUEST = 2
+_STATE_TYPE = re.compile(r"\b(State|(Async)?(Session|Connection))\b")
 _VALUES = (str, bytes, Number, date, list, tuple, set, frozenset, BaseModel)
 _NAME_RULE = "name may contain only lower-case letters, digits and _"
 _BAD_NAME = f"is not a handler: an operation's {_NAME_RULE}"
@@ -191,6 +192,24 @@ def models_of(
             cls, method, one, _without(returned, others), _without(exact_returned, others)
         ),
     )
+
+
+def answer_model_of(cls: type, method: str) -> type[BaseModel]:
+    """Return the answer's model for a query that takes no request."""
+    bare, exact = (
+        _without(_annotations(cls, method, keeps_constraints=keeps)[1], (Refused,))
+        for keeps in (False, True)
+    )
+    return _expect_model(cls, method, "one answer besides Refused", bare, exact)
+
+
+def takes_only_state(cls: type, method: str) -> bool:
+    """Whether a method's only argument is the state or a connection, unlike that of a helper."""
+    match list(signature_of(_plain_method(cls, method)).parameters.values()):
+        case [_, only]:
+            is_named = only.name.lstrip("_") in ("state", "db", "session")
+            return is_named or bool(_STATE_TYPE.search(str(only.annotation)))
+    return False
 
 
 def check_takes_state(cls: type, method: str) -> None:
@@ -399,11 +418,11 @@ def check_state_method(cls: type, method: str) -> None:
         if inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer):
             raise definition_error(cls, method, _HAS_YIELD)
     given = len(signature_of(function).parameters) - 1
-    if given != _STATE_AND_REQUEST:
+    if given != _STATE_AND_REQUEST and not (part == "query" and takes_only_state(cls, method)):
         raise definition_error(
             cls, method, f"takes {given} arguments after self, but must take 2: {right}"
         )
-    _check_arguments(cls, method, name, function, _STATE_AND_REQUEST)
+    _check_arguments(cls, method, name, function, given)
 
 
 def _check_asynchronous(cls: type, method: str, name: str, functions: list[Any]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from typing import Any, Final
 
 import msgspec
@@ -12,13 +13,16 @@ from raytx.actors.runtime.handlers.operation import NotYet, Operation, Refused
 from raytx.actors.runtime.stored_state.quantities import AmountError, TooLittle
 from raytx.actors.runtime.stored_state.state import OperationState
 from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error, traceback_end
+from raytx.orchestrator.definitions.no_result import NOT_AN_EXCEPTION
 from raytx.orchestrator.definitions.saga import describe
+from raytx.orchestrator.definitions.tx import Abort
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, RaytxError
 from raytx.orchestrator.limits import RESULT_BYTES_MAX, clipped
 from raytx.orchestrator.storage.tables import StoreError, SupersededError
 from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.wire.messages import Command, Kind
 
+RETURN_REFUSED: Final = "a handler refuses with `return Refused(code)`, and cannot raise"
 _NO_RESULTS: Final = (Refused, NotYet)
 
 
@@ -28,6 +32,33 @@ class RefusedRequest(Exception):  # noqa: N818 - becomes a vote, not an error
 
 class _WrongResultError(DefiniteError, TypeError):
     """A handler has returned a value that does not match its annotation."""
+
+
+def raised_refusal(error: BaseException) -> RefusedRequest | None:
+    """Explain the mistake if a handler has raised `Abort` or `Refused`, which no retry cures."""
+    if isinstance(error, BaseExceptionGroup):
+        if not all(map(raised_refusal, error.exceptions)):
+            return None
+        wrong = "its refusal"
+    elif isinstance(error, Abort):
+        wrong = "Abort"
+    elif type(error) is TypeError and error.args == (NOT_AN_EXCEPTION,):
+        # Python discards the raised object. A retry is just what `raise NotYet()` asks for.
+        if "NotYet" in (traceback.extract_tb(error.__traceback__, -1)[0].line or ""):
+            return None
+        wrong = "Refused"
+    else:
+        return None
+    return RefusedRequest(
+        ErrorCode.SERVICE_DEFINITION,
+        clipped(f"{RETURN_REFUSED} {wrong}: {describe_failure(error)}"),
+    )
+
+
+def describe_raised(error: BaseException) -> str:
+    """Describe the exception of a handler that could have returned `Refused`."""
+    mistake = raised_refusal(error)
+    return mistake.args[1] if mistake else describe_failure(error)
 
 
 def log_failure(service: str, command: Command, error: BaseException) -> str:
@@ -77,7 +108,16 @@ async def call_outside(operation: Operation, command: Command, result: bytes | N
     """Make the external call; raises `RefusedRequest` if the request no longer fits its model."""
     request = read_request(operation, command, accepted=True)
     returned = None if result is None else operation.read_result(result)
-    return await operation.call_external(command, request, returned)
+    try:
+        return await operation.call_external(command, request, returned)
+    except Exception as error:
+        if command.kind is Kind.ROLLBACK or (mistake := raised_refusal(error)) is None:
+            raise
+    if not operation.is_async:
+        # Only the prepare can undo the effect of an `ask_x`, which is therefore always retried.
+        raise mistake
+    # Unlike a refusal, this answer to a prepare is followed by a rollback; see `encode_result`.
+    return Refused(*mistake.args) if command.kind is Kind.COMMIT else mistake
 
 
 def run_handler(
@@ -90,7 +130,8 @@ def run_handler(
         `Refused` and `NotYet`.
 
     Raises:
-        RefusedRequest: the result cannot be stored, or the handler has used an invalid amount.
+        RefusedRequest: the result cannot be stored, or the handler has used an invalid amount or
+            raised its refusal.
     """
     try:
         result = operation.start(command, state, request, answer)
@@ -101,6 +142,12 @@ def run_handler(
         if isinstance(error, AmountError):
             raise RefusedRequest(ErrorCode.INVALID_INPUT, describe_failure(error)) from error
         result = Refused(ErrorCode.TOO_LITTLE, str(error))
+    except Exception as error:
+        if (mistake := raised_refusal(error)) is None:
+            raise
+        if operation.calls_outside:
+            raise DefiniteError(ErrorCode.SERVICE_ERROR, mistake.args[1]) from error
+        raise mistake from error
     if isinstance(result, Refused if operation.locks else _NO_RESULTS):
         return result, None, None
     try:
@@ -117,6 +164,8 @@ def run_handler(
 
 def encode_result(operation: Operation, result: Any) -> tuple[bytes, BaseModel | None]:
     """Encode a result. Return the bytes and, for a prepare, the decoded result for the commit."""
+    if type(result) is RefusedRequest:
+        raise result
     try:
         encoded, decoded = operation.encode_result(result)
     except TypeError as error:

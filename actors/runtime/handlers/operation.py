@@ -1,4 +1,4 @@
-"""A service's operations, their answers `Refused` and `NotYet`, and the `Call` to a provider."""
+"""A service's operations, and the `Call` to a provider."""
 
 from __future__ import annotations
 
@@ -12,72 +12,16 @@ from typing import Any, Protocol
 from pydantic import BaseModel
 
 from raytx.actors.runtime.stored_state.state import State
-from raytx.orchestrator.definitions.tx import NoResult
-from raytx.orchestrator.limits import (
-    CODE_CHARS_MAX,
-    clipped,
-    escape_control_characters,
-    has_control_characters,
-)
-from raytx.orchestrator.retry import CALL_MS_MAX, RETRY_AFTER_MS_MAX
+from raytx.orchestrator.definitions.no_result import NotYet as NotYet
+from raytx.orchestrator.definitions.no_result import Refused as Refused
+from raytx.orchestrator.retry import CALL_MS_MAX
 from raytx.orchestrator.values.codec import Codec, codec_of
 from raytx.orchestrator.wire.messages import Command, Kind
 
+# Stored values name their classes, and earlier releases defined these two here.
+Refused.__module__ = NotYet.__module__ = __name__
+
 _GENERATORS = (types.GeneratorType, types.AsyncGeneratorType)
-
-
-@dataclass(frozen=True, slots=True)
-class Refused(NoResult):
-    """A refusal for a business reason, which a handler returns instead of a result.
-
-    A refusal aborts the transaction, unless its flow catches the `StepError`. If a `perform_`
-    handler refuses, its step is parked for an operator.
-
-    Args:
-        code: a stable identifier such as OUT_OF_STOCK, at most 64 characters. The code appears in
-            the transaction's outcome.
-        message: human-readable text, which is truncated to 1,000 characters. The message is stored
-            and displayed, so leave secrets out.
-
-    Raises:
-        ValueError: the code is empty, too long or has control characters.
-    """
-
-    code: str
-    message: str = ""
-
-    def __post_init__(self) -> None:
-        if not 1 <= len(self.code) <= CODE_CHARS_MAX or has_control_characters(self.code):
-            raise ValueError(
-                f"a refusal's code must be a plain word of 1 to {CODE_CHARS_MAX} characters"
-            )
-        # Convert to a plain string, because an enum member would print its name instead of its
-        # value.
-        object.__setattr__(self, "code", str.__str__(self.code))
-        object.__setattr__(self, "message", clipped(escape_control_characters(self.message)))
-
-
-@dataclass(frozen=True, slots=True)
-class NotYet(NoResult):
-    """A handler's reply that it cannot decide yet. Nothing is written, and the step is retried.
-
-    Args:
-        reason: a text that operators see while the step waits.
-        retry_after_ms: the minimum delay before the retry, up to an hour; by default the step's
-            `RetryPolicy` decides.
-
-    Raises:
-        ValueError: the delay is not a non-negative integer.
-    """
-
-    reason: str = ""
-    retry_after_ms: int = 0
-
-    def __post_init__(self) -> None:
-        if type(self.retry_after_ms) is not int or self.retry_after_ms < 0:
-            raise ValueError("`retry_after_ms` must be a whole number of ms, at least 0")
-        object.__setattr__(self, "retry_after_ms", min(self.retry_after_ms, RETRY_AFTER_MS_MAX))
-        object.__setattr__(self, "reason", clipped(escape_control_characters(self.reason)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,12 +29,8 @@ class Call:
     """The identifiers of one call to a provider, which an `async def` handler receives.
 
     `key` has the form `TRANSACTION-STEP`. If a schedule or `tx.start` began the transaction,
-    TRANSACTION is not the id, but a value that stays the same after a restore or failover. The id
-    itself changes if such a transaction begins again, so never build a provider's idempotency key
-    from `transaction`.
-
-    `request_key` is `key` followed by the kind of call. Do not truncate it: its first 32 characters
-    identify only the transaction, so a charge and its refund would get the same key.
+    TRANSACTION is not the id, but a value that stays the same after a restore or failover.
+    `request_key` is `key` followed by the kind of call.
 
     A rollback whose `result` is None gets a new `request_key` each time, because the prepare may
     reach the provider late, so the provider must execute the rollback again.
@@ -100,10 +40,12 @@ class Call:
             the provider as your reference, so that a rollback can find the charge.
         request_key: the idempotency key to send to the provider. Prepare, commit, rollback and
             perform each have their own key, which stays the same across retries. The exception is a
-            rollback after a prepare that never answered, which gets a new key on each call.
+            rollback after a prepare that never answered, which gets a new key on each call. Do not
+            truncate the key, or a charge and its refund may get the same one.
         attempt: the attempt number, from 1. Counting starts again when a shard restarts, so attempt
             1 may not be the first call.
-        transaction: the transaction's id.
+        transaction: the transaction's id. Never build a provider's idempotency key from it, because
+            started and scheduled work gets a new id if it begins again after a restore.
         step: the step's name.
     """
 

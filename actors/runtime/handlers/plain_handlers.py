@@ -7,7 +7,7 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from raytx.orchestrator.app_code.user_code import location_of
-from raytx.orchestrator.definitions.tx import NoResult
+from raytx.orchestrator.definitions.no_result import NoResult
 from raytx.orchestrator.values.boxes import Box, unboxed
 from raytx.orchestrator.values.readers import describe
 

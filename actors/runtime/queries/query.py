@@ -2,19 +2,22 @@
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, wraps
 from typing import Any, cast
 
 import msgspec
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, ValidationError, model_validator
 
 from raytx.actors.runtime.handlers.binding import (
+    answer_model_of,
     check_state_method,
     check_takes_state,
     definition_error,
     models_of,
     names_after,
+    takes_only_state,
 )
+from raytx.actors.runtime.handlers.invocation import describe_raised
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.handlers.plain_handlers import adapted, has_box
 from raytx.actors.runtime.stored_state.state import State
@@ -31,6 +34,15 @@ from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.codec import codec_of
 from raytx.orchestrator.values.readers import misfit
 from raytx.orchestrator.values.redaction import redact
+
+
+class NoRequest(BaseModel, extra="forbid"):
+    """This query takes no request."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _accept_none(cls, given: object) -> object:
+        return {} if given is None else given
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +126,7 @@ def failed_read(what: str, error: BaseException) -> DefiniteError:
     if isinstance(error, StoreError | SupersededError):
         problem = f"the service cannot read its database: {clipped(redact(str(error)))}"
         return DefiniteError(ErrorCode.NOT_READY, problem)
-    return DefiniteError(ErrorCode.SERVICE_ERROR, f"{what}: {describe_failure(error)}")
+    return DefiniteError(ErrorCode.SERVICE_ERROR, f"{what}: {describe_raised(error)}")
 
 
 class Queries(dict[str, Query]):
@@ -135,6 +147,7 @@ def bind_queries(service: object) -> Queries:
     for name in names_after(cls, "query_"):
         try:
             models, run = _models(cls, name), getattr(service, f"query_{name}")
+            run = _without_request(run) if models[0] is NoRequest else run
             queries[name] = Query(
                 name, *models, adapted(run, models[1]) if has_box(*models) else run
             )
@@ -144,6 +157,10 @@ def bind_queries(service: object) -> Queries:
             problem = f"has an annotation that pydantic cannot use: {describe_failure(error)}"
             queries.misfits[name] = definition_error(cls, f"query_{name}", problem)
     return queries
+
+
+def _without_request(run: Callable[..., Any]) -> Callable[..., Any]:
+    return wraps(run)(lambda state, _request: run(state))
 
 
 @lru_cache(maxsize=256)
@@ -158,6 +175,9 @@ def _models(cls: type, name: str) -> tuple[type[BaseModel], type[BaseModel]]:
     The result is cached, because `raytx test` starts a service thousands of times.
     """
     check_state_method(cls, f"query_{name}")
+    if takes_only_state(cls, f"query_{name}"):
+        check_takes_state(cls, f"query_{name}")
+        return NoRequest, answer_model_of(cls, f"query_{name}")
     models = models_of(cls, f"query_{name}", "answer", (Refused,))
     if has_box(*models):
         # Before queries had plain types, such a method could only be a helper.

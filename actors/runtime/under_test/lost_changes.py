@@ -17,7 +17,7 @@ from raytx.actors.runtime.handlers.operation import Operation
 from raytx.actors.runtime.stored_state.quantities import Hold
 from raytx.actors.runtime.stored_state.state import Pairs, State, encode_value
 from raytx.orchestrator.app_code.user_code import app_line
-from raytx.orchestrator.definitions.tx import NoResult
+from raytx.orchestrator.definitions.no_result import NoResult
 from raytx.orchestrator.values.boxes import unboxed
 from raytx.orchestrator.values.comparison import fields_of, is_record
 from raytx.orchestrator.values.plain import parts_of

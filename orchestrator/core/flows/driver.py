@@ -20,7 +20,15 @@ from raytx.orchestrator.core.chains import conclude, may_be_misled, rests_on_oth
 from raytx.orchestrator.core.driver import Driver, FinishPlan
 from raytx.orchestrator.core.failing_steps import failing_prepares
 from raytx.orchestrator.core.flows import abandoned_steps, resident_flows
-from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
+from raytx.orchestrator.core.flows.moves import (
+    RAISE_ABORT,
+    RETURNED_REFUSED,
+    Commit,
+    Fail,
+    Next,
+    Send,
+    Sleep,
+)
 from raytx.orchestrator.core.flows.parts import ANY_REQUEST
 from raytx.orchestrator.core.flows.progress import (
     UNLOGGED,
@@ -634,6 +642,12 @@ class FlowDriver(Driver[Transaction]):
                 self._prepares.send(txn, progress)
 
     def _commit(self, txn: Transaction, commit: Commit) -> None:
+        if commit.is_refusal:
+            latest, name = self._protocol.finishing.counts.returned_refused, txn.begun.saga
+            if name not in latest:
+                message = f"flow {name} {RETURNED_REFUSED}; {RAISE_ABORT}"
+                self._delivery.log(txn, "returned_refused", "WARNING", message=message)
+            latest[name] = txn.id
         decided = Decided(
             txn.id,
             Decision.COMMIT,

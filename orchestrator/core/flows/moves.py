@@ -10,6 +10,7 @@ from raytx.orchestrator.app_code.coroutines import CallSite, describe_interrupti
 from raytx.orchestrator.app_code.time_limit import TookTooLongError
 from raytx.orchestrator.app_code.user_code import describe_failure, traceback_end
 from raytx.orchestrator.definitions.asked import FlowStep, WaitFor
+from raytx.orchestrator.definitions.no_result import NOT_AN_EXCEPTION
 from raytx.orchestrator.definitions.tx import ENDINGS, Abort, StepError
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -23,6 +24,8 @@ _DROP_THE_AWAIT = (
     "; the call returned None, as tx.start, tx.signal, tx.after_commit and the methods of tx.log "
     "do: drop the `await`"
 )
+RAISE_ABORT = "to undo a flow's steps, write `raise Abort(code)`"
+RETURNED_REFUSED = "returned Refused, which commits its steps like any other value"
 
 
 class Send(msgspec.Struct, frozen=True):
@@ -48,6 +51,8 @@ class Commit(msgspec.Struct, frozen=True):
 
     commits: list[str]
     end: FlowEnd
+    # Whether the function has returned `Refused`, which is probably a mistake.
+    is_refusal: bool = False
 
 
 class Fail(msgspec.Struct, frozen=True):
@@ -73,6 +78,8 @@ def failure_of(error: BaseException) -> Fail:
         message = describe_interruption(error) or f"the flow raised {describe_failure(error)}"
         if isinstance(error, TypeError) and any(text in message for text in _AWAITED_NONE):
             message += _DROP_THE_AWAIT
+        elif isinstance(error, TypeError) and NOT_AN_EXCEPTION in message:
+            message += f"; {RAISE_ABORT}"
         return Fail(
             ErrorCode.FLOW_FAILED,
             clipped(message),

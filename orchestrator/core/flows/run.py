@@ -38,6 +38,7 @@ from raytx.orchestrator.app_code.user_code import (
 from raytx.orchestrator.compatibility.clauses import Clause, clauses_around
 from raytx.orchestrator.core.flows.inbox import Inbox
 from raytx.orchestrator.core.flows.moves import (
+    RAISE_ABORT,
     Commit,
     Fail,
     Next,
@@ -54,6 +55,7 @@ from raytx.orchestrator.core.flows.replay import ReplayCursor, not_deterministic
 from raytx.orchestrator.core.flows.rewinds import Rewind
 from raytx.orchestrator.definitions.asked import Ask, Asked, FlowError, FlowStep, WaitFor
 from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.no_result import Refused
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga
 from raytx.orchestrator.definitions.tx import StepError, Tx, branches_in, cause_of
 from raytx.orchestrator.errors import ErrorCode
@@ -716,6 +718,7 @@ class FlowRun(ReplayCursor):
             return self._failure(error)
         except BaseException as error:  # noqa: BLE001 - a user's validator may raise anything
             message = f"the flow's return value is unusable: {describe_failure(error)}"
+            message += f"; {RAISE_ABORT}" if isinstance(value, Refused) else ""
             return Fail(ErrorCode.FLOW_FAILED, message + location_of(self._flow.run), is_fault=True)
         commits = [
             step.name
@@ -734,7 +737,8 @@ class FlowRun(ReplayCursor):
             )
             return Fail(ErrorCode.TOO_LARGE, message)
         end = self.end_of_abort()
-        return Commit(commits, FlowEnd(end.answers, end.locking, performs, payload, end.taken))
+        end = FlowEnd(end.answers, end.locking, performs, payload, end.taken)
+        return Commit(commits, end, isinstance(value, Refused))
 
 
 def _names_in(stage: Staged) -> list[str]:

@@ -24,7 +24,15 @@ from raytx.actors.runtime.under_test.fault_injection import REFUSED_BY_TEST, SIM
 from raytx.orchestrator.app_code.cpu_limit import thread_limit
 from raytx.orchestrator.app_code.user_code import location_of
 from raytx.orchestrator.application.app import App, load_app
-from raytx.orchestrator.core.flows.moves import Commit, Fail, Next, Send, Sleep
+from raytx.orchestrator.core.flows.moves import (
+    RAISE_ABORT,
+    RETURNED_REFUSED,
+    Commit,
+    Fail,
+    Next,
+    Send,
+    Sleep,
+)
 from raytx.orchestrator.core.flows.replay import wait_identity
 from raytx.orchestrator.core.flows.run import FlowRun
 from raytx.orchestrator.definitions.asked import FlowStep
@@ -230,6 +238,8 @@ class FlowCheck:
         return move
 
     def _note_commit(self, path: Path, sent: list[FlowStep], commit: Commit) -> None:
+        if commit.is_refusal:
+            self._notes[f"it {RETURNED_REFUSED}{location_of(self._flow.run)}; {RAISE_ABORT}"] = None
         records = FlowRecords().extended(path.records)
         waits = [(records.stages[wake.stage].wait, wake.by_event) for wake in records.wakes]
         has_timeout = any(wait and wait.event and not by_event for wait, by_event in waits)

@@ -14,6 +14,7 @@ from typing import Any, Final, cast
 
 from pydantic import BaseModel
 
+from raytx.actors.runtime.handlers.invocation import RETURN_REFUSED
 from raytx.actors.runtime.handlers.operation import BoundService
 from raytx.orchestrator.application.participant import Participant
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
@@ -79,7 +80,11 @@ def expect_answer(harness: ContractHarness, sample: Sample, reply: Reply) -> Non
         f"it raised {reply.message}: return {instead} instead, since an exception is retried "
         "until the deadline"
     )
-    harness.expect(Rule.ANSWERS, reply.status is not Status.ERROR, sample, problem)
+    if is_raised := reply.message.startswith(RETURN_REFUSED):
+        problem = reply.message
+    harness.expect(
+        Rule.ANSWERS, reply.status is not Status.ERROR and not is_raised, sample, problem
+    )
     is_invalid = reply.status is Status.NO and reply.code == ErrorCode.INVALID_INPUT
     problem = f"the sample request is invalid: {reply.message}"
     harness.expect(Rule.ANSWERS, not is_invalid, sample, problem)
