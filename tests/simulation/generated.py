@@ -76,6 +76,8 @@ CALLING = range(BLOCK * 1_100_000, FOCUSED.start)
 RERUNS = ("locks", "reruns")
 # In these flows, the branches of a gather catch their own failures, some with an attempt.
 BRANCHES = ("locks", "holds", "locks")
+# These flows hold a key during a call, and then need the others' keys. Few catch a deadlock.
+CROSSING = ("locks", "crossing")
 SUBJECTS = (
     *[("locks",)] * 5,
     *[("waits", "sends")] * 2,
@@ -84,6 +86,7 @@ SUBJECTS = (
     ("holds", "waits"),
     *[RERUNS] * 2,
     *[BRANCHES] * 2,
+    *[CROSSING] * 2,
 )
 # A deploy takes a second or two, so the load and the faults must last longer than that.
 _LASTING = {"phase_ms": 3_000, "spread_ms": 2_000, "in_doubt_after_ms": 100}
@@ -234,6 +237,8 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
 
     if subjects is RERUNS:
         stages = _rerun_stages(stage, draw, style)
+    elif subjects is CROSSING:
+        stages = _crossing_stages(stage, services, draw, style)
     else:
         stages = [stage(one) for one in (*subjects, *subjects[: draw.random() < 0.7])]
         draw.shuffle(stages)
@@ -242,6 +247,8 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
     operations = style.choice((CONFLICTS, CONFLICTS, CONFLICTS, AMOUNTS, FLOORED, ODD_AMOUNTS))
     if subjects is BRANCHES:
         role, operations = "", style.choice((CONFLICTS, AMOUNTS, AMOUNTS, ODD_AMOUNTS))
+    elif subjects is CROSSING:
+        role, operations = "", style.choice((CONFLICTS, ("q add", "q force", "q set", "q pop")))
     elif subjects is RERUNS:
         # The flows with calls sell out, and the others restock.
         amounts = ("q take",) if {*services} & {*COMPENSATING} else ("q add",)
@@ -252,7 +259,7 @@ def _focused_plan(subjects: Sequence[str], draw: random.Random, style: random.Ra
         Task(*one, bool(role) or draw.random() < depends, is_optional=False) for one in programs
     ]
     plan = Plan(tasks, stages, role)
-    hurries = 0.15 if subjects is RERUNS else 0.25 * len(subjects)
+    hurries = 0.15 if subjects in (RERUNS, CROSSING) else 0.25 * len(subjects)
     plan = _with_timeouts(plan, draw, style) if style.random() < hurries else plan
     if not role and style.random() < 0.3:
         plan = _with_attempts(plan, [Stage("abort", choice=draw.randrange(3))], draw)
@@ -270,6 +277,20 @@ def _rerun_stages(
         tried = [Stage("attempt", body=[*tried[:-1], tried[-1]._replace(catches=False)])]
     later = style.choice(((), ("locks",), ("waits", "locks"), ("holds",), ("holds", "locks")))
     return [Stage("sleep"), *tried, *map(stage, later), stage("holds")]
+
+
+def _crossing_stages(
+    stage: Callable[[str], Stage], services: list[str], draw: random.Random, style: random.Random
+) -> list[Stage]:
+    before = style.choice(((), (), ("holds",), ("waits",), ("holds", "waits"), ("sends",)))
+    between = style.choice((("holds",), ("holds",), ("holds", "holds"), ("holds", "waits")))
+    stages = [
+        *map(stage, before),
+        Stage("gather", [_add_branch(services, [draw.choice(LOCKING[1:])])]),
+    ]
+    for _ in range(draw.choice((1, 1, 2))):
+        stages += [*map(stage, between), stage("locks")._replace(catches=draw.random() < 0.3)]
+    return stages
 
 
 def _contending(
