@@ -54,6 +54,8 @@ from raytx.testing.simulation.world import ViolationError
 
 # A transaction that has not ended within this simulated time is considered stuck.
 HEAL_MS = 400_000
+# One that has replaced calls also gets this many of the pauses between its retries.
+HEAL_PAUSES = 3
 SLICE_MS = 500
 # The approximate number of sequential messages needed to decide a transaction.
 HOPS = 12
@@ -242,6 +244,7 @@ def settle(cluster: SimulatedCluster) -> None:
 
 def _run_until_rest(cluster: SimulatedCluster) -> None:
     end_ms, asleep_ms = cluster.now_ms - cluster.idle_ms + HEAL_MS, 0
+    pause_ms = 0
     while not at_rest(cluster):
         asleep_ms = asleep_ms + SLICE_MS if _only_sleepers(cluster) else 0
         if asleep_ms > SLICE_MS + cluster.options.linger_ms:
@@ -254,12 +257,19 @@ def _run_until_rest(cluster: SimulatedCluster) -> None:
         _attend_parked(cluster)
         if cluster.set_back_ms:
             _let_clock_catch_up(cluster)
-        if cluster.now_ms - cluster.idle_ms >= end_ms:
+        pause_ms = max(pause_ms, _longest_pause_ms(cluster))
+        if cluster.now_ms - cluster.idle_ms >= end_ms + HEAL_PAUSES * pause_ms:
             cluster.violation(
                 Guarantee.LIVE,
                 f"not at rest {HEAL_MS} ms after the last fault: {_unfinished(cluster)}",
             )
         cluster.run_until(cluster.now_ms + SLICE_MS)
+
+
+def _longest_pause_ms(cluster: SimulatedCluster) -> int:
+    shards = (role for role in cluster.roles.values() if isinstance(role, SimulatedShard))
+    undecided = (txn for shard in shards for txn in shard.open if txn.is_undecided)
+    return max((txn.driver.retry_pause_ms(txn) for txn in undecided), default=0)
 
 
 def at_rest(cluster: SimulatedCluster) -> bool:
