@@ -29,7 +29,12 @@ from raytx.loadgen.chaos.follower import FeedFollower
 from raytx.loadgen.chaos.inject import small_disk
 from raytx.loadgen.chaos.load_process import LoadProcess
 from raytx.loadgen.chaos.options import ChaosOptions
-from raytx.loadgen.chaos.recovery_times import InjectedFault, await_recoveries
+from raytx.loadgen.chaos.recovery_times import (
+    OUTCOME_S_MAX,
+    InjectedFault,
+    await_recoveries,
+    is_waited_for,
+)
 from raytx.loadgen.chaos.report import TERMINAL_S_MAX, ChaosReport, ChaosView, RequiredFaults
 from raytx.loadgen.checker.check import HEALED, MEASURED, RECOVERED, Limits, check
 from raytx.loadgen.clients.history import History, HistoryWriter, read_history
@@ -154,6 +159,12 @@ def run_campaign(fault: Fault, console: Console) -> ChaosReport:
         return report
 
 
+def set_options(settings: Settings) -> list[str]:
+    """Return the options of `raytx up` for the settings that differ from their defaults."""
+    values = settings.model_dump(mode="json", exclude_defaults=True)
+    return [word for name in values for word in ("--set", f"{name}={json.dumps(values[name])}")]
+
+
 class CliDeployment:
     """A deployment that is started with `raytx up`; a `with` block runs it.
 
@@ -176,8 +187,7 @@ class CliDeployment:
         self.environment, self.command = environment or os.environ, command
         self._options = ["--app", app, "--no-dashboard"]
         self._options += ["--address", address] if address else []
-        for name, value in settings.model_dump(mode="json", exclude_defaults=True).items():
-            self._options += ["--set", f"{name}={json.dumps(value)}"]
+        self._options += set_options(settings)
 
     def __enter__(self) -> Self:
         try:
@@ -274,6 +284,17 @@ class Campaign:
 
     def await_recoveries(self, faults: Sequence[InjectedFault]) -> None:
         await_recoveries(self.load, faults, self.record)
+
+    def recovery_ms(self, at_ns: int) -> float | None:
+        """Return the time until a new order has committed and every shard has answered an order."""
+        load, actors = self.load, self.targets.actors()
+        numbers = [load.watch_recovery(actor, at_ns) for actor in actors if is_waited_for(actor)]
+        longest_ms = 0.0
+        for number in numbers:
+            if (took_ms := load.took_ms(number, OUTCOME_S_MAX)) is None:
+                return None
+            longest_ms = max(longest_ms, took_ms)
+        return longest_ms
 
     def measure_memory(self, name: str, pid: int) -> None:
         with suppress(psutil.NoSuchProcess):

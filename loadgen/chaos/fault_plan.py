@@ -58,7 +58,7 @@ class FaultKind(StrEnum):
     RELOAD = "reload"
     # The same with `--previous`.
     ROLLBACK = "rollback"
-    # SIGKILL of every process on a machine, which also loses its disk. Used only by --nodes.
+    # SIGKILL of every process on a machine, which also loses its disk. For --nodes and --replicas.
     NODE = "node"
     # SIGSTOP of a node's raylet. The node's actors keep running alongside their successors. Used
     # only by --zombies.
@@ -67,6 +67,11 @@ class FaultKind(StrEnum):
     PARTITION = "partition"
     # The PostgreSQL primary crashes, and its standby is promoted. Used only by --failovers.
     FAILOVER = "failover"
+    # The active replica is frozen, is cut off from the database, or is replaced with all others by
+    # new code. Used only by --replicas.
+    FREEZE = "freeze"
+    CUT = "cut"
+    ROLLOUT = "rollout"
 
 
 ONE_ACTOR = frozenset(
@@ -93,7 +98,9 @@ DEPLOYS = (FaultKind.RELOAD, FaultKind.ROLLBACK)
 HEAD = (FaultKind.RAYLET, FaultKind.GCS, FaultKind.KEEPER)
 # The faults that a load driver survives when it runs in the injector's own process.
 ON_ACTORS = (ONE_ACTOR - LOSS_KINDS) | {FaultKind.TOGETHER}
+_OF_REPLICAS = frozenset({FaultKind.FREEZE, FaultKind.CUT, FaultKind.ROLLOUT})
 PLANNED = frozenset(FaultKind) - {
+    *_OF_REPLICAS,
     FaultKind.FAILOVER,
     FaultKind.NODE,
     FaultKind.ZOMBIE,
@@ -105,7 +112,10 @@ DISK_KINDS = frozenset({FaultKind.STRACE, FaultKind.SLOW_DISK, FaultKind.DISK_ER
 LOSES_DRIVER = frozenset({FaultKind.DRIVER, *HEAD, *TOTAL})
 # Faults that hit a node or a database server but leave the actors running.
 OUTSIDE = (
-    SERVER_KINDS | DATABASE_KINDS | {FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION}
+    SERVER_KINDS
+    | DATABASE_KINDS
+    | _OF_REPLICAS
+    | {FaultKind.FAILOVER, FaultKind.ZOMBIE, FaultKind.PARTITION}
 )
 # Faults that do not kill a process directly.
 LEAVES_ALIVE = OUTSIDE | {

@@ -19,7 +19,7 @@ import ray.util
 
 from raytx.deploy.attachment import attach
 from raytx.deploy.record import POLL_S
-from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault
+from raytx.loadgen.chaos.campaign import ROUND_S, CliDeployment, Fault, set_options
 from raytx.loadgen.chaos.deploys import Deploys, Releases
 from raytx.loadgen.chaos.fault_plan import (
     DATABASE_KINDS,
@@ -51,6 +51,7 @@ from raytx.loadgen.chaos.ray_cluster import (
     RayNode,
 )
 from raytx.loadgen.chaos.recovery_times import OUTCOME_S_MAX, InjectedFault, is_waited_for
+from raytx.loadgen.chaos.replica_set import TAKEOVERS, ReplicaSet
 from raytx.loadgen.chaos.report import RequiredFaults
 from raytx.loadgen.chaos.worker_faults import WorkerFaults
 from raytx.loadgen.checker.check import Limits
@@ -69,6 +70,10 @@ from raytx.orchestrator.wire.records import Decided
 from raytx.testing.disk.sync_shim import SyncShim, can_build
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
+_SEPARATE = (
+    "is a separate run that starts its own servers: drop --data and the options for other faults"
+)
+
 
 def choose_fault(options: ChaosOptions) -> Fault:
     """Return the kind of run that the options select; raise E_INVALID_INPUT if options conflict."""
@@ -85,6 +90,8 @@ def choose_fault(options: ChaosOptions) -> Fault:
     if options.nodes:
         kind = KilledWorkers if options.workload == DATABASES else KilledNodes
         return kind(options, max(round(options.minutes * 60 / ROUND_S), 1))
+    if options.replicas:
+        return LostReplicas(options)
     if options.zombies:
         return Zombies(options, options.zombies)
     if options.partitions:
@@ -92,18 +99,19 @@ def choose_fault(options: ChaosOptions) -> Fault:
     return PlannedFaults(options)
 
 
-def _conflict(options: ChaosOptions) -> str:
+def _conflict(options: ChaosOptions) -> str:  # noqa: PLR0911 - one for each rule
     planned = options.faults or options.disk_mb or options.rpc_percent or options.postgres
     loses_nodes = options.zombies or options.partitions
     if options.lag_ms and not options.failovers:
         return "--lag-ms needs --failovers"
+    if options.replicas and any(
+        (options.failovers, options.nodes, options.data, planned, loses_nodes)
+    ):
+        return f"--replicas {_SEPARATE}"
     if (options.failovers and options.nodes) or (
         (options.failovers or options.nodes) and (options.data or planned or loses_nodes)
     ):
-        return (
-            f"--{'nodes' if options.nodes else 'failovers'} is a separate run that starts its own "
-            "servers: drop --data and the options for other faults"
-        )
+        return f"--{'nodes' if options.nodes else 'failovers'} {_SEPARATE}"
     if options.postgres and (options.data or options.disk_mb):
         return "--postgres starts its own server: drop --data and --disk-mb"
     if options.zombies and options.partitions:
@@ -425,7 +433,7 @@ class KilledNodes(Fault):
             until_s = time.monotonic() + OUTCOME_S_MAX
             while kind == self.HEAD and self._deployment.serves() and time.monotonic() < until_s:
                 time.sleep(POLL_S)
-            if (took_ms := self._took_ms(dead_ns)) is not None:
+            if (took_ms := campaign.recovery_ms(dead_ns)) is not None:
                 fault.took_ms = took_ms + (dead_ns - fault.at_ns) / 1e6
             campaign.record(fault)
             restarted.result()
@@ -455,17 +463,6 @@ class KilledNodes(Fault):
         if ip in cluster.workers[: self.SUPERVISORS]:
             command = cluster.machines[ip].command()
             self._deploy(environment=cluster.environment, command=command).up()
-
-    def _took_ms(self, at_ns: int) -> float | None:
-        """Return the time until a new order has committed and every shard has answered an order."""
-        load, actors = self.campaign.load, self.campaign.targets.actors()
-        numbers = [load.watch_recovery(actor, at_ns) for actor in actors if is_waited_for(actor)]
-        longest_ms = 0.0
-        for number in numbers:
-            if (took_ms := load.took_ms(number, OUTCOME_S_MAX)) is None:
-                return None
-            longest_ms = max(longest_ms, took_ms)
-        return longest_ms
 
 
 def _temporary_location(
@@ -506,6 +503,56 @@ class KilledWorkers(KilledNodes):
         yield from self._workers.problems()
         with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
             yield from self._databases.problems(entry.record for entry in log.records())
+
+
+class LostReplicas(Fault):
+    """`--replicas`: the active replica is killed, frozen, cut off and redeployed, in turn.
+
+    PostgreSQL and the load run outside all replicas, and the load is never restarted. A replica
+    that was frozen or cut off comes back beside its successor, and must then exit by itself.
+    """
+
+    def __init__(self, options: ChaosOptions) -> None:
+        super().__init__(options, max(round(options.minutes * 60 / ROUND_S), len(TAKEOVERS)))
+        self.required = RequiredFaults(others=dict.fromkeys(TAKEOVERS, 1))
+        self._databases: OwnDatabases | None = None
+
+    def describe(self) -> str:
+        return f"{self.rounds} takeovers among {self.options.replicas} replicas"
+
+    def deploy(self, data: Path, stack: ExitStack) -> CliDeployment:  # noqa: ARG002 - in PostgreSQL
+        options, settings = self.options, self.settings()
+        assert options.replicas is not None
+        if options.workload == DATABASES:
+            self._databases = OwnDatabases(stack, self.evidence)
+        server = stack.enter_context(PostgresServer(max_connections="300"))
+        location = _temporary_location([server], self.evidence, stack)
+        folder = self.evidence.folder("replicas")
+        self._replicas = stack.enter_context(
+            ReplicaSet(server.url, options.app_path, folder, set_options(settings), [server])
+        )
+        self._replicas.add(options.replicas)
+        return CliDeployment(location, options.app_path, settings)
+
+    def inject(self, number: int) -> None:
+        campaign, kind = self.campaign, TAKEOVERS[(number - 1) % len(TAKEOVERS)]
+        campaign.view.begin(number, f"the active replica is lost: {kind}")
+        for process in self._replicas.active().processes():
+            campaign.measure_memory("replica", process.pid)
+        with self._replicas.takeover(kind) as at_ns:
+            campaign.record(fault := InjectedFault(number, kind, "active replica", at_ns))
+            # The answers of the old replica prove no recovery.
+            if (took_ms := campaign.recovery_ms(now_ns := time.monotonic_ns())) is not None:
+                fault.took_ms = took_ms + (now_ns - at_ns) / 1e6
+            campaign.record(fault)
+        due_s = campaign.began_s + number * self.options.minutes * 60 / self.rounds
+        time.sleep(max(due_s - time.monotonic(), 0))
+
+    def verify(self) -> Iterator[str]:
+        yield from self._replicas.problems_after_down()
+        if self._databases is not None:
+            with closing(LogReader(self.campaign.deployed.place.read_log())) as log:
+                yield from self._databases.problems(entry.record for entry in log.records())
 
 
 class _LostNodes(Fault):

@@ -43,6 +43,15 @@ class ChaosOptions:
             "With --workload databases, also kill and freeze workers.",
         ),
     ] = None
+    replicas: Annotated[
+        int | None,
+        Option(
+            min=2,
+            max=8,
+            help="Separate run: start this many replicas on PostgreSQL. Every 30 s, kill, freeze, "
+            "cut off or redeploy the active one; each at least once.",
+        ),
+    ] = None
     zombies: Annotated[
         int | None,
         Option(
@@ -110,7 +119,7 @@ class ChaosOptions:
 
     @property
     def app_path(self) -> str:
-        if self.nodes and self.workload == DATABASES:
+        if (self.nodes or self.replicas) and self.workload == DATABASES:
             return "raytx.loadgen.chaos.databases_app:app_with_workers"
         return example_app(self.workload, self.app, serializable=self.serializable, flow=self.flow)
 

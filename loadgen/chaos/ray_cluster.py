@@ -157,7 +157,7 @@ class MachineCluster(RayCluster):
     def __init__(self, size: int) -> None:
         super().__init__()
         self.head, *self.workers = (f"127.0.0.{2 + index}" for index in range(size))
-        self._port = _free_port(self.head)
+        self._port = free_port(self.head)
         self.address = f"{self.head}:{self._port}"
         recommended = HEALTH_CHECKS | {SELF_CHECK: SELF_CHECK_MS}
         self.environment |= self._LEAN
@@ -192,7 +192,7 @@ class MachineCluster(RayCluster):
             self.end(ip)
 
 
-def _free_port(ip: str) -> int:
+def free_port(ip: str) -> int:
     """Return a free port below the ephemeral range.
 
     No other socket is assigned such a port while the head is down.
@@ -211,6 +211,8 @@ mount -t tmpfs -o mode=700 tmpfs "$1"
 cat /proc/sys/kernel/random/uuid > "$1/boot_id"
 mount --bind "$1/boot_id" /proc/sys/kernel/random/boot_id
 hostname "$2"
+# Without this file in the home directory, Ray asks cloud providers where it is running.
+echo {} > "$1/ray_bootstrap_config.yaml"
 echo ready
 read -r _"""
 

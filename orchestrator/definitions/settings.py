@@ -199,6 +199,13 @@ class Settings(_Strict):
             "[tracing](../how-to/tracing.md)"
         ),
     )
+    synchronous_failover: bool = Field(
+        default=False,
+        description=(
+            "declares that PostgreSQL only ever promotes a "
+            "[synchronous standby](../how-to/failover.md#survive-the-loss-of-a-zone)"
+        ),
+    )
     paused: bool = Field(
         default=False, description="start for inspection only: nothing begins or continues"
     )

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import itertools
 import socket
+import ssl
 import time
 import weakref
 from collections import Counter
@@ -241,8 +243,9 @@ class Session(asyncio.Protocol):
         self._transport.write(frame(message))
 
     def end(self) -> None:
-        self.open = False
-        self._transport.abort()
+        if self.open:
+            self.open = False
+            self._transport.abort()
 
     def leave_to_parent(self) -> None:
         if self.open:
@@ -284,6 +287,15 @@ async def open_session(address: ActorAddress, session: Session) -> None:
         except OSError:
             sock.close()
             raise
+    elif address.fingerprint:
+        transport, _ = await loop.create_connection(
+            lambda: session, address.host, address.port, ssl=pinning_context()
+        )
+        try:
+            check_fingerprint(address, transport.get_extra_info("ssl_object"))
+        except OSError:
+            session.end()
+            raise
     elif address.host:
         await loop.create_connection(lambda: session, address.host, address.port)
     else:
@@ -291,6 +303,20 @@ async def open_session(address: ActorAddress, session: Session) -> None:
     if not session.open:
         raise ConnectionRefusedError("another user's process is listening at that address")
     session.send(Handshake(SCHEMA_VERSION, address.incarnation, address.token))
+
+
+def pinning_context() -> ssl.SSLContext:
+    """Return a TLS context that leaves the server's identity to `check_fingerprint`."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def check_fingerprint(address: ActorAddress, peer: ssl.SSLObject | ssl.SSLSocket | None) -> None:
+    """Accept only the certificate that the deployment's record names. Call this before sending."""
+    certificate = peer.getpeercert(binary_form=True) if peer else None
+    if hashlib.sha256(certificate or b"").digest() != address.fingerprint:
+        raise ConnectionRefusedError("the server's certificate is not that of the active replica")
 
 
 _SESSIONS: weakref.WeakSet[Session] = weakref.WeakSet()

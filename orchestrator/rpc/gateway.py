@@ -17,6 +17,7 @@ from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.patience import stretched
 from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.late_executor import LateExecutor
+from raytx.orchestrator.rpc.open_port import OpenPort
 from raytx.orchestrator.rpc.server import Endpoint
 from raytx.orchestrator.rpc.transport import ActorPort, MakePort
 from raytx.orchestrator.storage.processes import identify
@@ -50,6 +51,9 @@ class Gateway:
 
     `returning` has the pids of the previous gateway's users. Each counts as a user until it has
     reconnected or exited, or `FIRST_USER_S_MAX` has passed.
+
+    A replica's gateway listens on `port`, and carries all calls of its clients. `leads` tells them
+    whether the replica is sure that it still has the lease.
     """
 
     def __init__(
@@ -61,7 +65,10 @@ class Gateway:
         *,
         for_any_host: bool = False,
         returning: Iterable[int] = (),
+        port: OpenPort | None = None,
+        leads: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._port, self._is_leading = port, leads
         self._clients_host = "" if for_any_host else this_host()
         self._transport, self._ask_statuses, self._unused = transport, statuses, unused
         self._scrape_agents = scrape
@@ -77,6 +84,7 @@ class Gateway:
                 "stay": self._stay,
                 "leave": self._leave,
                 "users": self._pids,
+                "leads": self._leads,
             },
             frame_bytes_max=FRAME_BYTES_MAX,
         )
@@ -105,6 +113,8 @@ class Gateway:
         self._make_port = self._transport()
         if self._unused is not None:
             self._await_users(self._loop.time() + stretched(FIRST_USER_S_MAX))
+        if self._port is not None:
+            return self._port.serve(self._endpoint)
         address: ActorAddress = ADDRESSES.decode(await self._endpoint.address(self._clients_host))
         return address
 
@@ -124,6 +134,8 @@ class Gateway:
 
     async def _close(self) -> None:
         self._over = True
+        if self._port is not None:
+            await self._port.close()
         await self._endpoint.close()
         self._make_port.close()
         for _ in range(3):
@@ -132,6 +144,9 @@ class Gateway:
 
     async def _call(self, payload: bytes) -> bytes:
         call = _CALLS.decode(payload)
+        if self._port is not None and call.method == "endpoint":
+            # The actors listen on loopback, which on the client's machine is a stranger's.
+            return encode(ActorAddress("", b""))
         target = call.actor, call.method
         if target not in self._methods:
             self._methods[target] = self._make_port(*target)
@@ -162,6 +177,9 @@ class Gateway:
         if ends:
             self._end()
         return encode(ends)
+
+    async def _leads(self, _: int) -> bytes:
+        return b"1" if self._is_leading() else b""
 
     async def _pids(self, _: int) -> bytes:
         return encode(sorted(+self._users))

@@ -14,7 +14,7 @@ from ray.exceptions import RayError
 from raytx.orchestrator.definitions.settings import Transport
 from raytx.orchestrator.errors import unreachable_error
 from raytx.orchestrator.rpc.connection import SocketTransport
-from raytx.orchestrator.rpc.transport import CALL_S_MAX, LOG_ACTOR, MakePort, SharedCall
+from raytx.orchestrator.rpc.transport import CALL_S_MAX, LOG_ACTOR, ActorPort, MakePort, SharedCall
 from raytx.orchestrator.wire.runs import of_start
 
 
@@ -64,6 +64,20 @@ class RayTransport:
 
     def close(self) -> None:
         """Do nothing: these ports keep no connection."""
+
+
+class RelayTransport:
+    """The ports of a gateway that carries all calls of its clients."""
+
+    def __init__(self, namespace: str, transport: Transport) -> None:
+        self._frequent, self._rare = port_maker(namespace, transport), RayTransport(namespace)
+
+    def __call__(self, actor: str, method: str) -> ActorPort:
+        is_frequent = method in ("exchange", "query", "position")
+        return self._frequent(actor, method) if is_frequent else self._rare(actor, method)
+
+    def close(self) -> None:
+        self._frequent.close()
 
 
 def namespace_of(actor: str, namespace: str) -> str:

@@ -123,6 +123,12 @@ class Endpoint:
             # A connection finishes closing in one of the next iterations of the event loop.
             await asyncio.sleep(0)
 
+    def adopt(self, transport: asyncio.Transport, received: bytes) -> None:
+        """Serve a connection that another listener has accepted and begun to read."""
+        transport.set_protocol(session := _Session(self))
+        session.connection_made(transport)
+        session.data_received(received)
+
     def count(self, reason: str) -> None:
         """Count a refused connection, and log the 1st, 10th, 100th and so on of each reason."""
         self.refused[reason] += 1

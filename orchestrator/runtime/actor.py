@@ -31,13 +31,15 @@ from raytx.orchestrator.telemetry.event_log import configure_logging, log_event
 from raytx.orchestrator.telemetry.export import export
 from raytx.orchestrator.telemetry.printed_output import keep_printed_output
 from raytx.orchestrator.telemetry.watchdog import Watchdog
-from raytx.orchestrator.wire.runs import is_reload, of_start
+from raytx.orchestrator.wire.runs import is_reload, is_replica, of_start
 
 # How often an actor whose store is on a database server confirms that it still owns the store.
 CONFIRM_EVERY_S = 2.0
 OPEN_RETRY_S = 1.0
 # How often an actor that stands by reads the record, in case its supervisor was killed.
 STANDBY_POLL_S = 1.0
+# A replica's actors may stand by for months, and do not outlive their supervisor.
+REPLICA_POLL_S = 10.0
 
 T = TypeVar("T")
 
@@ -161,7 +163,7 @@ class Actor:
 
     async def _stand_by(self, data: str, run: str) -> None:
         """Wait until the record names this actor's run, which a replaced run waits for in vain."""
-        if not is_reload(run) and (
+        if not (is_reload(run) or is_replica(run)) and (
             # A database server refuses the actors of a replaced run by itself.
             self._process.is_shared(data) or self._process.current_run(data, run) in ("", run)
         ):
@@ -176,8 +178,9 @@ class Actor:
                 self._state, self._detail = "standby", ""
             except IndefiniteError as error:
                 self._report_unavailable(error.message)
+            poll_s = REPLICA_POLL_S if is_replica(run) and not self._detail else STANDBY_POLL_S
             with suppress(TimeoutError):
-                await asyncio.wait_for(self._record_changed.wait(), STANDBY_POLL_S)
+                await asyncio.wait_for(self._record_changed.wait(), poll_s)
 
     def _status(
         self, role: str, *, epoch: int, restarts: int, detail: Any = None, **more: Any

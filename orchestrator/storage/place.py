@@ -11,6 +11,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
+from enum import StrEnum
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -32,6 +33,7 @@ from raytx.orchestrator.storage.tables import ANY_LENGTH, LogTables, ServiceTabl
 from raytx.orchestrator.values.json_styles import NO_STYLES, JsonStyles
 from raytx.orchestrator.wire.address import ActorAddress
 from raytx.orchestrator.wire.receipt_names import LostPeriod
+from raytx.orchestrator.wire.runs import is_replica
 
 DIRECTORY_SCHEMA = 1
 # How long to wait for the directory's lock. A process that merely checks whether the lock is taken
@@ -81,6 +83,20 @@ class Loss(NamedTuple):
 def lost_period(losses: Sequence[Loss]) -> LostPeriod:
     since_ms = min((loss.kept_ms for loss in losses), default=0)
     return LostPeriod(since_ms, max((loss.at_ms for loss in losses), default=0))
+
+
+class ReplicaRole(StrEnum):
+    STARTING = "starting"
+    STANDBY = "standby"
+    # A standby whose code fails the deploy check.
+    UNFIT = "unfit"
+    ACTIVE = "active"
+    STOPPING = "stopping"
+
+
+class ReplicaReport(NamedTuple):
+    role: str
+    address: str
 
 
 class StepDefinition(msgspec.Struct, frozen=True):
@@ -171,7 +187,7 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     reload_error: str = ""
     host: str = ""
     # If true, the deployment outlives its owner. Any supervisor on the same Ray cluster keeps the
-    # deployment running until `raytx down`.
+    # deployment running until `raytx down`, and so does any replica.
     on_cluster: bool = False
     # The copy of the code that ran before `definitions.code`, for `raytx reload --previous`.
     previous_code: str = ""
@@ -200,6 +216,11 @@ class DeploymentRecord(msgspec.Struct, frozen=True):
     checks_inputs: bool = False
 
     @property
+    def has_replicas(self) -> bool:
+        """Whether the deployment runs as replicas, of which the owner was the last active one."""
+        return self.on_cluster and is_replica(self.run)
+
+    @property
     def json_styles(self) -> JsonStyles:
         return self.definitions.json_styles if self.definitions else NO_STYLES
 
@@ -212,8 +233,7 @@ def split_settings(settings: Settings) -> dict[str, Any]:
     """Split settings into the record's `settings` and `later_settings` fields."""
     earlier = settings.model_dump(mode="json")
     later = {"apply_wait_ms": earlier.pop("apply_wait_ms")}
-    if earlier.pop("paused"):
-        later["paused"] = True
+    later |= {name: True for name in ("paused", "synchronous_failover") if earlier.pop(name)}
     return {"settings": earlier, "later_settings": later}
 
 
@@ -381,6 +401,17 @@ class Place(ABC):
 
     def release(self) -> None:  # noqa: B027 - as above
         """Release the claim that `acquire` took."""
+
+    def replicas(self) -> list[ReplicaReport]:
+        """The replicas that are in touch with the database, which leaves out the frozen ones."""
+        return []
+
+    def count_standbys(self) -> int:
+        return sum(replica.role == ReplicaRole.STANDBY for replica in self.replicas())
+
+    def is_attended(self) -> bool:
+        """Wait until the running deployment's owner proves to be alive; False if it does not."""
+        return self.running() is not None
 
     def store_code(self, digest: str, archive: bytes) -> None:  # noqa: B027 - for shared places
         """Store a packed copy of the app's code for other machines."""

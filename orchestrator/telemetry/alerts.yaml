@@ -42,6 +42,13 @@ groups:
         annotations:
           summary: "PostgreSQL is unavailable or full ({{ $labels.deployment }})"
           description: "Nothing is decided, and new transactions are refused. `raytx status` has the server's error."
+      - alert: RaytxNoStandby
+        expr: max by (deployment) (ray_raytx_standbys) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No replica is ready to take over ({{ $labels.deployment }})"
+          description: "If the active replica fails, orders wait and rows may stay locked. `raytx status` lists the replicas."
       - alert: RaytxCommitsLost
         expr: max by (deployment) (ray_raytx_database_losses) > 0
         labels: {severity: critical}

@@ -37,9 +37,10 @@ from raytx.orchestrator.wire.log_messages import (
 )
 from raytx.orchestrator.wire.messages import ActKind
 from raytx.orchestrator.wire.records import RECORD_SCHEMA, Act, StoredTransaction
-from raytx.orchestrator.wire.runs import is_reload, of_start
+from raytx.orchestrator.wire.runs import is_reload, is_replica, of_start
 
 PURGE_EVERY_S = 10.0
+STANDBYS_EVERY_S = 5.0
 # Transactions deleted per batch. A batch takes about 20 ms, which bounds the delay of appends.
 PURGE_LIMIT = 256
 READERS = 2
@@ -152,6 +153,7 @@ class TransactionLog(Actor):
     """
 
     _process: LogProcess
+    _standbys: int | None = None
 
     def __init__(self, spec: LogSpec, process: LogProcess | None = None) -> None:
         super().__init__(
@@ -435,6 +437,8 @@ class TransactionLog(Actor):
             metrics.value("database_away", int(bool(tables.waiting_for)))
             metrics.value("database_losses", len(losses))
             metrics.value("lost_decisions", sum(loss.decisions for loss in losses))
+        if self._standbys is not None:
+            metrics.value("standbys", self._standbys)
         metrics.value("log_files_bytes", directory_bytes(path / "logs"))
         metrics.value("disk_free_bytes", free_bytes(path))
 
@@ -461,6 +465,9 @@ class TransactionLog(Actor):
     async def _recover(self) -> None:
         try:
             self._process.configure_logging("log", self._spec.data_dir, self._settings.log_level)
+            if is_replica(self._spec.run):
+                await self._stand_by(self._spec.data_dir, self._spec.run)
+                self._spawn(self._count_standbys())
             self._store, is_held = await self._open_with_retries(self._open)
             self._writer = LogWriter(self._store, self._failed, self._process)
         except DefiniteError as error:
@@ -489,6 +496,13 @@ class TransactionLog(Actor):
                 self._spawn(self._read_losses())
             self._watchdog.watch("writer", self._progress, lambda: self._writer.thread)
             self._watchdog.start()
+
+    async def _count_standbys(self) -> None:
+        place = place_at(self._spec.data_dir)
+        while True:
+            await asyncio.sleep(STANDBYS_EVERY_S)
+            with suppress(DefiniteError, IndefiniteError):
+                self._standbys = await asyncio.to_thread(place.count_standbys)
 
     def _open_store(self) -> tuple[LogStore, bool]:
         """Open the log, and then find out whether a reload relies on the predecessor's hold."""

@@ -15,3 +15,5 @@ class ActorAddress(msgspec.Struct, frozen=True):
     path: str = ""
     host: str = ""
     port: int = 0
+    # The SHA-256 of the server's certificate, if the port requires TLS.
+    fingerprint: bytes = b""

@@ -18,3 +18,12 @@ def of_reload(run: str, suffix: str) -> str:
 
 def is_reload(run: str) -> bool:
     return "." in run
+
+
+def of_replica(run: str) -> str:
+    """Mark a run as a replica's, all of whose actors wait until the record names that run."""
+    return f"{run}_replica"
+
+
+def is_replica(run: str) -> bool:
+    return run.endswith("_replica")

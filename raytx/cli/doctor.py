@@ -83,4 +83,4 @@ def _cluster_of(place: Place) -> str:
     except RaytxError:
         # Ignore the error here, because another check reports it.
         return ""
-    return record.address if record is not None and record.on_cluster else ""
+    return record.address if record and record.on_cluster and not record.has_replicas else ""

@@ -30,6 +30,7 @@ from raytx.cli.options import (
     cluster_folder,
 )
 from raytx.cli.output import EXIT_BAD, print_note, print_result
+from raytx.cli.web import Certificate, PrivateKey
 from raytx.deploy import start_stop
 from raytx.deploy.attachment import attach
 from raytx.deploy.code_copy import add_deployed_code
@@ -47,6 +48,7 @@ from raytx.orchestrator.errors import (
     invalid_input,
 )
 from raytx.orchestrator.limits import ECHO_CHARS_MAX, clipped
+from raytx.orchestrator.rpc.open_port import resolve_listen
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.transaction_log.lost_work import mark_as_restored
@@ -59,7 +61,16 @@ Address = Annotated[
     str | None,
     typer.Option(help="Join the Ray cluster at host:port, or auto, instead of starting a head."),
 ]
-Dashboard = Annotated[bool, typer.Option(help="Start Ray's dashboard with the Ray head.")]
+Listen = Annotated[
+    str | None,
+    typer.Option(
+        metavar="HOST:PORT", help="Run as a replica, which clients reach at this address."
+    ),
+]
+Dashboard = Annotated[
+    bool,
+    typer.Option(help="Start Ray's dashboard with the Ray head; off by default with --listen."),
+]
 InForeground = Annotated[
     bool, typer.Option("--foreground", help="Keep running until SIGTERM or SIGINT.")
 ]
@@ -93,6 +104,9 @@ def up(
     app: AppPath = None,
     shards: Shards = None,
     address: Address = None,
+    listen: Listen = None,
+    certificate: Certificate = None,
+    private_key: PrivateKey = None,
     working_dir: WorkingDir = None,
     dashboard: Dashboard = True,
     foreground: InForeground = False,
@@ -109,6 +123,13 @@ def up(
     Example: raytx up --data orders --app shop.orders:app --shards 2
     """
     place, control = place_at(data), Foreground() if foreground else None
+    listening = None if listen is None else start_stop.Listening(listen, certificate, private_key)
+    if listening:
+        _check_replica(place, listening, context.params)
+        source = context.get_parameter_source("dashboard")
+        dashboard &= source is not None and source.name != "DEFAULT"
+    elif certificate or private_key:
+        raise config_error("--certificate, --private-key: only a replica uses TLS; give --listen")
     folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))
     app_was_chosen = app is not None or place.record() is not None
     chosen = {"shards": shards, "log_level": log_level, "paused": paused}
@@ -123,7 +144,7 @@ def up(
         if place.running() is None:
             mark_as_restored(place)
     began_s = time.monotonic()
-    with _stoppable(control), output.progress_messages() as progress:
+    with _stoppable(control, is_replica=bool(listening)), output.progress_messages() as progress:
         record, _ = start_stop.bring_up(
             place,
             path,
@@ -131,6 +152,7 @@ def up(
             code=code,
             working_dir=folder,
             address=address,
+            listening=listening,
             dashboard=dashboard,
             foreground=control,
             progress=progress,
@@ -148,13 +170,31 @@ def up(
         raise typer.Exit(control.wait())
 
 
+def _check_replica(place: Place, listening: start_stop.Listening, given: dict[str, Any]) -> None:
+    if not given["foreground"]:
+        raise config_error("--listen: a service manager must restart a replica; give --foreground")
+    if not place.is_shared:
+        raise config_error("--listen: replicas share their data; give a PostgreSQL URL as --data")
+    if given["address"]:
+        raise config_error("--listen: each replica has a Ray of its own; omit --address")
+    if listening.private_key and not listening.certificate:
+        raise config_error("--private-key: also give the matching --certificate")
+    resolve_listen(listening.listen)
+    for name in ("restored", "paused"):
+        if given[name] and place.running() is not None:
+            raise config_error(
+                f"--{name}: the deployment on {place.data} counts as running. To add a replica, "
+                "omit the option; otherwise run `raytx down` first"
+            )
+
+
 @contextmanager
-def _stoppable(control: Foreground | None) -> Iterator[None]:
-    """A start that SIGTERM has ended is not a failure."""
+def _stoppable(control: Foreground | None, *, is_replica: bool) -> Iterator[None]:
+    """A start that SIGTERM has ended is not a failure, nor is a replica's that `down` has ended."""
     try:
         yield
     except IndefiniteError:
-        if control and control.must_stop:
+        if control and (control.must_stop or (is_replica and control.has_exited_cleanly)):
             raise typer.Exit(control.wait()) from None
         raise
 

@@ -11,13 +11,13 @@ import msgspec
 import typer
 from rich.text import Text
 
-from raytx.admin import settle as settling
 from raytx.admin.deployed import existing, import_app
 from raytx.admin.number_text import format_duration
-from raytx.admin.settle import Fate, Settlement
 from raytx.cli.operate import DryRun
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, Json, app_path, option
 from raytx.cli.output import EXIT_BAD, complete_commands, print_note, print_result
+from raytx.deploy import settle as settling
+from raytx.deploy.settle import Fate, Settlement
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.errors import DefiniteError, invalid_input
 from raytx.orchestrator.storage.place import Place

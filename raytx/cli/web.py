@@ -27,7 +27,7 @@ from raytx.admin.deployed import existing
 from raytx.cli.options import DATA_DEFAULT, AppPath, Data, app_path, option
 from raytx.deploy.code_copy import prefer_deployed_code
 from raytx.deploy.loopback import is_loopback
-from raytx.orchestrator.errors import config_error
+from raytx.orchestrator.errors import config_error, unreachable_error
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.values.text_files import BYTE_ORDER_MARK, UnreadableFileError, read_text
@@ -268,11 +268,15 @@ def serve(
     private_key: PrivateKey = None,
     app: AppPath = None,
     address: Address = None,
+    start: Annotated[
+        bool, typer.Option(help="Start a deployment if none is running; otherwise exit with 3.")
+    ] = True,
 ) -> None:
     """Accept transactions over HTTP; the page /docs describes the API.
 
     The server uses the deployment that is running on the data directory. If no deployment is
-    running, the server starts one and keeps it running until the server exits.
+    running, the server starts one and keeps it running until the server exits. If that
+    deployment is lost, the server exits with 3, for its service manager to restart.
 
     Example: raytx serve --data orders --port 8400
     """
@@ -289,9 +293,10 @@ def serve(
     place, limited = place_at(data), None if tokens is None else read_tokens(tokens)
     if place.running():
         prefer_deployed_code(place)
+    path = app_path(place, app, str(context.obj))
     with (
         listen(host, port) as listener,
-        connect(place.path, app=app_path(place, app, str(context.obj)), address=address) as client,
+        connect(place.path, app=path, address=address, start=start) as client,
     ):
         api = create_app(
             client,
@@ -303,10 +308,18 @@ def serve(
             path_prefix=path_prefix,
             tokens=limited,
         )
-        _run_api(api, place, WebServer(host, listener, certificate, private_key), path_prefix)
+        server, connection = WebServer(host, listener, certificate, private_key), client._connection  # noqa: SLF001 - not public
+        _run_api(api, place, server, path_prefix, until=lambda: connection.has_failed)
+        if connection.has_failed:
+            raise unreachable_error(
+                f"this server has lost the deployment on {place.data} for good (see "
+                f"{place.path}/logs): start the server again"
+            )
 
 
-def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> None:
+def _run_api(
+    api: Any, place: Place, server: WebServer, path_prefix: str, *, until: Callable[[], bool]
+) -> None:
     typer.echo(
         f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (press Ctrl-C to stop)"
     )
@@ -321,6 +334,7 @@ def _run_api(api: Any, place: Place, server: WebServer, path_prefix: str) -> Non
         before_shutdown=api.state.end_waits,
         lifespan=True,
         outgoing_max=api.state.webhook_sockets,
+        until=until,
     )
 
 

@@ -17,7 +17,13 @@ from raytx.client.locate import (
     named_directory,
 )
 from raytx.client.standby import Standby
-from raytx.deploy.attachment import END_S_MAX, Deployment, attach_or_start, join_running
+from raytx.deploy.attachment import (
+    END_S_MAX,
+    Deployment,
+    attach_or_start,
+    join_running,
+    out_of_reach,
+)
 from raytx.deploy.decimal_context import decimal_context_of
 from raytx.deploy.gateway_client import REJOIN_S
 from raytx.deploy.in_process.hosts import is_hosted, share_or_start
@@ -149,11 +155,8 @@ def _connect(
         except DefiniteError as error:
             if error.code != ErrorCode.DATA_DIR_IN_USE or time.monotonic() > until_s:
                 raise
-            if in_process and place_at(directory).running():
-                advice = "To use that deployment, connect without in_process=True"
-                raise DefiniteError(error.code, f"{error.message}. {advice}") from None
             if in_process:
-                raise
+                raise _with_advice(error, directory) from None
             # Without an explicit choice, share the deployment that another program has started.
             # Try again if that program is just leaving.
             was_taken = place_at(directory).is_taken()
@@ -162,6 +165,13 @@ def _connect(
                     return client
             elif not was_taken:
                 return connect_in_process(directory, app, settings)
+
+
+def _with_advice(in_use: DefiniteError, directory: Path) -> DefiniteError:
+    if (record := (place := place_at(directory)).running()) is None:
+        return in_use
+    advice = f"{in_use.message}. To use that deployment, connect without in_process=True"
+    return DefiniteError(in_use.code, out_of_reach(place, record) or advice)
 
 
 def _join_as_standby(

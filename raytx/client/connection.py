@@ -127,9 +127,8 @@ def open_connection(deployment: Deployment, host_left: HostLeft | None = None) -
         connected=deployment.connected,
         host_left=host_left and partial(host_left, fail),
     )
-    make_port: MakePort = (
-        SocketTransport(gateway) if deployment.settings.transport is Transport.DIRECT else gateway
-    )
+    is_relayed = deployment.settings.transport is Transport.RAY or deployment.record.has_replicas
+    make_port: MakePort = gateway if is_relayed else SocketTransport(gateway)
     connection = Connection(
         deployment.settings.shards,
         lambda shard: make_port(shard_actor(shard), "exchange"),

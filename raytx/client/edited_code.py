@@ -28,6 +28,9 @@ def follow_edits(deployment: Deployment, *, may_deploy: bool) -> None:
     if deployment.owned and not record.in_process:
         _STARTED[record.owner] = deployment.app
         return
+    # A client's image may differ from that of the replicas, which no reload can change.
+    if record.has_replicas:
+        return
     if not record.code or (code := read_code(place.path, record.code)) is None:
         return
     if not (edited := _not_reloaded(code) if deployment.owned else code.changed()):

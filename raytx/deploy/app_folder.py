@@ -98,7 +98,9 @@ def _remembered(record: DeploymentRecord, code: DeployedCode | None) -> list[str
     """Return the import path of the last deploy. Earlier releases did not store `search_path`."""
     if code is not None and code.working_dir:
         return code.search_path or [code.working_dir]
-    return [] if record.on_cluster else (code and code.search_path) or record.app_path
+    if record.on_cluster and not record.has_replicas:
+        return []
+    return (code and code.search_path) or record.app_path
 
 
 def _moved(entries: Sequence[str], was: str, now: str) -> list[str]:

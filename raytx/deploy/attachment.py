@@ -25,6 +25,7 @@ from raytx.deploy.record import (
     STOP_S_MAX,
     RecordWatch,
     actor_names,
+    describe_other_container,
     poll,
     unreachable,
     wait_for_deployment,
@@ -136,6 +137,8 @@ class Deployment:
         """
         if self.record.in_process:
             raise config_error(f"the deployment on {self.place.data} runs without Ray actors")
+        if self.record.has_replicas and not is_local(self.record.owner):
+            raise config_error(f"only programs on {self.record.host} can join that replica's Ray")
         from raytx.deploy.supervisor.ray_head import find_actor, join  # noqa: PLC0415 - Ray takes a second to import
 
         if not self._joined:
@@ -286,6 +289,22 @@ def app_to_start(place: Place, app_path: str | None, app: App | None) -> tuple[s
     return app_path, app or load_app(app_path), code
 
 
+def out_of_reach(place: Place, record: DeploymentRecord) -> str:
+    """Say why only another machine can use a running deployment, or return ""."""
+    is_private = record.in_process or (record.gateway and record.gateway.path)
+    if not is_private or is_local(record.owner):
+        return ""
+    if not place.is_shared:
+        return describe_other_container(place, record)
+    how = "inside a program" if record.in_process else "with a private Ray head"
+    stop = "run `raytx down`" if record.keeper else "stop the programs that use it"
+    return (
+        f"the deployment on {place.data} runs on {record.host} {how}, so only that machine or "
+        f"container can reach it. To share it, {stop}, start it with `raytx up --foreground "
+        "--listen HOST:PORT`, and connect with start=False"
+    )
+
+
 def _attach(place: Place, *, used: bool) -> Deployment:
     record = wait_for_deployment(place)
     if record.protocol != PROTOCOL_VERSION or record.gateway is None:
@@ -294,12 +313,8 @@ def _attach(place: Place, *, used: bool) -> Deployment:
             f"program has {PROTOCOL_VERSION}): use that version, or restart the deployment with "
             "this version (`raytx down`, `raytx up`)"
         )
-    if record.gateway.path and not is_local(record.owner):
-        raise config_error(
-            f"the deployment on {place.data} runs on {record.host} with a private Ray head: run "
-            "this program on that host, or start the deployment on a cluster (`raytx down`, "
-            "`raytx up --address auto`)"
-        )
+    if why := out_of_reach(place, record):
+        raise config_error(why)
     sys.path.extend(entry for entry in record.app_path if entry not in sys.path)
     add_deployed_code(place, record.app)
     return Deployment(

@@ -137,17 +137,31 @@ def fetch_code(place: Place, digest: str) -> DeployedCode | None:
             with tempfile.TemporaryDirectory(prefix=DRAFT, dir=folder) as draft:
                 for member in packed.infolist():
                     Path(packed.extract(member, draft)).chmod(member.external_attr >> 16 & 0o700)
+                _link_to_originals(Path(draft))
                 # Another process may have unpacked the copy first.
                 with suppress(OSError):
                     Path(draft).rename(folder / digest)
     return read_code(place.path, digest)
 
 
-def pack_code(data_dir: Path, code: DeployedCode) -> bytes:
+def _link_to_originals(copy: Path) -> None:
+    """Link what an archive lacks, if this machine has it too, as another replica does."""
+    with suppress(OSError, msgspec.DecodeError):
+        code = msgspec.json.decode((copy / CODE_MANIFEST).read_bytes(), type=DeployedCode)
+        sources = {place: file.source for place, file in code.files.items()}
+        for place, target in (code.links | sources).items():
+            if not (copy / place).exists() and os.access(target, os.R_OK):
+                _create_parents(copy / place)
+                (copy / place).symlink_to(target)
+
+
+def pack_code(data_dir: Path, code: DeployedCode, *, with_hidden: bool = True) -> bytes:
+    """Pack a copy for other machines. Hidden files, such as `.env`, may contain passwords."""
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as packed:
         for name in (CODE_MANIFEST, *code.files):
-            packed.write(data_dir / FOLDER / code.digest / name, name)
+            if with_hidden or not Path(name).name.startswith("."):
+                packed.write(data_dir / FOLDER / code.digest / name, name)
     return archive.getvalue()
 
 

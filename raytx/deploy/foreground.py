@@ -24,6 +24,10 @@ class Foreground:
         if self.must_stop:
             self._stop()
 
+    @property
+    def has_exited_cleanly(self) -> bool:
+        return self._supervisor is not None and self._supervisor.returncode == 0
+
     def wait(self) -> int:
         """Wait until the supervisor exits, and return the exit code for this process."""
         supervisor = self._supervisor

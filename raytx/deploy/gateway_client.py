@@ -9,15 +9,21 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import msgspec
 
-from raytx.deploy.record import RecordWatch
+from raytx.deploy.record import POLL_S, RecordWatch
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
 from raytx.orchestrator.errors import IndefiniteError, RaytxError, unreachable_error
-from raytx.orchestrator.patience import stretched
-from raytx.orchestrator.rpc.connection import CONNECT_S_MAX, Session, open_session
+from raytx.orchestrator.patience import Patience, stretched
+from raytx.orchestrator.rpc.connection import (
+    CONNECT_S_MAX,
+    Session,
+    check_fingerprint,
+    open_session,
+    pinning_context,
+)
 from raytx.orchestrator.rpc.framing import (
     RESPONSES,
     SCHEMA_VERSION,
@@ -48,6 +54,10 @@ REJOIN_S = 0.2
 # When no deployment has been running for this long, the client logs why its requests are waiting.
 ABSENT_S = 5.0
 LEAVE_S_MAX = 2.0
+# How often a client asks a replica whether it still leads, and how long it waits for the answer.
+LEADS_S = 1.0
+# How long a new client waits for a standby to take over.
+TAKEOVER_S_MAX = 10.0
 # How long the event loop may block while the deployment record is read from a database.
 RECORD_S_MAX = 0.02
 
@@ -86,6 +96,7 @@ class GatewayTransport:
         self._connecting = SharedCall(self._connect)
         self._rejoining: asyncio.Task[None] | None = None
         self._presence: asyncio.Task[bytes] | None = None
+        self._following: asyncio.Task[None] | None = None
         self._absent_since_s = 0.0
         self._closed = False
 
@@ -107,6 +118,12 @@ class GatewayTransport:
 
         Raises E_UNREACHABLE if the deployment is stopping or restarting.
         """
+        patience = Patience(TAKEOVER_S_MAX)
+        while self._record.has_replicas and not (patience.is_over() or self.is_absent()):
+            with suppress(IndefiniteError):
+                await self.session()
+                return
+            await asyncio.sleep(REJOIN_S)
         await self.session()
 
     async def leave(self) -> bool:
@@ -124,7 +141,7 @@ class GatewayTransport:
         """Close the connection; the outcome of calls in flight remains unknown."""
         self._closed = True
         self._connecting.cancel()
-        for task in (self._rejoining, self._presence):
+        for task in (self._rejoining, self._presence, self._following):
             if task is not None:
                 task.cancel()
         if self._session is not None:
@@ -136,7 +153,10 @@ class GatewayTransport:
         session = Session("gateway", Counter(), FRAME_BYTES_MAX, self._lost)
         try:
             async with asyncio.timeout(stretched(CONNECT_S_MAX)):
-                await open_session(record.gateway, session)
+                if record.has_replicas:
+                    await self._open_replica(record, session)
+                else:
+                    await open_session(record.gateway, session)
                 if self._stays and not record.keeper:
                     await self._register(session)
         except (OSError, TimeoutError) as error:
@@ -148,6 +168,50 @@ class GatewayTransport:
             self._began(record)
         self._tell_connected(record)
         return session
+
+    async def _open_replica(self, record: DeploymentRecord, session: Session) -> None:
+        async def greet() -> None:
+            assert record.gateway is not None
+            await open_session(record.gateway, session)
+            # Another replica may have the address by now, and refuses the token.
+            await session.call("leads", 0)
+
+        try:
+            await self._unless_replaced(record, asyncio.create_task(greet()), REJOIN_S)
+        except BaseException:
+            session.end()
+            raise
+        if self._following is not None:
+            self._following.cancel()
+        self._following = asyncio.create_task(self._follow(record, session))
+
+    async def _follow(self, record: DeploymentRecord, session: Session) -> None:
+        """Leave a replica that has been replaced. If it is frozen or cut off, it never hangs up."""
+
+        async def confirm() -> None:
+            while not await session.call("leads", 0):  # noqa: ASYNC110 - no event
+                await asyncio.sleep(LEADS_S)
+
+        with suppress(IndefiniteError):
+            while True:
+                await asyncio.sleep(LEADS_S)
+                await self._unless_replaced(record, asyncio.create_task(confirm()), LEADS_S)
+        session.end()
+
+    async def _unless_replaced(
+        self, record: DeploymentRecord, task: asyncio.Task[None], quiet_s: float
+    ) -> None:
+        """Await a task. After `quiet_s`, raise E_UNREACHABLE once the record names another run."""
+        task.add_done_callback(retrieve_exception)
+        try:
+            await asyncio.wait([task], timeout=quiet_s)
+            while not task.done():
+                if (now := self._watch.running(0)) is None or now.run != record.run:
+                    raise unreachable_error(f"the replica on {record.host} has been replaced")
+                await asyncio.wait([task], timeout=2 * POLL_S)
+            task.result()
+        finally:
+            task.cancel()
 
     async def _register(self, session: Session) -> None:
         """Keep an embedded deployment alive while this connection is open."""
@@ -232,6 +296,11 @@ class GatewayTransport:
 
 
 def silence_of(record: DeploymentRecord, name: str) -> str:
+    if record.has_replicas and (at := record.gateway):
+        return (
+            f"{name} does not answer at {at.host}:{at.port}, and no standby has taken over: check "
+            "the network, or start a replica"
+        )
     if not record.on_cluster:
         return f"{name} does not answer"
     return (
@@ -254,9 +323,13 @@ def ask(
     # If an error occurs, return the answers that arrived before it.
     with suppress(OSError, FrameError):
         family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-        with socket.socket(socket.AF_UNIX if address.path else family) as sock:
+        with ExitStack() as stack:
+            sock = stack.enter_context(socket.socket(socket.AF_UNIX if address.path else family))
             sock.settimeout(timeout_s)
             sock.connect(address.path or (address.host, address.port))
+            if address.fingerprint:
+                sock = secured = stack.enter_context(pinning_context().wrap_socket(sock))
+                check_fingerprint(address, secured)
             if not is_same_user(sock):
                 raise ConnectionRefusedError("another user's process is listening at that address")
             sock.sendall(frame(Handshake(SCHEMA_VERSION, address.incarnation, address.token)))

@@ -82,12 +82,51 @@ def deploy_or_return(
     return ReloadResult(problem, has_returned=True)
 
 
-class Handover(ABC, Generic[CheckT]):
-    """One attempt to replace the current run. A subclass starts, calls and kills the actors."""
+class OutgoingRun(ABC):
+    """Holds a run still, so that other code can be checked against its transactions."""
 
     def __init__(self, place: Place, clock: DeployClock) -> None:
         self._place, self._clock = place, clock
-        self._old_shards, self._is_frozen = _Shards(self._freeze_old_shards, clock), False
+        self._old_shards = _Shards(self._freeze_old_shards, clock)
+
+    def _hold(self, keep_frozen: Callable[[], None]) -> bytes:
+        """Hold the submits and seals, and after the callbacks the log; return its position."""
+        self._old_shards.freeze(None, delays_seals=True)
+        self._await_callbacks(keep_frozen)
+        return self._freeze_log(LEASE_MS)
+
+    def _freeze_log(self, lease_ms: int) -> bytes:
+        until_s = self._clock.monotonic_s() + LOG_S_MAX
+        while (left_s := until_s - self._clock.monotonic_s()) > 0:
+            # The call fails while the log is restarting.
+            if (position := self._try_freeze_log(lease_ms, left_s)) is not None:
+                return position
+            self._go_on()
+            self._clock.sleep(POLL_S)
+        raise unreachable_error(
+            "the transaction log does not answer: see `raytx status`, and try again"
+        )
+
+    def _await_callbacks(self, _keep_frozen: Callable[[], None], /) -> None:  # noqa: B027 - optional
+        """Wait for the `on_commit` callbacks of the old services, if they can have any."""
+
+    @abstractmethod
+    def _go_on(self) -> None:
+        """Raise E_UNREACHABLE if the handover must stop."""
+
+    @abstractmethod
+    def _freeze_old_shards(self, payload: bytes) -> None:
+        """Send an encoded `Freeze`, and wait up to `SHARD_S_MAX` for the answers."""
+
+    @abstractmethod
+    def _try_freeze_log(self, lease_ms: int, timeout_s: float) -> bytes | None:
+        """Return the answer of the log's `freeze`, or None if the call fails."""
+
+
+class Handover(OutgoingRun, Generic[CheckT]):
+    """One attempt to replace the current run. A subclass starts, calls and kills the actors."""
+
+    _is_frozen = False
 
     def run(self) -> None:
         """Return once the new actors serve, or raise a `RaytxError` that says why they do not."""
@@ -125,9 +164,7 @@ class Handover(ABC, Generic[CheckT]):
         while True:
             self._go_on()
             pauses.renew(None)
-            self._old_shards.freeze(None, delays_seals=True)
-            self._await_callbacks(partial(self._keep_frozen, pauses))
-            position = self._freeze_log(LEASE_MS)
+            position = self._hold(partial(self._keep_frozen, pauses))
             if not (found := checker.latest_obstacles()):
                 self._is_frozen = True
                 refuse(checker.latest_migration_obstacles())
@@ -152,27 +189,12 @@ class Handover(ABC, Generic[CheckT]):
         self._old_shards.renew(None)
         pauses.renew(None)
 
-    def _await_callbacks(self, _keep_frozen: Callable[[], None], /) -> None:
-        """Wait for the `on_commit` callbacks of the old services, if they can have any."""
-
     def _checking(self, _progress: str) -> None:
         """Keep the old run frozen through a check that takes longer than a lease."""
         self._go_on()
         if self._is_frozen:
             self._old_shards.renew(None)
             self._freeze_log(LEASE_MS)
-
-    def _freeze_log(self, lease_ms: int) -> bytes:
-        until_s = self._clock.monotonic_s() + LOG_S_MAX
-        while (left_s := until_s - self._clock.monotonic_s()) > 0:
-            # The call fails while the log is restarting.
-            if (position := self._try_freeze_log(lease_ms, left_s)) is not None:
-                return position
-            self._go_on()
-            self._clock.sleep(POLL_S)
-        raise unreachable_error(
-            "the transaction log does not answer: see `raytx status`, and try again"
-        )
 
     def _await(self, pauses: "_MigrationPauses", waiting: Collection[str]) -> None:
         self._go_on()
@@ -185,10 +207,6 @@ class Handover(ABC, Generic[CheckT]):
             self._release_log()
             self._old_shards.freeze([])
         self._kill_other_runs()
-
-    @abstractmethod
-    def _go_on(self) -> None:
-        """Raise E_UNREACHABLE if the reload must stop."""
 
     @abstractmethod
     def _open_check(self, progress: Callable[[str], None]) -> CheckT:
@@ -207,16 +225,8 @@ class Handover(ABC, Generic[CheckT]):
         """Wait until the new actors have imported the app."""
 
     @abstractmethod
-    def _freeze_old_shards(self, payload: bytes) -> None:
-        """Send an encoded `Freeze`, and wait up to `SHARD_S_MAX` for the answers."""
-
-    @abstractmethod
     def _freeze_new_shards(self, payload: bytes) -> None:
         """Like `_freeze_old_shards`."""
-
-    @abstractmethod
-    def _try_freeze_log(self, lease_ms: int, timeout_s: float) -> bytes | None:
-        """Return the answer of the log's `freeze`, or None if the call fails."""
 
     @abstractmethod
     def _release_log(self) -> None:

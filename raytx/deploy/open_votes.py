@@ -49,13 +49,15 @@ def finish_votes(place: Place, record: DeploymentRecord) -> None:
     """Stop a serving deployment from sealing, wait for its votes, and log those that remain."""
     if not (record.definitions and (databases := record.definitions.databases)):
         return
-    freeze = partial(_call, record, list(map(shard_actor, range(record.shards))), "freeze", _FREEZE)
+    freeze = partial(
+        call_actors, record, list(map(shard_actor, range(record.shards))), "freeze", _FREEZE
+    )
     freeze()
     await_callbacks(record, freeze)
     is_quiet = _stop_sealing(record)
     is_quiet &= _release_unsealed(record, databases)
     reports = live_reports(record)
-    _call(record, map(service_actor, reports), "save_mark", b"")
+    call_actors(record, map(service_actor, reports), "save_mark", b"")
     votes = votes_in(reports)
     known = [name for name in reports if is_quiet and not reports[name]["problem"]]
     left = [vote.describe() for vote in votes]
@@ -72,7 +74,7 @@ def await_callbacks(record: DeploymentRecord, keep_frozen: Callable[[], object])
     """Let the callbacks of the committed flows finish, while the shards seal nothing new."""
     actors = list(map(service_actor, record.definitions.databases if record.definitions else ()))
     until_s = time.monotonic() + stretched(CALLBACKS_S_MAX)
-    while actors and any(_call(record, actors, "has_callbacks", b"")):
+    while actors and any(call_actors(record, actors, "has_callbacks", b"")):
         if time.monotonic() >= until_s:
             message = f"on_commit callbacks are abandoned after {CALLBACKS_S_MAX:g} s"
             log_event("database_warning", level="WARNING", message=message)
@@ -125,7 +127,7 @@ def _stop_sealing(record: DeploymentRecord) -> bool:
     patience = Patience(VOTES_S_MAX)
     while True:
         # A shard waits for its votes for most of a second before it answers.
-        answers = _call(record, map(shard_actor, range(record.shards)), "freeze", _FREEZE)
+        answers = call_actors(record, map(shard_actor, range(record.shards)), "freeze", _FREEZE)
         is_quiet = None not in answers and not any(answers)
         if is_quiet or patience.is_over():
             return is_quiet
@@ -135,15 +137,22 @@ def _stop_sealing(record: DeploymentRecord) -> bool:
 def _release_unsealed(record: DeploymentRecord, services: Iterable[str]) -> bool:
     """Free the rows of the flows that have called a web service, and wait for running requests."""
     patience, actors = Patience(VOTES_S_MAX), list(map(service_actor, services))
-    while any(_call(record, actors, "release_unsealed", b"")):
+    while any(call_actors(record, actors, "release_unsealed", b"")):
         if patience.is_over():
             return False
         time.sleep(POLL_S)
     return True
 
 
-def _call(
-    record: DeploymentRecord, actors: Iterable[str], method: str, payload: bytes
+def call_actors(
+    record: DeploymentRecord,
+    actors: Iterable[str],
+    method: str,
+    payload: bytes | int,
+    limit_s: float = 0,
 ) -> list[bytes | None]:
+    """Call actors through the gateway. The answer is None for those that do not reply in time."""
     calls = (msgspec.msgpack.encode(ForwardedCall(actor, method, payload)) for actor in actors)
-    return ask(record.gateway, [("call", call) for call in calls], stretched(ANSWER_S_MAX))
+    return ask(
+        record.gateway, [("call", call) for call in calls], limit_s or stretched(ANSWER_S_MAX)
+    )

@@ -93,12 +93,16 @@ def wait_for_deployment(place: Place) -> DeploymentRecord:
 def refuse_other_container(place: Place, record: DeploymentRecord | None) -> None:
     """Raise E_CONFIG for a data directory whose deployment has processes and sockets elsewhere."""
     if record is not None and not place.is_shared and not is_local(record.owner):
-        raise config_error(
-            f"the deployment on {place.data} is running in another container (host name "
-            f"{record.host}). To reach it, run this program in that container, or in one that "
-            "shares its process and network namespaces. Other programs can use the HTTP API, if "
-            "that container runs `raytx serve`"
-        )
+        raise config_error(describe_other_container(place, record))
+
+
+def describe_other_container(place: Place, record: DeploymentRecord) -> str:
+    return (
+        f"the deployment on {place.data} is running in another container (host name "
+        f"{record.host}). To reach it, run this program in that container, or in one that "
+        "shares its process and network namespaces. Other programs can use the HTTP API, if "
+        "that container runs `raytx serve`"
+    )
 
 
 def describe_restart(place: Place, record: DeploymentRecord) -> str:

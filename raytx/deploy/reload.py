@@ -136,7 +136,9 @@ class _Command:
                 f"the app is read from {source}, although {folder.passed_over} has another "
                 "version: to deploy that one, name it with --working-dir"
             )
-        is_shipped = record.on_cluster or (before and before.working_dir)
+        is_shipped = (record.on_cluster and not record.has_replicas) or (
+            before and before.working_dir
+        )
         shipped = folder.path if is_shipped else None
         with closing(CodeCopier(data_dir, record.app, folder.entries, shipped)) as copying:
             refuse_other_app(folder, before, wanted := copying.wait())
@@ -185,6 +187,11 @@ class _Command:
 
 
 def _refuse_unless_reloadable(place: Place, record: DeploymentRecord) -> None:
+    if record.has_replicas:
+        raise config_error(
+            f"each replica on {place.data} runs its own code: replace the replicas, by starting "
+            "new ones and then stopping the old ones"
+        )
     if record.in_process:
         raise config_error(
             f"the deployment on {place.data} runs inside process {record.owner.pid}: restart that "

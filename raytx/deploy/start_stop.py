@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import msgspec
 
@@ -40,6 +40,14 @@ LOG_BYTES_MAX = 10 * 1024 * 1024
 _TAIL_LINES = 5
 
 
+class Listening(NamedTuple):
+    """The HOST:PORT of a replica, and the files for its TLS."""
+
+    listen: str
+    certificate: Path | None = None
+    private_key: Path | None = None
+
+
 def bring_up(
     place: Place,
     app_path: str,
@@ -51,6 +59,7 @@ def bring_up(
     embedded: bool = False,
     code: str = "",
     working_dir: str = "",
+    listening: Listening | None = None,
     progress: Callable[[str], None] = lambda _: None,
 ) -> tuple[DeploymentRecord, Child]:
     """Start a supervisor, and wait until its deployment is serving.
@@ -81,6 +90,7 @@ def bring_up(
         embedded=embedded,
         code=code,
         parent=foreground and os.getpid(),
+        **(listening._asdict() if listening else {}),
     )
     # Restarts are left to a service manager in the foreground, and to standbys on a cluster.
     if foreground or (place.is_shared and address and not embedded):
@@ -93,7 +103,8 @@ def bring_up(
         foreground.adopt(supervisor)
     if not _await_serving(supervisor, pipe, progress):
         raise unreachable_error(_early_exit(supervisor, place, quotes_log=not foreground))
-    record = place.running()
+    # A standby exits by itself if `raytx down` has come first.
+    record = place.record() if listening else place.running()
     if record is None:
         raise unreachable_error(f"the deployment on {place.data} stopped right after it started")
     return record, supervisor

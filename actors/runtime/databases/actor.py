@@ -40,6 +40,7 @@ from raytx.orchestrator.wire.messages import (
     Status,
     first_ticket,
 )
+from raytx.orchestrator.wire.runs import is_replica
 
 # A silent shard must not make the calls with inquiries pile up.
 INQUIRY_CALLS_MAX: Final = 64
@@ -87,6 +88,11 @@ class DatabaseActor(ServiceActor):
             return b"1"
         report = self._database.report()
         return b"1" if report["committed" if self._core.outage else "callbacks"] else b""
+
+    async def _stand_by(self, data: str, run: str) -> None:
+        if is_replica(run):
+            from raytx.actors.runtime.databases import lane, threads  # noqa: F401, PLC0415 - now, instead of while callers wait
+        await super()._stand_by(data, run)
 
     async def _recover(self, held: list[Key], redo: RedoReply) -> None:
         """Look for votes and predecessors. The actor serves even if the database is down."""

@@ -22,6 +22,7 @@ from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss
 from raytx.orchestrator.storage.postgres.connection import PostgresConnection, may_pass
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, PRESENT, TABLES_ID, StoreEntry
+from raytx.orchestrator.storage.postgres.synchronous import is_assured
 from raytx.orchestrator.storage.restores import Restore
 from raytx.orchestrator.storage.tables import Sql
 from raytx.orchestrator.telemetry.event_log import log_event
@@ -49,7 +50,7 @@ SELECT h.floor, (extract(epoch FROM h.began) * 1000)::bigint,
 FROM (SELECT *, lineage <> lag(lineage) OVER (ORDER BY floor) AS replaced FROM histories) h
 JOIN losses l ON l.history = h.floor
 GROUP BY h.floor, h.began, h.replaced
-HAVING sum(lost_turns) > 0 OR h.replaced AND bool_or(lost_turns IS NULL AND store = 0)
+HAVING sum(lost_turns) > 0 OR h.replaced AND bool_or(lost_decisions IS NULL AND store = 0)
 ORDER BY h.floor"""
 
 
@@ -72,11 +73,12 @@ def enter_history(connection: PostgresConnection, ended: int = -LOST_EPOCHS_MARG
         is_first = ended < 0 and not connection.value("SELECT count(*) FROM histories")
         ((highest, now_ms),) = connection.rows(_HIGHEST_EPOCH_AND_TIME, [ended])
         floor = 0 if is_first else epoch_after_loss(highest, now_ms)
-        connection.rows(
-            f"INSERT INTO histories VALUES (?, {ORIGIN}, ?)", [floor, _lineage(connection)]
-        )
+        is_lossless = is_assured(connection, lineage := _lineage(connection))
+        connection.rows(f"INSERT INTO histories VALUES (?, {ORIGIN}, ?)", [floor, lineage])
         if not is_first:
             _fence_all(connection, floor)
+        if is_lossless:
+            connection.rows("UPDATE losses SET lost_decisions = 0 WHERE history = ?", [floor])
     return int(floor)
 
 

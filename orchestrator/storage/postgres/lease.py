@@ -22,6 +22,7 @@ from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.storage.place import DeploymentRecord, of_copy
 from raytx.orchestrator.storage.postgres.schema import ORIGIN, read_catalog
 from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.synchronous import SETTING, note_replication
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
 from raytx.orchestrator.storage.processes import ProcessId, is_alive, is_local, this_process
 
@@ -108,6 +109,24 @@ def overwrite_record(url: DatabaseUrl, record: DeploymentRecord) -> None:
         )
 
 
+class RenewalWatch:
+    """Times a lease by this process's own clock, and only while it keeps looking."""
+
+    def __init__(self) -> None:
+        self.saw_renewal = False
+        self._seen: tuple[int, int] | None = None
+        self._seen_s = self._looked_s = 0.0
+
+    def has_expired(self, seen: tuple[int, int]) -> bool:
+        """Note a freshly read term and count of renewals."""
+        now_s = time.monotonic()
+        self.saw_renewal |= self._seen not in (None, seen)
+        if seen != self._seen or now_s - self._looked_s > 2 * RENEW_S:
+            self._seen, self._seen_s = seen, now_s
+        self._looked_s = now_s
+        return now_s - self._seen_s >= LEASE_S
+
+
 class Lease:
     """This process's lease, which a background thread renews once the lease is taken.
 
@@ -118,15 +137,14 @@ class Lease:
 
     def __init__(self, url: DatabaseUrl, must_stop: Callable[[], None] = lambda: None) -> None:
         self._url, self._must_stop = url, must_stop
-        self.request, self.is_lost, self.saw_renewal = "", False, False
+        self.request, self.is_lost = "", False
         self._term, self._holder = 0, _json(this_process())
         self._record = self._run = self._answered = ""
         # How often these values have changed, and how many of those changes the database has
         # stored.
         self._changes = self._written = 0
         self._renewed_s = 0.0
-        self._seen: tuple[int, int] | None = None
-        self._seen_s = self._looked_s = 0.0
+        self._watch, self._notes_replication = RenewalWatch(), False
         self._changed = threading.Condition()
 
     def try_take(self, state: LeaseState) -> bool:
@@ -137,13 +155,13 @@ class Lease:
         `state` must be freshly read. The lease's age proves nothing, since every lease is old after
         a database outage.
         """
+        has_expired = self._watch.has_expired((state.term, state.renewals))
+        is_free = has_expired or not state.is_taken() or state.holder == this_process()
+        return is_free and self.take(state)
+
+    def take(self, state: LeaseState) -> bool:
+        """Take the lease, unless it has been taken or renewed since `state` was read."""
         now_s, seen = time.monotonic(), (state.term, state.renewals)
-        self.saw_renewal |= self._seen not in (None, seen)
-        if seen != self._seen or now_s - self._looked_s > 2 * RENEW_S:
-            self._seen, self._seen_s = seen, now_s
-        self._looked_s = now_s
-        if state.is_taken() and state.holder != this_process() and now_s - self._seen_s < LEASE_S:
-            return False
         is_open = state.record is not None and state.record.on_cluster
         with borrowed(self._url) as connection:
             taken = connection.rows(
@@ -156,6 +174,15 @@ class Lease:
             (self._term, self.request), self._renewed_s = taken[0], now_s
             threading.Thread(target=self._keep, name="raytx-lease", daemon=True).start()
         return bool(taken)
+
+    @property
+    def saw_renewal(self) -> bool:
+        return self._watch.saw_renewal
+
+    @property
+    def is_punctual(self) -> bool:
+        """Whether no renewal has been missed."""
+        return not self.is_lost and time.monotonic() - self._renewed_s < 2 * RENEW_S
 
     @property
     def is_current(self) -> bool:
@@ -176,7 +203,9 @@ class Lease:
         carried out.
         """
         with self._changed:
-            self._record = _json(record) if record else self._record
+            if record:
+                self._record = _json(record)
+                self._notes_replication = bool(record.later_settings.get(SETTING))
             self._run, self._answered = run or self._run, answered
             self._changes += 1
             self._changed.notify_all()
@@ -214,6 +243,8 @@ class Lease:
         began_s = time.monotonic()
         with borrowed(self._url) as connection:
             rows = connection.rows(_RENEW, [*values, self._url.text])
+            if rows and self._notes_replication:
+                note_replication(connection)
         with self._changed:
             if rows:
                 self.request, self._written, self._renewed_s = rows[0][0], changes, began_s

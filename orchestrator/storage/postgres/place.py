@@ -16,6 +16,7 @@ from raytx.orchestrator.storage.place import (
     Loss,
     Manifest,
     Place,
+    ReplicaReport,
     awaiting_restart,
 )
 from raytx.orchestrator.storage.postgres.histories import enter_history, read_losses
@@ -23,12 +24,14 @@ from raytx.orchestrator.storage.postgres.lease import (
     POLL_S,
     Lease,
     LeaseState,
+    RenewalWatch,
     overwrite_record,
     read_lease,
 )
 from raytx.orchestrator.storage.postgres.loading import load_schema, unload_schema
 from raytx.orchestrator.storage.postgres.log_tables import PostgresLogTables
 from raytx.orchestrator.storage.postgres.migrations import migrate
+from raytx.orchestrator.storage.postgres.presence import read_replicas
 from raytx.orchestrator.storage.postgres.schema import (
     StoreEntry,
     create_deployment,
@@ -90,6 +93,9 @@ class PostgresPlace(Place):
             connection.rows(
                 "SELECT pg_advisory_xact_lock(hashtext(?))", [f"raytx {self.url.schema}"]
             )
+            # Only a lock on a table refreshes the session's cache of names, which would otherwise
+            # hide the tables that another supervisor has created during the wait.
+            connection.rows("SELECT 1 FROM pg_namespace LIMIT 1")
             migrate(connection, self.url)
             catalog = read_catalog(connection, self.url)
             if not catalog:
@@ -186,6 +192,7 @@ class PostgresPlace(Place):
 
     def in_use(self, record: DeploymentRecord) -> DefiniteError:
         where = f"the Ray cluster {record.address}" if record.on_cluster else record.host
+        where = f"replicas, last on {record.host}" if record.has_replicas else where
         return DefiniteError(
             ErrorCode.DATA_DIR_IN_USE,
             f"a deployment is already running on {self.data} (on {where}): use it, stop it "
@@ -208,6 +215,23 @@ class PostgresPlace(Place):
         """
         here = self._running_here() or awaiting_restart(super().record())
         return here or self.running_in(read_lease(self.url))
+
+    def replicas(self) -> list[ReplicaReport]:
+        return read_replicas(self.url)
+
+    def is_attended(self) -> bool:
+        if self._running_here() or awaiting_restart(super().record()):
+            return True
+        watch, until_s = RenewalWatch(), time.monotonic() + SILENT_S_MAX
+        while record := self.running_in(state := read_lease(self.url)):
+            has_expired = watch.has_expired((state.term, state.renewals))
+            if watch.saw_renewal and state.holder == record.owner:
+                return True
+            # Any other deployment counts as stopped a little later.
+            if record.on_cluster and (has_expired or time.monotonic() > until_s):
+                break
+            time.sleep(POLL_S)
+        return False
 
     def running_in(self, state: LeaseState) -> DeploymentRecord | None:
         record = state.record

@@ -5,7 +5,7 @@ re-executes itself with the same pid and data. If the supervisor crashes, `guard
 
 The supervisor can join and leave a user's cluster, but never repairs such a cluster. The supervisor
 of an embedded deployment (`connect`) exits when the last program that uses the deployment is gone.
-For PostgreSQL on a joined cluster, see `cluster`.
+For PostgreSQL on a joined cluster, see `cluster`, and for `--listen`, see `replica`.
 
 A supervisor of an earlier release re-executes this module, so the module's name and options must
 not change.
@@ -44,6 +44,7 @@ from raytx.deploy.open_votes import finish_votes
 from raytx.deploy.ray_logs import session_of
 from raytx.deploy.record import log_serving
 from raytx.deploy.reload_requests import RELOAD_SIGNAL, note_answered, wanted_code
+from raytx.deploy.replicas.folder import ReplicaFolder
 from raytx.deploy.start_stop import supervisor_command
 from raytx.deploy.supervisor.guardian import SERVING_SIGNAL, STABLE_S, backoff_s
 from raytx.orchestrator.app_code.import_path import (
@@ -84,28 +85,39 @@ def main(arguments: Sequence[str] | None = None) -> int:
     _on_stop_signals(_stop)
     reporter = Reporter(options.report_fd)
     try:
-        if options.failures:
-            time.sleep(backoff_s(options.failures))
-        place = place_at(options.data)
-        if options.crash and options.lock_fd is None:
-            last = place.record()
-            # The data has been deleted, or its deployment stopped or taken over, since the crash.
-            if last is None or last.guardian is None or last.guardian != _guardian(options):
-                return 0
-            options.code = last.code
-        place.prepare()
-        # Take the lock before doing anything slow, so that if several supervisors start together,
-        # all but one fail immediately.
-        lock = place.lock(options.lock_fd)
-        if place.is_shared and options.address and not options.embedded:
-            from raytx.deploy.supervisor.cluster import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
-
-            return supervise_cluster(place, options, reporter, partial(_failed, reporter))
-        _supervise(place, lock, options, reporter)
+        return _run(options, reporter)
     except Stopped:
         return 0
     except RaytxError as error:
         return _failed(reporter, error)
+    except Exception:
+        # An import or a class definition turns the `Stopped` that interrupts it into another error.
+        if not Stopped.was_raised:
+            raise
+    return 0
+
+
+def _run(options: argparse.Namespace, reporter: Reporter) -> int:
+    if options.failures:
+        time.sleep(backoff_s(options.failures))
+    place = place_at(options.data)
+    if options.crash and options.lock_fd is None:
+        last = place.record()
+        # The data has been deleted, or its deployment stopped or taken over, since the crash.
+        if last is None or last.guardian is None or last.guardian != _guardian(options):
+            return 0
+        options.code = last.code
+    place.prepare()
+    if options.listen:
+        _replicate(place, options, reporter)
+    # Take the lock before doing anything slow, so that if several supervisors start together,
+    # all but one fail immediately.
+    lock = place.lock(options.lock_fd)
+    if place.is_shared and options.address and not options.embedded:
+        from raytx.deploy.supervisor.cluster import supervise_cluster  # noqa: PLC0415 - psycopg is an extra
+
+        return supervise_cluster(place, options, reporter, partial(_failed, reporter))
+    _supervise(place, lock, options, reporter)
     return 0
 
 
@@ -114,6 +126,17 @@ def _failed(reporter: Reporter, error: RaytxError) -> int:
     log_event("start_failed", level="ERROR", code=error.code, message=error.message)
     reporter.error(error)
     return EXIT_REFUSED if isinstance(error, DefiniteError) else EXIT_FAILED
+
+
+def _replicate(place: Place, options: argparse.Namespace, reporter: Reporter) -> NoReturn:
+    folder, settings = ReplicaFolder(place.path), Settings.model_validate_json(options.settings)
+    configure_logging("keeper", options.data, settings.log_level)
+    reporter.progress("importing Ray and the app")
+    code = _deployed_code(options, place.path)
+    from raytx.deploy.supervisor.replica import Replica  # noqa: PLC0415 - psycopg is an extra
+
+    replica = Replica(place, options, code, reporter)
+    replica.run(folder, partial(_await_crash, unused=None), partial(_failed, reporter))
 
 
 def _supervise(
@@ -347,6 +370,9 @@ def _parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--settings", default="{}", help="JSON")
     parser.add_argument("--address", help="the address of a Ray cluster to join")
     parser.add_argument("--working-dir", default="", help="folder with the code for a cluster")
+    parser.add_argument("--listen", default="", help="the HOST:PORT of this replica")
+    parser.add_argument("--certificate", default="")
+    parser.add_argument("--private-key", default="")
     parser.add_argument("--dashboard", action="store_true")
     parser.add_argument(
         "--embedded", action="store_true", help="exit when the last user disconnects"

@@ -203,11 +203,11 @@ class _Supervisor:
         None means that nothing is running, so this supervisor's options decide what to start.
         """
         if self._has_started[0]:
-            if running is None or not running.on_cluster:
+            if running is None or not running.on_cluster or running.has_replicas:
                 log_event("stopped", status="stopped")
                 self._exit(_DONE)
         elif running is not None:
-            if not running.on_cluster:
+            if not running.on_cluster or running.has_replicas:
                 raise self._place.in_use(running)
             refuse_other_options(self._place, running, self._options.app, self._settings)
         return running

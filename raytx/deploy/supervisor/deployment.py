@@ -315,9 +315,20 @@ def _connect(
 ) -> Head:
     if address:
         return join(address, None)
+    return open_own_head(place.token_path, record, app, progress, dashboard=dashboard)
+
+
+def open_own_head(
+    token_path: Path,
+    record: DeploymentRecord,
+    app: App,
+    progress: Callable[[str], None],
+    *,
+    dashboard: bool,
+) -> Head:
     entries, preload = [*code_path(), *record.app_path], _modules(app, record.app)
     return open_head(
-        place.token_path,
+        token_path,
         entries,
         dashboard=dashboard,
         preload=preload,

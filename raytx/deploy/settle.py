@@ -18,7 +18,6 @@ import msgspec
 
 from raytx.actors.database_service import DatabaseService
 from raytx.actors.runtime.databases.jobs import Vote
-from raytx.admin.deployed import open_log
 from raytx.deploy.leftovers import clean_up, refuse_surviving_actors
 from raytx.deploy.open_votes import note_votes
 from raytx.deploy.own_databases import (
@@ -40,6 +39,7 @@ from raytx.orchestrator.errors import (
 )
 from raytx.orchestrator.storage.place import Place
 from raytx.orchestrator.storage.tables import StoreError
+from raytx.orchestrator.telemetry.event_log import log_event
 from raytx.orchestrator.transaction_log.lost_work import is_unstarted_backup
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.store import LogStore
@@ -58,6 +58,10 @@ from raytx.orchestrator.wire.records import (
 
 _NO_SHARD: Final = -1
 _ABORTED: Final = "aborted by `raytx settle` while the deployment was stopped"
+_UNATTENDED: Final = (
+    "the deployment counts as running, but no replica or supervisor answers: start one, or run "
+    "`raytx down` and then `raytx settle`"
+)
 _PROVEN: Final = "a database has committed it, but the log has lost the decision"
 
 
@@ -106,6 +110,8 @@ def settle(
             finished.
         IndefiniteError: E_UNREACHABLE if the log cannot be read or written.
     """
+    # A machine that was lost a moment ago still seems to run the deployment.
+    is_attended = place.is_attended()
     is_running = place.running() is not None
     takes_over = not (is_running or dry_run)
     with (
@@ -126,7 +132,30 @@ def settle(
             )
         lost = databases.ask(lambda database: database.has_lost())
     losses = {name: _loss_text(name) for name in lost if lost[name]}
-    return Settlement(votes, databases.problems | losses)
+    is_stuck = not is_attended and any(vote.fate is Fate.RUNNING for vote in votes)
+    return Settlement(votes, databases.problems | losses | ({"": _UNATTENDED} if is_stuck else {}))
+
+
+def free_rows(place: Place, app: App) -> bool:
+    """Settle for a replica whose code is unfit; return whether every database has answered.
+
+    The caller holds the lease, and has fenced the stores. No operator has asked for this, so an
+    undecided flow is not aborted: it loses its votes, and runs again under code that fits.
+    """
+    deployed = [
+        app.databases.get(name) or _BareDatabase(name) for name in deployed_databases(place)
+    ]
+    if not deployed:
+        return True
+    refuse_connected_original(place, app := App(deployed, []))
+    with ServiceDatabases(place, app) as databases:
+        databases.ask(lambda database: database.end_sessions())
+        votes, records = _plan(place, databases, {}, is_running=False)
+        _store(place, [record for record in records if isinstance(record, Parked)])
+        left = [vote for vote in votes if not _finish(databases, vote).is_finished]
+    for text in (*databases.problems.values(), *(f"{v.transaction}: {v.reason}" for v in left)):
+        log_event("votes_left", level="ERROR", message=text)
+    return not databases.problems
 
 
 def accept_loss(place: Place, app: App, service: str) -> None:
@@ -180,10 +209,13 @@ def _plan(
 ) -> tuple[list[SettledVote], list[Record]]:
     found = databases.ask(lambda database: (database.name, database.votes()))
     # The log is read after the votes, so it knows their transactions unless it has lost them.
-    with open_log(place) as log:
-        judge = _Judge(place, log, databases, is_running=is_running)
-        distinct = {vote for _, votes in found.values() for vote in votes}
-        rulings = {vote: judge.rule(vote) for vote in sorted(distinct)}
+    try:
+        with closing(LogReader(place.read_log())) as log:
+            judge = _Judge(place, log, databases, is_running=is_running)
+            distinct = {vote for _, votes in found.values() for vote in votes}
+            rulings = {vote: judge.rule(vote) for vote in sorted(distinct)}
+    except StoreError as error:
+        raise unreachable_error(f"the database cannot be read: {error}") from error
     for transaction, fate in chosen.items():
         rulings |= _chosen(transaction, fate, rulings, databases.problems)
     planned = [

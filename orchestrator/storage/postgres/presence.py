@@ -1,0 +1,125 @@
+"""Shows which replicas are alive, through a session that each of them keeps open.
+
+The session holds an advisory lock, which ends when its replica is killed. This is only a hint,
+which saves a standby the wait for the lease: a lock that lingers leaves the lease to expire, and
+one that ends too early causes a needless takeover. The session's `application_name` has the
+replica's role and address.
+"""
+
+import threading
+import time
+import zlib
+from typing import Final
+
+import msgspec
+import psycopg
+
+from raytx.orchestrator.storage.place import ReplicaReport, ReplicaRole
+from raytx.orchestrator.storage.postgres.connection import PostgresConnection
+from raytx.orchestrator.storage.postgres.lease import LEASE_S, RenewalWatch
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.postgres.synchronous import withdraw_assurance
+from raytx.orchestrator.storage.postgres.url import DatabaseUrl
+from raytx.orchestrator.storage.processes import ProcessId
+
+LOOK_S: Final = 0.1
+# A replica whose session has been idle for this long is frozen or cut off.
+SILENT_S = 3.0
+# A server that shuts down ends its sessions one by one, so a single look proves nothing.
+LOOKS_MISSED: Final = 3
+# Unlike reading pg_locks, trying the lock does not hold up the server's other sessions.
+_LOOK: Final = (
+    "SELECT term, renewals, pg_try_advisory_xact_lock_shared(?::int, hashtext(holder)) "
+    "FROM deployment"
+)
+_LOCK: Final = "SELECT pg_try_advisory_lock(?::int, hashtext(?))"
+# The times of another role's sessions are hidden.
+_SESSIONS: Final = """
+SELECT DISTINCT application_name FROM pg_stat_activity
+WHERE datname = current_database() AND starts_with(application_name, ?)
+    AND COALESCE(extract(epoch FROM now() - state_change) < ?, true) ORDER BY 1"""
+
+
+class Presence:
+    """One replica's session, and what it has seen of the lease. One thread calls `look`.
+
+    Attributes:
+        role: the role that the next look announces.
+        seen: the lease's term and renewals at the last look.
+        abandoned: the same, if the lease has expired or its holder has left, and otherwise None.
+        changed: an event that is set when either of those changes.
+    """
+
+    def __init__(self, url: DatabaseUrl, process: ProcessId, address: str) -> None:
+        self._url, self._address = url, address
+        self._holder = msgspec.json.encode(process).decode()
+        self.role, self.changed = ReplicaRole.STARTING, threading.Event()
+        self.seen: tuple[int, int] = (0, 0)
+        self.abandoned: tuple[int, int] | None = None
+        self._connection: PostgresConnection | None = None
+        self._answered_s = float("-inf")
+
+    @property
+    def has_database(self) -> bool:
+        return time.monotonic() - self._answered_s < LEASE_S
+
+    def look(self) -> None:
+        # Replace a lost session at once, before the others miss its lock.
+        for _ in range(2 if self._connection else 1):
+            try:
+                connection = self._connection or self._connect()
+                self._announce(connection)
+                self._watch(connection)
+            except psycopg.Error:
+                self.close()
+            else:
+                return
+
+    def close(self) -> None:
+        connection, self._connection, self.abandoned = self._connection, None, None
+        if connection is not None:
+            connection.close()
+
+    def _connect(self) -> PostgresConnection:
+        self._connection = PostgresConnection(self._url, "replica")
+        self._has_lock, self._name = False, ""
+        # A restart of the server ends every lock, and says nothing about their holders.
+        self._renewals, self._locked_term, self._missed = RenewalWatch(), -1, 0
+        return self._connection
+
+    def _announce(self, connection: PostgresConnection) -> None:
+        if not self._has_lock:
+            self._has_lock = connection.value(_LOCK, [_group(self._url), self._holder])
+        if (name := f"{_prefix(self._url)}{self.role} {self._address}") != self._name:
+            connection.rows("SELECT set_config('application_name', ?, false)", [name])
+            self._name = name
+
+    def _watch(self, connection: PostgresConnection) -> None:
+        # The table is empty while a dump is being restored.
+        for term, renewals, is_unlocked in connection.rows(_LOOK, [_group(self._url)]):
+            if (seen := (term, renewals)) < self.seen:
+                # The database has lost commits that this replica has seen.
+                withdraw_assurance(connection)
+            self._missed = self._missed + 1 if is_unlocked else 0
+            self._locked_term = self._locked_term if is_unlocked else term
+            has_left = self._locked_term == term and self._missed >= LOOKS_MISSED
+            abandoned = seen if self._renewals.has_expired(seen) or has_left else None
+            self._answered_s = time.monotonic()
+            if (seen, abandoned) != (self.seen, self.abandoned):
+                self.seen, self.abandoned = seen, abandoned
+                self.changed.set()
+
+
+def read_replicas(url: DatabaseUrl) -> list[ReplicaReport]:
+    """Return the replicas that are in touch with the database; raise like `borrowed`."""
+    with borrowed(url) as connection:
+        rows = connection.rows(_SESSIONS, [_prefix(url), SILENT_S])
+    return [ReplicaReport(*name.removeprefix(_prefix(url)).partition(" ")[::2]) for (name,) in rows]
+
+
+def _group(url: DatabaseUrl) -> int:
+    return zlib.crc32(f"raytx replicas {url.schema}".encode()) >> 1
+
+
+def _prefix(url: DatabaseUrl) -> str:
+    return f"raytx/{_group(url):08x} "

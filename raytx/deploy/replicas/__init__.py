@@ -1,0 +1,1 @@
+"""The rules of `raytx up --listen`, which need no Ray; `supervisor.replica` applies them."""

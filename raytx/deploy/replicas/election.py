@@ -1,0 +1,138 @@
+"""Decides when a standby takes the lease.
+
+The lease is *vacant* if it was released, has expired, or its holder has left (`Presence`). It is
+*offered* while its holder is stopping (`offer`). A standby whose code differs from the deployed one
+takes it only after a deploy check, and repeats that check once it has fenced the stores. If no
+standby fits, an unfit one borrows a vacant lease to free the rows in the services' databases.
+
+These rules only shorten outages. Safety rests on the fences of the stores.
+"""
+
+import time
+from collections.abc import Callable
+from enum import Enum, auto
+
+from raytx.deploy.replicas.fitness import Fitness
+from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION
+from raytx.orchestrator.errors import IndefiniteError, config_error
+from raytx.orchestrator.storage.formats import POSTGRES_FORMATS, data_version
+from raytx.orchestrator.storage.place import DeploymentRecord, ReplicaRole
+from raytx.orchestrator.storage.postgres.lease import STOP, Lease, LeaseState, read_lease
+from raytx.orchestrator.storage.postgres.place import WRITE_S_MAX, PostgresPlace
+from raytx.orchestrator.storage.postgres.presence import Presence
+from raytx.orchestrator.storage.tables import StoreError
+
+# How long a standby with replaced code, or with unfit code, lets the others go first.
+REPLACED_WAITS_S, UNFIT_WAITS_S = 0.5, 3.0
+
+
+class Ballot(Enum):
+    """The result of one look at the lease."""
+
+    # Nothing can happen until `Presence` sees a change.
+    HELD = auto()
+    LOOK_AGAIN = auto()
+    ELECTED = auto()
+    # `raytx down` has stopped the deployment.
+    STOPPED = auto()
+
+
+class Candidate:
+    """A replica that stands by.
+
+    `free_rows` is called under the lease, and returns whether it has reached every database.
+
+    Attributes:
+        running: the record of the running deployment at the last look, if there was one.
+        lease: the lease, which is this replica's after `ELECTED`.
+    """
+
+    def __init__(
+        self,
+        place: PostgresPlace,
+        presence: Presence,
+        fitness: Fitness,
+        free_rows: Callable[[], bool],
+    ) -> None:
+        self._place, self._presence, self._fitness = place, presence, fitness
+        self._free_rows = free_rows
+        self.lease = place.lease = Lease(place.url)
+        self.running: DeploymentRecord | None = None
+        self._has_joined, self._freed_run = False, ""
+        # The lease as it was when the code was last checked for a takeover, and the result.
+        self._checked, self._checked_s, self._fits = (0, 0, False), 0.0, False
+
+    def read(self) -> LeaseState:
+        """Read the lease; raise a `DefiniteError` if this replica cannot join the deployment."""
+        state = read_lease(self._place.url)
+        if (running := self._place.running_in(state)) is not None:
+            if self.running is None or running.run != self.running.run:
+                _refuse_other_kind(self._place, running)
+            self._has_joined |= running.state == "serving" or state.request == STOP
+        self.running = running
+        return state
+
+    def look(self) -> Ballot:
+        try:
+            return self._look(self.read())
+        except (IndefiniteError, StoreError):
+            self._give_back()
+            return Ballot.LOOK_AGAIN
+
+    def _look(self, state: LeaseState) -> Ballot:
+        running, seen = self.running, (state.term, state.renewals)
+        if running is None and self._has_joined and (not state.record or state.record.namespace):
+            return Ballot.STOPPED if state.record else Ballot.HELD
+        # After a failover, the presence must first have had its chance to notice a loss.
+        if seen < self._presence.seen:
+            return Ballot.LOOK_AGAIN
+        is_vacant = not state.is_taken() or self._presence.abandoned == seen
+        if running is None:
+            return Ballot.ELECTED if is_vacant and self.lease.take(state) else Ballot.HELD
+        self._fitness.follow(running.definitions)
+        # An offer stays in the record for a moment after somebody has taken it.
+        if is_vacant or (running.is_switching and state.holder == running.owner):
+            return self._contend(state, running, is_vacant=is_vacant)
+        # The stores change during a takeover, for example by a migration.
+        if running.state == "serving" or self._fitness.is_deployed:
+            self._fitness.check_if_due()
+            self._announce()
+        return Ballot.HELD
+
+    def _contend(self, state: LeaseState, running: DeploymentRecord, *, is_vacant: bool) -> Ballot:
+        if (now := (state.term, state.renewals, is_vacant)) != self._checked:
+            self._checked_s = time.monotonic()
+            self._fits, self._checked = self._fitness.fits(is_served=not is_vacant), now
+            self._announce()
+        if not self._fits and (not is_vacant or self._freed_run == running.run):
+            return Ballot.HELD
+        wait_s = REPLACED_WAITS_S * self._fitness.is_replaced if self._fits else UNFIT_WAITS_S
+        if time.monotonic() - self._checked_s < wait_s or not self.lease.take(state):
+            return Ballot.LOOK_AGAIN
+        if self._fitness.is_deployed:
+            return Ballot.ELECTED
+        self._place.end_run(running.services)
+        if self._fitness.fits(is_served=False):
+            return Ballot.ELECTED
+        if not self._fits and self._free_rows():
+            self._freed_run = running.run
+        self._give_back()
+        return Ballot.LOOK_AGAIN
+
+    def _announce(self) -> None:
+        self._presence.role = ReplicaRole.UNFIT if self._fitness.problem else ReplicaRole.STANDBY
+
+    def _give_back(self) -> None:
+        self.lease.release(WRITE_S_MAX)
+        self.lease = self._place.lease = Lease(self._place.url)
+
+
+def _refuse_other_kind(place: PostgresPlace, running: DeploymentRecord) -> None:
+    if not running.has_replicas:
+        raise place.in_use(running)
+    found = data_version(place)
+    if (running.protocol, found.data_format) != (PROTOCOL_VERSION, max(POSTGRES_FORMATS.values())):
+        raise config_error(
+            f"the replicas on {place.data} run {found.describe()}, which this version of raytx "
+            "cannot join: stop them, run `raytx down`, and then start the new ones"
+        )

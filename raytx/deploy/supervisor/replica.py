@@ -1,0 +1,312 @@
+"""The supervisor of `raytx up --listen`: one of several replicas, each with a private Ray head.
+
+A replica starts all of its actors, which stand by. The one that gets the lease names its own run in
+the record, and its actors take over the stores. A replica serves at most once: if it loses the
+lease or its Ray, it exits, for the service manager to restart. It does not resign merely because
+the database is away, since only its log can prove that a failover has lost nothing.
+"""
+
+import argparse
+import asyncio
+import os
+import signal
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+from msgspec.structs import replace
+
+from raytx.deploy.check.app_definitions import definitions_of, stored_definitions
+from raytx.deploy.check.check_process import check_deploy, release_of
+from raytx.deploy.check.release_check import DeployClock
+from raytx.deploy.child_process import Reporter
+from raytx.deploy.code_copy import DeployedCode, pack_code, remove_other_code
+from raytx.deploy.launch import Supervision, checked_app, new_record, prepare_place
+from raytx.deploy.leftovers import clean_up
+from raytx.deploy.open_votes import finish_votes
+from raytx.deploy.own_databases import refuse_connected_original
+from raytx.deploy.ray_logs import keep_logs
+from raytx.deploy.record import log_serving, with_definitions
+from raytx.deploy.replicas.election import Ballot, Candidate
+from raytx.deploy.replicas.fitness import Fitness
+from raytx.deploy.replicas.folder import ReplicaFolder
+from raytx.deploy.replicas.health import ACTORS_LOOK_S, SilentActors, readiness
+from raytx.deploy.replicas.offer import LeaseOffer
+from raytx.deploy.settle import free_rows
+from raytx.deploy.supervisor.deployment import on_head, open_own_head
+from raytx.deploy.supervisor.launcher import Launcher, statuses_of
+from raytx.deploy.supervisor.ray_head import abandon, scrape_nodes, server_pids, start_dashboard
+from raytx.orchestrator.app_code.import_path import import_path
+from raytx.orchestrator.definitions.settings import Settings
+from raytx.orchestrator.errors import DefiniteError, RaytxError, unreachable_error
+from raytx.orchestrator.rpc.gateway import Gateway
+from raytx.orchestrator.rpc.open_port import OpenPort, PortPage
+from raytx.orchestrator.rpc.ray_calls import RelayTransport
+from raytx.orchestrator.storage.place import DeploymentRecord, Place, ReplicaRole, stopped
+from raytx.orchestrator.storage.postgres.lease import RENEW_S, STOP, Lease
+from raytx.orchestrator.storage.postgres.place import PostgresPlace
+from raytx.orchestrator.storage.postgres.presence import LOOK_S, Presence
+from raytx.orchestrator.telemetry.event_log import log_event
+from raytx.orchestrator.telemetry.prometheus import to_text
+from raytx.orchestrator.wire.runs import of_replica
+
+METRICS_TOKEN = "RAYTX_METRICS_TOKEN"  # noqa: S105 - a name
+_EXIT_LOST = 3
+
+
+class Replica:
+    """The constructor checks the app and the deployment, and opens the port."""
+
+    def __init__(
+        self, place: Place, options: argparse.Namespace, code: DeployedCode, reporter: Reporter
+    ) -> None:
+        assert isinstance(place, PostgresPlace)
+        self._place, self._options, self._code, self._reporter = place, options, code, reporter
+        self._must_stop = self._is_elected = False
+        self._exiting = threading.Lock()
+        port = OpenPort(options.listen, self._pages(), options.certificate, options.private_key)
+        settings = Settings.model_validate_json(options.settings)
+        self._app = app = checked_app(options.app, settings)
+        self._warnings = [*prepare_place(place, app), *code.warnings]
+        self._definitions = definitions_of(app, options.app, code.digest)
+        self._archive = pack_code(place.path, code, with_hidden=False)
+        # Existing data is converted only under the lease.
+        manifest = place.manifest() or place.create_stores((), reporter.progress)
+        supervision = Supervision(stays=True, code=code)
+        new = new_record(place, manifest.log, app, options.app, settings, supervision=supervision)
+        run = of_replica(new.run)
+        namespace = new.namespace.removesuffix(new.run) + run
+        self._record = new = replace(new, run=run, namespace=namespace, on_cluster=True)
+        self._presence = Presence(place.url, new.owner, options.listen)
+        self._fitness = Fitness(place, release_of(place.path, new.app, code), self._definitions)
+        self._candidate = Candidate(
+            place, self._presence, self._fitness, partial(free_rows, place, app)
+        )
+        self._candidate.read()
+        self._gateway = Gateway(
+            partial(RelayTransport, namespace, settings.transport),
+            partial(statuses_of, new),
+            scrape_nodes,
+            port=port,
+            leads=lambda: self._lease.is_punctual,
+        )
+
+    def run(
+        self,
+        folder: ReplicaFolder,
+        await_crash: Callable[[DeploymentRecord], str],
+        failed: Callable[[RaytxError], int],
+    ) -> NoReturn:
+        """`await_crash` returns how the head has failed, or "" if a stop signal was missed."""
+        # This exit code is also kept if a signal interrupts the start.
+        code = 0
+        try:
+            self._spawn(self._stay_present)
+            self._warm_up(folder)
+            for number in (signal.SIGTERM, signal.SIGINT):
+                signal.signal(number, self._note_stop)
+            self._spawn(partial(self._watch_head, await_crash))
+            self._spawn(self._watch_actors)
+            if self._stand_by():
+                self._take_over()
+                self._serve()
+            log_event("stopped", status="stopped")
+        except RaytxError as error:
+            code = failed(error)
+        except Exception:  # noqa: BLE001 - whatever Ray raises, the lease must be given up
+            traceback.print_exc()
+            code = _EXIT_LOST
+        finally:
+            self._exit(code)
+
+    @property
+    def _lease(self) -> Lease:
+        return self._candidate.lease
+
+    def _warm_up(self, folder: ReplicaFolder) -> None:
+        place, app, progress = self._place, self._app, self._reporter.progress
+        if folder.is_alone():
+            with suppress(OSError):
+                deployed = stored_definitions(place)
+                remove_other_code(place.path, self._code.digest, deployed.code if deployed else "")
+        progress("starting Ray")
+        head = open_own_head(
+            folder.token_path, self._record, app, progress, dashboard=self._options.dashboard
+        )
+        record = on_head(self._record, head, self._warnings)
+        folder.note_head(Path(record.temp_dir))
+        self._record = replace(record, gateway=self._gateway.address, servers=server_pids())
+        self._launcher = Launcher(place, self._record, app, head, self._definitions)
+        self._launcher.create_all(progress)
+        self._launcher.await_standby(lambda _: None, lambda _: None)
+        try:
+            if record.dashboard:
+                start_dashboard()
+        except RaytxError as error:
+            self._record = replace(self._record, dashboard="")
+            log_event("dashboard_failed", level="WARNING", code=error.code, message=error.message)
+
+    def _stand_by(self) -> bool:
+        """Return True once this replica has the lease, or False if it is to exit."""
+        has_reported = False
+        while not self._must_stop:
+            self._presence.changed.clear()
+            if (ballot := self._candidate.look()) in (Ballot.ELECTED, Ballot.STOPPED):
+                return ballot is Ballot.ELECTED
+            if not has_reported and (running := self._candidate.running):
+                has_reported = True
+                log_event("standing_by", message=f"the active replica is on {running.host}")
+                self._reporter.result()
+            self._presence.changed.wait(2 * RENEW_S if ballot is Ballot.HELD else LOOK_S)
+        return False
+
+    def _take_over(self) -> None:
+        place, progress = self._place, self._reporter.progress
+        self._is_elected = True
+        log_event("taking_over", run=self._record.run)
+        if is_start := self._candidate.running is None:
+            new = self._definitions
+            check_deploy(place, new.app, self._code, import_path(), progress, definitions=new)
+            clean_up(place)
+        else:
+            self._presence.role = ReplicaRole.ACTIVE
+        self._begin_run()
+        try:
+            self._launcher.wake_standbys()
+            self._launcher.await_serving(progress, lambda _: self._check_lease())
+        except DefiniteError:
+            if is_start:
+                self._stop_deployment()
+            raise
+        self._record = replace(self._record, state="serving")
+        place.write_record(self._record)
+        self._presence.role = ReplicaRole.ACTIVE
+        self._fitness.close()
+        log_serving(self._record)
+        self._reporter.result()
+
+    def _begin_run(self) -> None:
+        """Store the definitions and the run in one write, so that none runs without the other."""
+        place, record, running = self._place, self._record, self._candidate.running
+        place.create_stores(record.services, self._reporter.progress)
+        refuse_connected_original(place, self._app)
+        if running is None or running.code != record.code:
+            place.store_code(record.code, self._archive)
+        if last := running or place.record():
+            before = last.definitions or record.definitions
+            record = replace(record, definitions=before, previous_code=last.previous_code)
+        self._record = with_definitions(record, self._definitions)
+        place.hand_over(self._record)
+
+    def _serve(self) -> None:
+        lease = self._lease
+        while not (self._must_stop or lease.request == STOP):
+            self._check_lease()
+            time.sleep(LOOK_S)
+        self._presence.role = ReplicaRole.STOPPING
+        offer = LeaseOffer(self._place, lease, self._record, DeployClock())
+        if (lease.request != STOP and offer.run()) or lease.is_lost:
+            return
+        # A successor finishes the votes, and these actors no longer could.
+        self._spawn(self._leave_once_replaced)
+        finish_votes(self._place, self._record)
+        if lease.request == STOP:
+            self._stop_deployment()
+
+    def _stop_deployment(self) -> None:
+        with suppress(RaytxError):
+            self._place.end_run(self._record.services)
+        self._place.write_record(stopped(self._record))
+
+    def _check_lease(self) -> None:
+        if not self._lease.is_lost:
+            return
+        with suppress(RaytxError):
+            # `raytx down` takes the lease from a replica that does not answer in time.
+            self._must_stop |= self._candidate.read().request == STOP
+        self._fail("this replica has lost the lease")
+
+    def _leave_once_replaced(self) -> None:
+        while not self._lease.is_lost:
+            time.sleep(LOOK_S)
+        self._exit(0)
+
+    def _note_stop(self, *_: object) -> None:
+        self._must_stop = True
+
+    def _pages(self) -> dict[str, PortPage]:
+        pages = {"/live": PortPage(self._live), "/ready": PortPage(self._ready)}
+        if token := os.environ.get(METRICS_TOKEN, "").strip():
+            pages["/metrics"] = PortPage(self._metrics, token)
+        return pages
+
+    async def _live(self) -> tuple[bool, str]:
+        return True, f"{self._presence.role}\n"
+
+    async def _ready(self) -> tuple[bool, str]:
+        has_database = self._lease.is_current if self._is_elected else self._presence.has_database
+        is_ready, text = readiness(self._presence.role, has_database=has_database)
+        return is_ready, f"{text}\n"
+
+    async def _metrics(self) -> tuple[bool, str]:
+        def read() -> str:
+            return to_text(statuses_of(self._record, ACTORS_LOOK_S), self._record.namespace)
+
+        return True, await asyncio.to_thread(read) if self._is_elected else ""
+
+    def _stay_present(self) -> None:
+        while True:
+            self._presence.look()
+            time.sleep(LOOK_S)
+
+    def _watch_head(self, await_crash: Callable[[DeploymentRecord], str]) -> None:
+        """Exit as soon as Ray does, because calls to a lost head block the other threads."""
+        if crash := await_crash(self._record):
+            self._fail(crash, keeps_logs=True)
+        self._note_stop()
+
+    def _watch_actors(self) -> None:
+        silent = SilentActors(self._place)
+        while True:
+            next_s = time.monotonic() + ACTORS_LOOK_S
+            statuses = statuses_of(self._record, ACTORS_LOOK_S)
+            if why := silent.reason_to_exit(statuses, has_lease=self._is_elected):
+                self._fail(why, keeps_logs=True)
+            time.sleep(max(next_s - time.monotonic(), 0))
+
+    def _spawn(self, work: Callable[[], None]) -> None:
+        def run() -> None:
+            try:
+                work()
+            except Exception as error:  # noqa: BLE001 - a replica must not run unwatched
+                self._fail(f"{type(error).__name__}: {error}")
+
+        threading.Thread(target=run, name="raytx-replica", daemon=True).start()
+
+    def _fail(self, why: str, *, keeps_logs: bool = False) -> NoReturn:
+        if not (self._must_stop or self._exiting.locked()):
+            why += keep_logs(Path(self._record.temp_dir), self._place.path) if keeps_logs else ""
+            log_event("replica_lost", level="ERROR", message=why)
+            self._reporter.error(unreachable_error(why))
+        self._exit(0 if self._must_stop else _EXIT_LOST)
+
+    def _exit(self, code: int) -> NoReturn:
+        # The first thread to get here chooses the exit code.
+        self._exiting.acquire()
+        try:
+            self._presence.role = ReplicaRole.STOPPING
+            # Send the clients on their way. A lost head may have blocked the gateway.
+            self._spawn(self._gateway.close)
+            self._place.release()
+            # Ray would report the end of its servers as a crash.
+            for output in (1, 2):
+                os.dup2(os.open(os.devnull, os.O_WRONLY), output)
+            abandon()
+        finally:
+            # Skip Ray's own shutdown, because it would wait for a GCS that may be lost.
+            os._exit(code)
