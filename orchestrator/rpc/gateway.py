@@ -19,7 +19,7 @@ from raytx.orchestrator.rpc.framing import ADDRESSES, encode
 from raytx.orchestrator.rpc.late_executor import LateExecutor
 from raytx.orchestrator.rpc.open_port import OpenPort
 from raytx.orchestrator.rpc.server import Endpoint
-from raytx.orchestrator.rpc.transport import ActorPort, MakePort
+from raytx.orchestrator.rpc.transport import RETRY_S, ActorPort, MakePort
 from raytx.orchestrator.storage.processes import identify
 from raytx.orchestrator.storage.system import this_host
 from raytx.orchestrator.wire.address import ActorAddress
@@ -53,7 +53,8 @@ class Gateway:
     reconnected or exited, or `FIRST_USER_S_MAX` has passed.
 
     A replica's gateway listens on `port`, and carries all calls of its clients. `leads` tells them
-    whether the replica is sure that it still has the lease.
+    whether the replica is sure that it still has the lease. Their requests wait while it
+    `may_be_replaced`, so that they reach the successor instead of being refused for lack of a log.
     """
 
     def __init__(
@@ -67,8 +68,9 @@ class Gateway:
         returning: Iterable[int] = (),
         port: OpenPort | None = None,
         leads: Callable[[], bool] = lambda: True,
+        may_be_replaced: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._port, self._is_leading = port, leads
+        self._port, self._is_leading, self._may_be_replaced = port, leads, may_be_replaced
         self._clients_host = "" if for_any_host else this_host()
         self._transport, self._ask_statuses, self._unused = transport, statuses, unused
         self._scrape_agents = scrape
@@ -147,6 +149,8 @@ class Gateway:
         if self._port is not None and call.method == "endpoint":
             # The actors listen on loopback, which on the client's machine is a stranger's.
             return encode(ActorAddress("", b""))
+        while call.method == "exchange" and self._may_be_replaced():  # noqa: ASYNC110 - no event
+            await asyncio.sleep(RETRY_S)
         target = call.actor, call.method
         if target not in self._methods:
             self._methods[target] = self._make_port(*target)

@@ -84,6 +84,8 @@ EVENTS: Final = {
         "actor_moved": "an actor moved to a node that can reach the database",
         "actor_replaced": "raytx replaced an actor that Ray did not restart",
         "head_lost": "Ray's own processes or sockets are gone, so the deployment restarts",
+        "replica_lost": "a replica exits because it has lost its lease, its Ray or an actor",
+        "replica_unfit": "a standby's code fails the deploy check",
         "start_failed": "a deployment did not start",
         "fatal": "a process exits because of a disk or database error",
     },
@@ -123,6 +125,8 @@ EVENTS: Final = {
         "100th, ... per reason",
     },
     "INFO": {
+        "standing_by": "a replica waits for the lease",
+        "taking_over": "a replica has taken the lease",
         "votes_left": "the deployment is stopping, and rows in a service's own database may stay "
         "locked until the next start or `raytx settle`",
         "draining": "a shard rejects new transactions, because it is about to stop",

@@ -32,7 +32,13 @@ from raytx.orchestrator.core.flows.moves import RAISE_ABORT, RETURNED_REFUSED
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError, parked_remedy_of
 from raytx.orchestrator.limits import clipped
 from raytx.orchestrator.shard.scheduler import LATE_MS
-from raytx.orchestrator.storage.place import DeploymentRecord, Loss, Place
+from raytx.orchestrator.storage.place import (
+    DeploymentRecord,
+    Loss,
+    Place,
+    ReplicaReport,
+    ReplicaRole,
+)
 from raytx.orchestrator.storage.processes import is_alive, is_local
 from raytx.orchestrator.telemetry.event_log import iso
 from raytx.orchestrator.telemetry.metric_names import VOTE_AGE_MS_MAX
@@ -109,6 +115,8 @@ class Observed:
     crash: str = ""
     restarted_ms: int = 0
     has_lost_guardian: bool = False
+    # None unless the deployment runs as replicas.
+    replicas: Sequence[ReplicaReport] | None = None
     # The sagas that are refused while a service is down, by service.
     refused_without: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
@@ -129,6 +137,7 @@ def observe(
                 for saga in failing_sagas(actors, now_ms)
             ]
         losses, deploying = place.losses(), reload_in_progress(place, record)
+        replicas = place.replicas() if record.has_replicas else None
         previous = fetch_code(place, record.previous_code) if sagas else None
     except IndefiniteError as error:
         return Observed(actors=actors, now_ms=now_ms, unreadable=error.message)
@@ -147,9 +156,10 @@ def observe(
         failing_sagas=sagas,
         release=record.code,
         previous_release=previous.digest
-        if previous and previous.files and not record.in_process
+        if previous and previous.files and not (record.in_process or record.has_replicas)
         else "",
         deploying=deploying,
+        replicas=replicas,
         crash=record.crash,
         restarted_ms=record.restarted_ms,
         has_lost_guardian=bool(guardian and is_local(guardian) and not is_alive(guardian)),
@@ -243,11 +253,12 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
 
 
 def refused(observed: Observed) -> Iterator[Advice]:
+    deploy = "run `raytx reload`" if observed.replicas is None else "replace the replica"
     for actor in _in_state(observed, "refused"):
         is_code = (actor.get("refusal") or {}).get("code") == ErrorCode.CONFIG
         yield problem(
             f"{actor['name']} is not serving: {actor.get('detail') or 'it refused its database'}",
-            "its data is intact: remove the cause, and run `raytx reload`"
+            f"its data is intact: remove the cause, and {deploy}"
             if is_code
             else "restore the newest backup of the whole data directory, never a part of it, "
             "then `raytx up`",
@@ -586,6 +597,22 @@ def unguarded(observed: Observed) -> Iterator[Advice]:
         )
 
 
+def standbys(observed: Observed) -> Iterator[Advice]:
+    if observed.replicas is None:
+        return
+    if all(replica.role != ReplicaRole.STANDBY for replica in observed.replicas):
+        yield warning(
+            "no standby is ready to take over",
+            "start another replica, or read the log of the one that is not ready",
+        )
+    for role, address in observed.replicas:
+        if role == ReplicaRole.UNFIT:
+            yield warning(
+                f"the replica at {address} has code that cannot take over",
+                "the event replica_unfit in its log says why; replace it with code that fits",
+            )
+
+
 def paused(observed: Observed) -> Iterator[Advice]:
     if observed.is_inspected:
         yield problem(
@@ -641,6 +668,7 @@ RULES = (
     unfinished,
     restarting,
     unguarded,
+    standbys,
     paused,
     pinned,
     unauthenticated,

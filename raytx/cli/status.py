@@ -69,7 +69,7 @@ def status(
     code = read_code(place.path, record.code) if record.code else None
     changed = code.changed() if code is not None else []
     advice = advise(observed)
-    if code and observed.deploying is None:
+    if code and observed.deploying is None and not record.has_replicas:
         advice = [*advice, *_release_advice(place, record, code, changed)]
     version = None if observed.unreadable else data_version(place)
     result: dict[str, Any] = {
@@ -85,10 +85,13 @@ def status(
         },
         **_state_json(place, observed, advice),
     }
+    if observed.replicas is not None:
+        result["replicas"] = [replica._asdict() for replica in observed.replicas]
     text = Group(
         output.deployment_text(record, place.data),
         Text(f"version     {version.describe() if version else 'unknown'}"),
         *([Text(f"code        {code.describe()}")] if code else []),
+        *(Text(f"replica     {at}  {role}") for role, at in observed.replicas or ()),
         _state_text(observed, advice),
     )
     print_result(result, text, as_json=as_json)

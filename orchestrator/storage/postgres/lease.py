@@ -185,6 +185,11 @@ class Lease:
         return not self.is_lost and time.monotonic() - self._renewed_s < 2 * RENEW_S
 
     @property
+    def may_be_changing_hands(self) -> bool:
+        """Whether a renewal has been missed, but a standby has not had ample time to take over."""
+        return not self.is_punctual and time.monotonic() - self._renewed_s < 2 * LEASE_S
+
+    @property
     def is_current(self) -> bool:
         """Whether the lease was renewed so recently that no other supervisor can have taken it."""
         return not self.is_lost and time.monotonic() - self._renewed_s < LEASE_S

@@ -94,6 +94,7 @@ class Replica:
             scrape_nodes,
             port=port,
             leads=lambda: self._lease.is_punctual,
+            may_be_replaced=lambda: self._lease.may_be_changing_hands,
         )
 
     def run(

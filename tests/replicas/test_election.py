@@ -1,0 +1,179 @@
+"""Who takes the lease, and when."""
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+
+import pytest
+
+from polling import until
+from postgres.pgbouncer import pgbouncer
+from raytx.deploy.check.release_check import DeployClock
+from raytx.deploy.replicas import election, offer
+from raytx.deploy.replicas.election import Ballot
+from raytx.deploy.replicas.health import SILENT_LOOKS_MAX, SilentActors, readiness
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.storage.engines import place_at
+from raytx.orchestrator.storage.place import ReplicaRole, stopped
+from raytx.orchestrator.storage.postgres import lease, presence
+from raytx.orchestrator.storage.postgres.lease import read_lease
+from raytx.orchestrator.storage.postgres.schema import read_catalog
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
+from raytx.orchestrator.storage.tables import SupersededError
+
+
+def roles(replica):
+    return [found.role for found in replica.place.replicas()]
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+def test_a_standby_takes_over_as_soon_as_the_session_ends(
+    contender, postgres, postgres_url, is_pooled
+):
+    with ExitStack() as stack:
+        pool = pgbouncer(postgres, postgres_url, pool_mode="session")
+        url = stack.enter_context(pool) if is_pooled else postgres_url
+        active = stack.enter_context(contender(url=url).lead())
+        standby = stack.enter_context(contender(url=url))
+        assert (standby.look(), roles(active)) == (Ballot.HELD, ["active", "standby"])
+        active.presence.close()
+        until(standby.look, Ballot.ELECTED)
+        assert not active.candidate.lease.write(60)
+
+
+def test_a_restart_of_the_server_leaves_the_lease_to_expire(contender, postgres, monkeypatch):
+    _, standby = contender().lead(), contender()
+    standby.look()
+    sessions = "pg_stat_activity WHERE application_name LIKE '% far:%'"
+    assert postgres.sql(f"SELECT bool_and(pg_terminate_backend(pid, 60000)) FROM {sessions}")
+    assert [standby.look(), standby.look()] == [Ballot.HELD] * 2
+    monkeypatch.setattr(lease, "LEASE_S", 0)
+    assert standby.look() is Ballot.ELECTED
+
+
+def test_a_frozen_or_foreign_replica_is_no_standby(contender, postgres_url, monkeypatch):
+    active = contender().lead()
+    contender().look()
+    assert active.place.count_standbys() == 1
+    assert place_at(f"{postgres_url}x").count_standbys() == 0
+    monkeypatch.setattr(presence, "SILENT_S", 0.0)
+    assert active.place.count_standbys() == 0
+
+
+def test_an_offer_goes_to_one_standby_whose_code_fits(contender, monkeypatch):
+    monkeypatch.setattr(election, "UNFIT_WAITS_S", 0)
+    contender().lead(is_switching=True)
+    ballots = [contender(fits).look() for fits in (False, True, True)]
+    assert ballots == [Ballot.HELD, Ballot.ELECTED, Ballot.HELD]
+
+
+def test_other_code_gives_the_lease_back_if_it_fails_behind_the_fence(contender):
+    active, standby = contender().lead(is_switching=True), contender(True, False)
+    log = active.place.open_log(active.record.run)
+    assert standby.look() is Ballot.LOOK_AGAIN
+    assert (read_lease(active.place.url).holder, standby.freed) == (None, 0)
+    with pytest.raises(SupersededError):
+        log.confirm()
+
+
+@pytest.mark.parametrize("limit", ["REPLACED_WAITS_S", "UNFIT_WAITS_S"])
+def test_replaced_and_unfit_code_let_the_others_go_first(contender, monkeypatch, limit):
+    monkeypatch.setattr(election, limit, 3_600)
+    contender().lead().close()
+    standby = contender(fits := limit == "REPLACED_WAITS_S")
+    standby.fitness.is_replaced = True
+    assert (standby.look(), standby.freed) == (Ballot.LOOK_AGAIN, 0)
+    monkeypatch.setattr(election, limit, 0)
+    assert (standby.look() is Ballot.ELECTED) is fits
+    if not fits:
+        assert (standby.look(), standby.freed) == (Ballot.HELD, 1)
+        assert "unfit" in roles(standby)
+        contender().lead()
+
+
+def test_down_ends_even_a_replica_that_is_still_starting(contender):
+    active, starting = contender().lead(), contender()
+    starting.candidate.read()
+    active.place.hand_over(stopped(active.record))
+    active.close()
+    assert (starting.look(), contender().look()) == (Ballot.STOPPED, Ballot.ELECTED)
+
+
+@pytest.mark.parametrize(
+    ("changes", "refusal"),
+    [({"run": "of-a-cluster"}, "already running"), ({"protocol": 0}, "raytx down")],
+)
+def test_a_replica_joins_only_its_own_kind(contender, changes, refusal):
+    contender().lead(**changes)
+    with pytest.raises(DefiniteError, match=refusal):
+        contender().look()
+
+
+def test_a_replica_does_not_convert_the_data_of_running_ones(contender):
+    with borrowed(contender().lead().place.url) as connection:
+        connection.script("UPDATE deployment SET schema = schema - 1")
+    with pytest.raises(DefiniteError, match="cannot join"):
+        contender().look()
+
+
+class SteppedClock(DeployClock):
+    def __init__(self, during_sleep):
+        self.now_s, self._during_sleep = 0.0, during_sleep
+
+    def monotonic_s(self):
+        return self.now_s
+
+    def sleep(self, _seconds):
+        self.now_s += offer.OFFER_S
+        self._during_sleep()
+
+
+@pytest.mark.parametrize(("accepted", "offers"), [(1, 1), (3, 3), (None, 5)])
+def test_an_offer_is_repeated_while_the_log_runs_in_between(
+    contender, monkeypatch, accepted, offers
+):
+    active, standby, holds = contender().lead(), contender(), []
+
+    def call(_record, actors, _method, payload, _limit_s):
+        holds.extend(bool(payload) for actor in actors if actor == "log")
+        return [b""]
+
+    def run():
+        clock = SteppedClock(lambda: sum(holds) == accepted and standby.look())
+        return offer.LeaseOffer(active.place, active.candidate.lease, active.record, clock).run()
+
+    monkeypatch.setattr(offer, "call_actors", call)
+    monkeypatch.setattr("raytx.orchestrator.storage.postgres.place.WRITE_S_MAX", 60)
+    assert (run(), holds) == (False, [])
+    standby.look()
+    assert run() is bool(accepted)
+    assert holds == ([True, False] * offers)[: -1 if accepted else None]
+
+
+def test_a_silent_actor_ends_the_active_replica_only_beside_a_standby(contender):
+    silent = SilentActors(contender().lead().place)
+
+    def look(state="unreachable"):
+        return silent.reason_to_exit([{"name": "log", "state": state}], has_lease=True)
+
+    assert not any(look() for _ in range(SILENT_LOOKS_MAX))
+    contender().look()
+    assert "log has not answered" in look()
+    assert [look("recovering"), look()] == ["", ""]
+
+
+def test_only_a_fit_replica_with_its_database_is_ready():
+    ready = [role for role in ReplicaRole if readiness(role, has_database=True)[0]]
+    assert ready == ["standby", "active"]
+    assert not any(readiness(role, has_database=False)[0] for role in ReplicaRole)
+
+
+def test_a_start_sees_the_tables_that_were_created_while_it_waited(postgres, postgres_url):
+    place = place_at(postgres_url)
+    with ThreadPoolExecutor() as pool, borrowed(place.url) as blocker:
+        # Two idle sessions have looked for the tables in vain.
+        with borrowed(place.url) as one, borrowed(place.url) as other:
+            assert [read_catalog(session, place.url) for session in (one, other)] == [{}, {}]
+        blocker.script(f"BEGIN; SELECT pg_advisory_xact_lock(hashtext('raytx {place.url.schema}'))")
+        starts = [pool.submit(place.create_stores, ()) for _ in range(2)]
+        postgres.wait_for("SELECT count(*) = 2 FROM pg_locks WHERE NOT granted")
+    assert starts[0].result() == starts[1].result()

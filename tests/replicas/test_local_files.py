@@ -1,0 +1,37 @@
+"""What a replica keeps on its machine, and what it gives to others."""
+
+from contextlib import closing
+from pathlib import Path
+
+from raytx.deploy.code_copy import CodeCopier, entries_of, fetch_code, pack_code
+from raytx.deploy.replicas.folder import ReplicaFolder
+from raytx.deploy.supervisor.ray_worker import HEAD_PREFIX
+from raytx.orchestrator.storage.engines import place_at
+
+
+def test_only_the_files_of_a_killed_replica_are_removed(tmp_path):
+    first, second = ReplicaFolder(tmp_path), ReplicaFolder(tmp_path)
+    assert first.token_path != second.token_path
+    (head := tmp_path / f"{HEAD_PREFIX}1").mkdir()
+    second.note_head(head)
+    assert (first.is_alone(), head.exists()) == (False, True)
+    second.lock.release()
+    assert (first.is_alone(), head.exists()) == (True, False)
+    first.lock.release()
+
+
+def test_stored_code_has_no_hidden_files_but_finds_those_of_its_machine(tmp_path, postgres_url):
+    (package := tmp_path / "project" / "store").mkdir(parents=True)
+    (package / "__init__.py").write_text(Path(__file__).with_name("tallies.py").read_text())
+    for path in (files := [package / ".env", package.parent / "prices.csv"]):
+        path.write_text("first machine")
+    with closing(CodeCopier(tmp_path, "store:app", [str(package.parent)])) as copier:
+        code = copier.wait()
+    (place := place_at(postgres_url)).create_stores(())
+    place.store_code(code.digest, pack_code(tmp_path, code, with_hidden=False))
+    for path in files:
+        path.write_text("second machine")
+    (entry,) = entries_of(place.path, fetch_code(place, code.digest))
+    assert {Path(entry, name).read_text() for name in ("store/.env", "prices.csv")} == {
+        "second machine"
+    }

@@ -1,0 +1,124 @@
+"""Whole replicas, behind PgBouncer and with TLS. `takeovers_story.py` has the long runs."""
+
+import asyncio
+import json
+import re
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+
+import httpx2
+import psutil
+import pytest
+
+from child_processes import ChildProcess
+from containers import needs_containers
+from polling import until
+from postgres.pgbouncer import pgbouncer
+from raytx import connect
+from raytx.loadgen.chaos.deploys import MODULE
+from raytx.loadgen.chaos.fault_plan import FaultKind
+from raytx.loadgen.chaos.replica_set import ReplicaSet
+from raytx.orchestrator.storage.engines import place_at
+from system.serve.webhook_receiver import SECRET
+
+pytestmark = pytest.mark.slow
+RAYTX = [sys.executable, "-m", "raytx.cli.main"]
+WAIT_S = 300
+WITH_SLEEPER = """
+from datetime import timedelta
+from raytx import App, Flow
+from tallies import Order, app as old, services
+
+async def nap(tx, order):
+    await tx.sleep(timedelta(days=1))
+
+app = App(services, [*old.sagas, Flow(name="nap", input=Order, run=nap, services=services)])
+"""
+
+
+def raytx(*words):
+    done = subprocess.run([*RAYTX, *words, "--json"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return json.loads(done.stdout)
+
+
+@contextmanager
+def web_server(*words):
+    with ChildProcess([*RAYTX, *words, "--port", "0"], stdout=subprocess.PIPE, text=True) as server:
+        url = re.search(r"http://\S+", server.stdout.readline())[0]
+        with httpx2.Client(base_url=url, trust_env=False, timeout=WAIT_S) as http:
+            yield server, http
+        server.terminate()
+
+
+@needs_containers
+async def test_a_rollout_a_freeze_and_a_restore(
+    postgres, postgres_url, tmp_path, monkeypatch, receiver
+):
+    command = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=any -out crt -keyout key"
+    subprocess.run(command.split(), cwd=tmp_path, check=True, capture_output=True)  # noqa: ASYNC221
+    tls = ["--certificate", f"{tmp_path}/crt", "--private-key", f"{tmp_path}/key"]
+    monkeypatch.setenv("RAYTX_WEBHOOK_SECRET", SECRET)
+    monkeypatch.setenv("RAYTX_METRICS_TOKEN", "secret")
+    with (
+        pgbouncer(postgres, postgres_url, pool_mode="session", default_pool_size=60) as url,
+        ReplicaSet(url, "tallies:app", tmp_path, tls) as replicas,
+    ):
+        monkeypatch.setenv("RAYTX_DATA", url)
+        await asyncio.to_thread(roll_out_and_freeze, replicas, tmp_path, receiver)
+    await asyncio.to_thread(restore, tmp_path, f"{postgres_url}r")
+
+
+def roll_out_and_freeze(replicas, folder, hooks):
+    (folder / f"{MODULE}.py").write_text(WITH_SLEEPER)
+    replicas.add()
+    with ExitStack() as stack:
+        client = stack.enter_context(connect(replicas.place.data, start=False))
+        client.start("nap", {}, key="nap").answer(WAIT_S)
+        # The next release lacks the sleeper's flow.
+        replicas.releases.write_next()
+        new = replicas.start()
+        _, api = stack.enter_context(
+            web_server("serve", "--no-start", "--webhook", f"add={hooks.url}")
+        )
+        until(lambda: "unfit" in new.probe()[1], timeout_s=WAIT_S)
+        assert (new.probe()[0], new.probe("/live")[0]) == (503, 200)
+        client.cancel(key="nap").outcome(WAIT_S)
+        until(new.probe, (200, "standby"))
+        assert raytx("status")["replicas"]
+        for total, kind in enumerate((FaultKind.ROLLOUT, FaultKind.FREEZE), 1):
+            replicas.add(2 - len(replicas.members))
+            with replicas.lose_active(kind):
+                key = {"Idempotency-Key": kind.value}
+                api.post("/v1/sagas/add/transactions", json={}, headers=key)
+                assert client.submit("add", {}, key=kind.value).outcome(WAIT_S).value == total
+        until(lambda: len(set(hooks.transactions())), 2)
+        assert [change.key for change in client.changes(follow=False)] == ["rollout", "freeze"]
+        _, console = stack.enter_context(web_server("console"))
+        until(lambda: "no standby is ready" in console.get("/").text)
+    raytx("backup", str(folder / "backup"))
+    raytx("down")
+    assert replicas.problems_after_down() == []
+
+
+def restore(folder, url):
+    raytx("copy", str(folder / "backup"), url)
+    with ReplicaSet(url, "tallies:app", folder) as replicas:
+        replicas.add()
+        with connect(url, start=False) as client:
+            assert client.submit("add", {}).outcome(WAIT_S).value == 3
+        assert len(replicas.place.losses()) == 1
+        last = replicas.active()
+        until(lambda: "raytx_standbys" in last.probe("/metrics", Authorization="Bearer secret")[1])
+        next(process for process in last.processes() if process.name() == "gcs_server").kill()
+        # The rig notices an exit code that it was not told to expect.
+        (problem,) = replicas.problems_after_down()
+        assert "the exit code is 3, not 0" in problem
+
+
+def test_serve_exits_when_the_deployment_that_it_started_is_lost(tmp_path):
+    with web_server("serve", "--app", "tallies:app", "--data", str(tmp_path)) as (server, _):
+        psutil.Process(place_at(tmp_path).running().owner.pid).kill()
+        assert server.wait(WAIT_S) == 3
+    raytx("down", "--data", str(tmp_path))

@@ -1,0 +1,150 @@
+"""Clients and commands beside a deployment that runs, or ran, on another machine."""
+
+import asyncio
+import threading
+from contextlib import ExitStack, closing
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+from typer.testing import CliRunner
+
+from databases.incidents import purchase
+from polling import async_until
+from raytx import connect
+from raytx.admin.health import Observed, standbys
+from raytx.cli.main import cli
+from raytx.deploy import gateway_client
+from raytx.deploy.settle import free_rows
+from raytx.orchestrator.errors import DefiniteError
+from raytx.orchestrator.rpc.framing import encode
+from raytx.orchestrator.rpc.gateway import ForwardedCall, Gateway
+from raytx.orchestrator.rpc.open_port import OpenPort
+from raytx.orchestrator.storage.postgres import lease, place
+from raytx.orchestrator.wire.address import ActorAddress
+
+UP = ("up", "--foreground", "--listen", "127.0.0.1:0")
+
+
+def gateway(leads):
+    port = OpenPort("127.0.0.1:0", {})
+    return closing(Gateway(ExitStack, lambda _: [], str, port=port, leads=leads))
+
+
+@pytest.mark.parametrize("fault", ["frozen", "cut off", "frozen from the start"])
+async def test_a_client_leaves_a_replaced_replica_that_never_hangs_up(
+    contender, monkeypatch, fault
+):
+    monkeypatch.setattr(gateway_client, "LEADS_S", 0.01)
+    monkeypatch.setattr(gateway_client, "CONNECT_S_MAX", 3_600)
+    is_well, runs = threading.Event(), []
+    with (
+        gateway(is_well.is_set if fault == "cut off" else is_well.wait) as old,
+        gateway(lambda: True) as new,
+        ExitStack() as stack,
+    ):
+        stack.callback(is_well.set)
+        active = contender().lead(gateway=old.address, is_switching=True)
+        client = gateway_client.GatewayTransport(
+            active.place, active.record, runs.append, pytest.fail, stays=True
+        )
+        stack.callback(client.close)
+        entering = asyncio.create_task(client.enter())
+        await asyncio.sleep(0.01)
+        if fault != "frozen from the start":
+            is_well.set()
+            await entering
+            is_well.clear()
+        successor = contender().lead(gateway=new.address)
+        await async_until(lambda: runs, [successor.record])
+        await entering
+
+
+def test_requests_wait_while_a_standby_may_be_taking_over():
+    doubts, ports = [False, True, True], Mock()
+    ports().call = AsyncMock(side_effect=lambda _: b"early" if doubts else b"after the wait")
+    with closing(Gateway(lambda: ports, lambda _: [], str, may_be_replaced=doubts.pop)) as relay:
+        call = encode(ForwardedCall("shard-0", "exchange", b""))
+        assert gateway_client.ask(relay.address, [("call", call)], 60) == [b"after the wait"]
+
+
+@pytest.mark.parametrize(
+    ("words", "refusal"),
+    [
+        (["reload"], "replace the replicas"),
+        ([*UP, "--restored"], "raytx down"),
+        ([*UP, "--paused"], "raytx down"),
+        ([*UP, "--address", "127.0.0.1:1"], "omit --address"),
+        ([*UP, "--data", "folder"], "PostgreSQL URL"),
+        ([*UP, "--listen", ""], "lacks a host"),
+        (["up", "--listen", "127.0.0.1:0"], "give --foreground"),
+        (["up", "--certificate", "any.pem"], "give --listen"),
+    ],
+)
+def test_commands_that_do_not_suit_replicas_say_what_to_do(contender, monkeypatch, words, refusal):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    result = CliRunner().invoke(cli, words, env={"RAYTX_DATA": contender().lead().place.data})
+    assert result.exit_code == 2
+    assert refusal in " ".join(result.output.split())
+
+
+def test_serve_can_be_kept_from_starting_a_deployment(postgres_url):
+    result = CliRunner().invoke(cli, ["serve", "--no-start", "--port", "0", "--data", postgres_url])
+    assert (result.exit_code, "no deployment runs" in result.output) == (3, True)
+
+
+def test_status_warns_until_a_fit_standby_exists(contender):
+    active = contender().lead()
+
+    def warnings():
+        return [one.what for one in standbys(Observed(actors=[], replicas=active.place.replicas()))]
+
+    assert warnings() == ["no standby is ready to take over"]
+    contender().look()
+    assert warnings() == []
+    contender(False).look()
+    assert "cannot take over" in warnings()[0]
+
+
+@pytest.mark.parametrize("options", [{"in_process": True}, {}, {"start": False}])
+@pytest.mark.parametrize("in_process", [True, False])
+def test_a_second_machine_gets_advice_that_works(contender, monkeypatch, options, in_process):
+    monkeypatch.setattr(place, "SILENT_S_MAX", 3_600)
+    socket = ActorAddress("", b"", path="\0raytx-none")
+    first = contender().lead(on_cluster=False, keeper=False, in_process=in_process, gateway=socket)
+    with pytest.raises(DefiniteError, match=r"only that machine.*stop the programs") as refused:
+        connect(first.place.data, app="tallies:app", **options)
+    assert ("Ray" in refused.value.message) is not in_process
+
+
+@pytest.fixture
+def prepared(rig, ops, postgres_url):
+    """A killed deployment has left an undecided order prepared in both banks."""
+    rig.data = postgres_url
+    with ops.stalled():
+        ops.kill()
+
+
+@pytest.mark.usefixtures("prepared")
+@pytest.mark.parametrize("has_replicas", [False, True])
+def test_settle_does_not_wait_for_a_lost_machine_to_decide(
+    rig, ops, contender, monkeypatch, has_replicas
+):
+    last, lost = ops.place.record(), contender()
+    lost.record = replace(lost.record, definitions=last.definitions, services=last.services)
+    lost.lead(on_cluster=has_replicas)
+    monkeypatch.setattr(lease, "LEASE_S", 0)
+    monkeypatch.setattr(place, "SILENT_S_MAX", 1)
+    if has_replicas:
+        assert "raytx down" in ops.command("settle", exit_code=1, as_json=False)
+        lost.close()
+        ops.command("down", exit_code=1)
+    ops.command("settle")
+    assert rig.prepared() == [0, 0]
+
+
+def test_unfit_code_frees_the_rows_without_losing_the_order(prepared, rig, ops):
+    assert free_rows(ops.place, rig.app)
+    assert (rig.prepared(), rig.balances()) == ([0, 0], [100, 100])
+    assert (rig.run(purchase, key="order").value, rig.balances()) == ([110, 90], [90, 110])
+    assert (rig.cards.calls.count("commit card"), ops.violations()) == (1, [])

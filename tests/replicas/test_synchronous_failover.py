@@ -1,0 +1,97 @@
+"""`synchronous_failover` excuses the promotion of a synchronous standby, and nothing else."""
+
+from contextlib import ExitStack
+
+import pytest
+
+from postgres.dumps import dump
+from postgres.owners import Log, Service, Stores
+from raytx import Settings
+from raytx.orchestrator.storage.place import split_settings
+from raytx.orchestrator.storage.tables import SupersededError
+from raytx.testing.postgres_server import PostgresServer, url_of_all
+
+POSSIBLE_LOSS = [(0, 0, False)]
+
+
+@pytest.fixture(scope="module")
+def pristine(postgres_installed):
+    with PostgresServer(fsync="off") as server:
+        yield server
+
+
+class Zone(ExitStack):
+    """A primary and an active replica, which has noted that commits are synchronous."""
+
+    def start(self, pristine, contender):
+        self.primary, self.standby = (self.enter_context(PostgresServer(empty=True)) for _ in "ab")
+        self.primary.copy(pristine)
+        self.primary.start()
+        self.standby.follow(self.primary, synchronous=True)
+        self.stores = self.enter_context(Stores(url := url_of_all(self.primary, self.standby)))
+        self.active, self.witness = (self.enter_context(contender(url=url)) for _ in "ab")
+        self.active.lead(**split_settings(Settings(synchronous_failover=True)))
+        return self
+
+    def stop_waiting(self):
+        self.primary.sql("ALTER SYSTEM RESET synchronous_standby_names")
+        self.primary.sql("SELECT pg_reload_conf()")
+        self.primary.wait_for("SELECT bool_and(sync_state = 'async') FROM pg_stat_replication")
+
+    def fail(self):
+        self.primary.stop()
+        self.standby.promote()
+
+    def losses(self):
+        self.stores.open(Log)
+        return self.stores.losses()
+
+
+@pytest.fixture
+def zone(pristine, contender):
+    with Zone() as made:
+        yield made.start(pristine, contender)
+
+
+def test_a_lost_zone_needs_no_operator_but_a_restore_does(zone):
+    zone.witness.look()
+    restore = dump(zone.stores)
+    zone.fail()
+    zone.witness.look()
+    assert zone.losses() == []
+    restore()
+    assert zone.losses() == POSSIBLE_LOSS
+
+
+@pytest.mark.parametrize("doubt", ["setting is off", "asynchronous", "server began later"])
+def test_any_other_failover_may_have_lost_commits(zone, doubt):
+    if doubt == "setting is off":
+        zone.active.write(**split_settings(Settings()))
+    elif doubt == "asynchronous":
+        zone.stop_waiting()
+        zone.active.write()
+        zone.standby.catch_up(zone.primary)
+    else:
+        # A point-in-time recovery looks like this.
+        zone.standby.stop()
+        zone.standby.start()
+    zone.fail()
+    assert zone.losses() == POSSIBLE_LOSS
+
+
+@pytest.mark.parametrize("survivor", ["service", "standby"])
+def test_a_survivor_proves_the_declaration_wrong(zone, survivor):
+    service = zone.stores.open(Service)
+    zone.stop_waiting()
+    zone.primary.hold_replication()
+    service.turn()
+    zone.active.write()
+    zone.witness.look()
+    zone.fail()
+    assert zone.losses() == []
+    if survivor == "standby":
+        zone.witness.look()
+    else:
+        with pytest.raises(SupersededError):
+            service.turn()
+    assert zone.losses() == [(int(survivor == "service"), 0, False)]
