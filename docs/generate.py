@@ -27,6 +27,7 @@ from raytx.orchestrator.definitions.settings import FaultSettings, Settings
 from raytx.orchestrator.errors import CATALOGUE, PARKED_REMEDY, ErrorCode
 from raytx.orchestrator.limits import RESULT_BYTES_MAX
 from raytx.orchestrator.rpc.framing import FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX
+from raytx.orchestrator.rpc.open_port import VISITORS_MAX
 from raytx.orchestrator.rpc.server import HANDSHAKE_S_MAX, UNAUTHENTICATED_MAX
 from raytx.orchestrator.shard.log_load import WAITING_MAX
 from raytx.orchestrator.telemetry.event_log import EVENTS
@@ -152,6 +153,11 @@ def limits_table() -> str:
                 "unauthenticated connections per actor",
                 f"{UNAUTHENTICATED_MAX}, for {HANDSHAKE_S_MAX:g} s each",
                 "the connection is closed",
+            ),
+            (
+                "connections to a replica's port without the token",
+                f"{VISITORS_MAX}, for {HANDSHAKE_S_MAX:g} s each",
+                "the busiest host's oldest is closed",
             ),
             (
                 "first message on a connection to an actor",

@@ -1,89 +1,39 @@
-# raytx on KubeRay: see docs/how-to/kubernetes.md
-apiVersion: v1
-kind: Secret
-metadata:
-  name: orders
-stringData:
-  RAYTX_DATA: postgresql://shop:change-me@postgres/orders
-  RAY_AUTH_MODE: token
-  RAY_AUTH_TOKEN: change-me  # openssl rand -hex 32
-  RAY_raylet_liveness_self_check_interval_ms: "2000"  # every node notices a new head within 2 s
----
-apiVersion: ray.io/v1
-kind: RayCluster
-metadata:
-  name: orders
-spec:
-  rayVersion: "2.61.0"
-  # gcsFaultToleranceOptions: {redisAddress: "redis:6379"}
-  headGroupSpec:
-    rayStartParams: {num-cpus: "0"}
-    template:
-      spec:
-        containers:
-          - name: ray-head
-            image: example.com/orders:1
-            envFrom: [{secretRef: {name: orders}}]
-            env:
-              - {name: RAY_health_check_period_ms, value: "1000"}
-              - {name: RAY_health_check_timeout_ms, value: "2000"}
-              - {name: RAY_health_check_failure_threshold, value: "3"}
-            resources:
-              limits: {cpu: "1", memory: 4Gi}
-  workerGroupSpecs:
-    - groupName: raytx
-      replicas: 3
-      minReplicas: 3
-      maxReplicas: 3
-      rayStartParams:
-        resources: '"{\"raytx\": 1}"'
-      template:
-        spec:
-          topologySpreadConstraints:
-            - maxSkew: 1
-              topologyKey: topology.kubernetes.io/zone
-              whenUnsatisfiable: ScheduleAnyway
-              labelSelector:
-                matchLabels: {ray.io/cluster: orders, ray.io/group: raytx}
-          containers:
-            - name: ray-worker
-              image: example.com/orders:1
-              envFrom: [{secretRef: {name: orders}}]
-              # KubeRay copies env, but not envFrom, to the init container that waits for the head
-              env:
-                - name: RAY_AUTH_MODE
-                  valueFrom: {secretKeyRef: {name: orders, key: RAY_AUTH_MODE}}
-                - name: RAY_AUTH_TOKEN
-                  valueFrom: {secretKeyRef: {name: orders, key: RAY_AUTH_TOKEN}}
-              resources:
-                limits: {cpu: "2", memory: 4Gi}
----
+# Two replicas of raytx: see docs/how-to/kubernetes.md
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: orders-supervisor
+  name: orders
 spec:
   replicas: 2
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
-    matchLabels: {app: orders-supervisor}
+    matchLabels: {app: orders}
   template:
     metadata:
-      labels: {app: orders-supervisor}
+      labels: {app: orders}
     spec:
+      terminationGracePeriodSeconds: 60
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: orders}
       containers:
-        - name: supervisor
+        - name: raytx
           image: example.com/orders:1
+          command: [raytx, up, --foreground, --app, "shop:app", --listen, "$(POD_IP):7400"]
           envFrom: [{secretRef: {name: orders}}]
           env:
-            - {name: HEAD, value: "orders-head-svc:6379"}
-          command: [bash, -c]
-          # The container ends, and starts again, when either program ends
-          args:
-            - |
-              trap 'kill `jobs -p`; wait' TERM
-              ray start --block --address $HEAD --num-cpus 0 --object-store-memory 100000000 &
-              raytx up --foreground --address $HEAD --app raytx.actors.shop:app \
-                --set store_resource=raytx --set shard_resource=raytx &
-              wait -n
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
+          ports: [{containerPort: 7400}]
+          readinessProbe:
+            httpGet: {path: /ready, port: 7400}
+            periodSeconds: 2
+          livenessProbe:
+            httpGet: {path: /live, port: 7400}
+            timeoutSeconds: 5
+            failureThreshold: 12
           resources:
-            limits: {cpu: "1", memory: 2Gi}
+            requests: {cpu: "2", memory: 2Gi}

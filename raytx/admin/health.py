@@ -590,6 +590,7 @@ def restarting(observed: Observed) -> Iterator[Advice]:
 
 
 def unguarded(observed: Observed) -> Iterator[Advice]:
+    yield from standbys(observed)
     if observed.has_lost_guardian:
         yield warning(
             "the guardian process has died, so nothing would restart the supervisor after a crash",
@@ -668,7 +669,6 @@ RULES = (
     unfinished,
     restarting,
     unguarded,
-    standbys,
     paused,
     pinned,
     unauthenticated,

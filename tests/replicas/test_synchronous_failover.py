@@ -30,7 +30,7 @@ class Zone(ExitStack):
         self.standby.follow(self.primary, synchronous=True)
         self.stores = self.enter_context(Stores(url := url_of_all(self.primary, self.standby)))
         self.active, self.witness = (self.enter_context(contender(url=url)) for _ in "ab")
-        self.active.lead(**split_settings(Settings(synchronous_failover=True)))
+        self.active.lead(run="run", **split_settings(Settings(synchronous_failover=True)))
         return self
 
     def stop_waiting(self):
@@ -54,10 +54,10 @@ def zone(pristine, contender):
 
 
 def test_a_lost_zone_needs_no_operator_but_a_restore_does(zone):
-    zone.witness.look()
+    zone.witness.presence.look()
     restore = dump(zone.stores)
     zone.fail()
-    zone.witness.look()
+    zone.witness.presence.look()
     assert zone.losses() == []
     restore()
     assert zone.losses() == POSSIBLE_LOSS
@@ -82,15 +82,16 @@ def test_any_other_failover_may_have_lost_commits(zone, doubt):
 @pytest.mark.parametrize("survivor", ["service", "standby"])
 def test_a_survivor_proves_the_declaration_wrong(zone, survivor):
     service = zone.stores.open(Service)
+    service.turn()
     zone.stop_waiting()
     zone.primary.hold_replication()
     service.turn()
     zone.active.write()
-    zone.witness.look()
+    zone.witness.presence.look()
     zone.fail()
     assert zone.losses() == []
     if survivor == "standby":
-        zone.witness.look()
+        zone.witness.presence.look()
     else:
         with pytest.raises(SupersededError):
             service.turn()

@@ -1,76 +1,56 @@
-"""The YAML of docs/how-to/kubernetes.md against Kubernetes' schemas, and KubeRay's if given."""
-
-from __future__ import annotations
+"""The files of docs/how-to/kubernetes.md fit their schemas, and raytx accepts their commands."""
 
 import os
-from pathlib import Path
-from typing import Any
+import shutil
+import subprocess
 
-import jsonschema
 import kubernetes_validate
 import pytest
+import typer.main
 import yaml
 
-from raytx.doctor.cluster import HEALTH_CHECKS
+from manual import ROOT
+from raytx.cli.main import cli
 
-TEXT = (Path(__file__).parents[3] / "docs/examples/kubernetes.yaml").read_text()
+DEPLOYMENT = (ROOT / "docs/examples/kubernetes.yaml").read_text()
+COMPOSE = (ROOT / "docs/examples/compose.yaml").read_text()
 KUBERNETES = "1.34"
-# KubeRay's CRD is not available from any package, so it has to be supplied.
-CRD = os.environ.get("KUBERAY_CRD")
-MISTAKES = [
-    ("stringData:", "stringdata:"),
-    ("replicas: 2", "replicas: two"),
-    ('value: "1000"', "value: 1000"),
-    ("maxSkew:", "maxskew:"),
-    *([("rayVersion:", "rayversion:"), ('num-cpus: "0"', "num-cpus: 0")] if CRD else []),
-]
 
 
 def check(text: str) -> None:
-    secret, cluster, supervisor = yaml.safe_load_all(text)
-    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": cluster["metadata"]}
-    groups = [cluster["spec"]["headGroupSpec"], *cluster["spec"]["workerGroupSpecs"]]
-    for one in (secret, supervisor, *(pod | group["template"] for group in groups)):
-        kubernetes_validate.validate(one, KUBERNETES, strict=True)
-    if CRD:
-        spec = yaml.load(Path(CRD).read_text(), yaml.CSafeLoader)["spec"]
-        versions = {f"{spec['group']}/{one['name']}": one["schema"] for one in spec["versions"]}
-        schema = closed(versions[cluster["apiVersion"]]["openAPIV3Schema"])
-        jsonschema.Draft4Validator(schema).validate(cluster)
+    kubernetes_validate.validate(yaml.safe_load(text), KUBERNETES, strict=True)
 
 
-def closed(schema: Any) -> Any:
-    """Refuse unknown fields, as kubectl does."""
-    if not isinstance(schema, dict):
-        return schema
-    more = {"additionalProperties": False} if "properties" in schema else {}
-    return more | {name: closed(value) for name, value in schema.items()}
+def test_the_deployment_fits_the_schema() -> None:
+    check(DEPLOYMENT)
 
 
-def test_the_yaml_fits_the_schemas_with_and_without_redis() -> None:
-    check(TEXT)
-    check(TEXT.replace("# gcsFault", "gcsFault"))
-
-
-@pytest.mark.parametrize(("right", "wrong"), MISTAKES)
+@pytest.mark.parametrize(
+    ("right", "wrong"), [("replicas: 2", "replicas: two"), ("maxSkew:", "maxskew:")]
+)
 def test_a_mistake_is_found(right: str, wrong: str) -> None:
-    with pytest.raises((kubernetes_validate.ValidationError, jsonschema.ValidationError)):
-        check(TEXT.replace(right, wrong))
+    with pytest.raises(kubernetes_validate.ValidationError):
+        check(DEPLOYMENT.replace(right, wrong))
 
 
-def test_the_head_has_the_health_checks_that_the_doctor_recommends() -> None:
-    for name, value in HEALTH_CHECKS.items():
-        assert f'{{name: RAY_{name}, value: "{value}"}}' in TEXT
+@pytest.mark.skipif(not shutil.which("docker-compose"), reason="needs docker-compose")
+@pytest.mark.parametrize("key", ["healthcheck", "health_check"])
+def test_compose_accepts_the_file_but_no_misspelt_key(key: str, tmp_path) -> None:
+    (path := tmp_path / "compose.yaml").write_text(COMPOSE.replace("healthcheck", key))
+    command = ["docker-compose", "--file", path, "config", "--quiet"]
+    environment = os.environ | {"RAYTX_DATA": "postgresql://shop@db/orders"}
+    done = subprocess.run(command, env=environment, capture_output=True, check=False)
+    assert (done.returncode == 0) is (key == "healthcheck"), done.stderr
 
 
-def test_the_init_container_of_a_worker_gets_the_token() -> None:
-    """KubeRay gives `wait-gcs-ready` the `env` of the Ray container, but not its `envFrom`."""
-    secret, cluster, _ = yaml.safe_load_all(TEXT)
-    secrets = {secret["metadata"]["name"]: secret["stringData"]}
-    (group,) = cluster["spec"]["workerGroupSpecs"]
-    variables = group["template"]["spec"]["containers"][0].get("env", [])
-    references = {one["name"]: one["valueFrom"]["secretKeyRef"] for one in variables}
-    assert {name: secrets[one["name"]][one["key"]] for name, one in references.items()} == {
-        "RAY_AUTH_MODE": "token",
-        "RAY_AUTH_TOKEN": secret["stringData"]["RAY_AUTH_TOKEN"],
-    }
+def test_both_files_run_a_replica_and_probe_its_port() -> None:
+    (container,) = yaml.safe_load(DEPLOYMENT)["spec"]["template"]["spec"]["containers"]
+    service = yaml.safe_load(COMPOSE)["services"]["orders-a"]
+    up = typer.main.get_command(cli).commands["up"]
+    in_pod, in_service = (
+        up.make_context("up", words[words.index("up") + 1 :]).params["listen"]
+        for words in (container["command"], service["command"][-1].split())
+    )
+    assert f"http://{in_service}/ready" in service["healthcheck"]["test"]
+    for probe in ("readinessProbe", "livenessProbe"):
+        assert in_pod == f"$(POD_IP):{container[probe]['httpGet']['port']}"

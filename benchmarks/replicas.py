@@ -1,0 +1,157 @@
+"""Measure replicas: `python -m benchmarks.replicas`.
+
+The first part loses the active replica in each way, while orders over two databases and an ordinary
+program all update one row. The second compares a replica's client with the local client of a
+deployment without `--listen`. This needs root access or user namespaces.
+"""
+
+import argparse
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from itertools import count, islice, pairwise
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+
+import psycopg
+
+from benchmarks.database_apps import ROWS, SCHEMA
+from benchmarks.inspection import MB
+from benchmarks.orders import PATIENCE_S, place_all
+from benchmarks.paired_runs import say
+from raytx import Client, connect
+from raytx.loadgen.chaos.fault_plan import FaultKind
+from raytx.loadgen.chaos.replica_set import TAKEOVERS, ReplicaSet, SimulatedReplica
+from raytx.loadgen.workloads.workload import Work
+from raytx.testing.postgres_server import PostgresServer
+
+APP = "benchmarks.database_apps:database_app"
+CUSTOMERS, IN_FLIGHT, RATE_ORDERS = 2, 32, 500
+STEADY_S, SETTLE_S, IDLE_S = 0.5, 5.0, 10.0
+_NUMBERS = count()
+
+
+def measure_takeovers(replicas: ReplicaSet, repeats: int) -> None:
+    found: dict[FaultKind, list[tuple[float, float]]] = {kind: [] for kind in TAKEOVERS}
+    replicas.add(2)
+    with connect(replicas.place.data, start=False) as client:
+        _measure_idle(next(one for one in replicas.members if one is not replicas.active()))
+        for kind in TAKEOVERS * repeats:
+            if kind is FaultKind.ROLLOUT:
+                replicas.releases.write_next()
+            replicas.add(2 - len(replicas.members))
+            found[kind].append(_take_over(replicas, client, kind))
+    for kind, runs in found.items():
+        pauses_s, locked_s = zip(*runs, strict=True)
+        say(
+            f"{'kill' if kind is FaultKind.NODE else kind}: orders pause for {median(pauses_s):.2f}"
+            f" s (at most {max(pauses_s):.2f}); the row is free after {median(locked_s):.2f} s "
+            f"(at most {max(locked_s):.2f})"
+        )
+
+
+def _measure_idle(standby: SimulatedReplica) -> None:
+    def cpu_s() -> float:
+        return float(sum(sum(process.cpu_times()[:4]) for process in standby.processes()))
+
+    time.sleep(SETTLE_S)
+    before_s = cpu_s()
+    time.sleep(IDLE_S)
+    cores = (cpu_s() - before_s) / IDLE_S
+    pss = sum(process.memory_full_info().pss for process in standby.processes())
+    say(f"an idle standby: {cores:.3f} cores, {pss / MB:.0f} MB (proportional set size)")
+
+
+def _take_over(replicas: ReplicaSet, client: Client, kind: FaultKind) -> tuple[float, float]:
+    """Return the longest time without a committed order, and without an update of the row."""
+
+    def order() -> None:
+        outcome = client.submit("order", {"number": next(_NUMBERS), "item": 0}).outcome(PATIENCE_S)
+        if not outcome.committed:
+            raise SystemExit(f"an order has aborted with {outcome.code} after a {kind}")
+
+    def update() -> None:
+        time.sleep(0.02)
+        db.execute("UPDATE stock SET sold = sold WHERE id = 0")
+
+    with (
+        psycopg.connect(os.environ["RAYTX_STOCK_URL"], autocommit=True) as db,
+        _repeating(order, CUSTOMERS) as orders_s,
+        _repeating(update, 1) as updates_s,
+    ):
+        time.sleep(STEADY_S)
+        with replicas.lose_active(kind):
+            order()
+            time.sleep(STEADY_S)
+    return _longest_gap(orders_s), _longest_gap(updates_s)
+
+
+@contextmanager
+def _repeating(work: Callable[[], None], threads: int) -> Iterator[list[float]]:
+    """Repeat some work during a block, and collect the times at which it was done."""
+    work()
+    times_s, is_over = [time.monotonic()], threading.Event()
+
+    def repeat() -> None:
+        while not is_over.is_set():
+            work()
+            times_s.append(time.monotonic())
+
+    with ThreadPoolExecutor(threads) as pool, ExitStack() as stack:
+        for _ in range(threads):
+            stack.callback(pool.submit(repeat).result)
+        stack.callback(is_over.set)
+        yield times_s
+
+
+def _longest_gap(times_s: list[float]) -> float:
+    return max(later - earlier for earlier, later in pairwise(sorted(times_s)))
+
+
+def measure_rates(replicas: ReplicaSet, local_url: str, repeats: int) -> None:
+    replicas.start()
+    with connect(local_url, app=APP, in_process=False) as local:
+        replicas.add(0)
+        with connect(replicas.place.data, start=False) as remote:
+            _warm_up, *pairs = [(_rate(remote), _rate(local)) for _ in range(repeats + 1)]
+    remote_rate, local_rate = map(median, zip(*pairs, strict=True))
+    ratio = median(far / near for far, near in pairs)
+    say(f"orders/s: remote client {remote_rate:.0f}, local {local_rate:.0f}; ratio {ratio:.2f}")
+
+
+def _rate(client: Client) -> float:
+    numbers = islice(_NUMBERS, RATE_ORDERS)
+    works = [Work(0, "order", str(n), {"number": n, "item": n % ROWS}) for n in numbers]
+    return len(works) / place_all(client, works, IN_FLIGHT).wall_s
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--repeats", type=int, default=5)
+    parser.add_argument("--dir", default="", help="where to create the data; use a real disk")
+    options = parser.parse_args()
+    with (
+        TemporaryDirectory() as folder,
+        PostgresServer(options.dir) as server,
+        PostgresServer(options.dir, max_prepared_transactions="128", max_connections="200") as own,
+    ):
+        os.environ.update(XDG_STATE_HOME=folder, PYTHONPATH=str(Path(__file__).parents[1]))
+        for name in ("stock", "wallets"):
+            own.sql(f"CREATE DATABASE {name}")
+            url = own.url.replace("/postgres?", f"/{name}?")
+            os.environ[f"RAYTX_{name.upper()}_URL"] = url
+            with psycopg.connect(url) as db:
+                db.execute(SCHEMA.encode())
+        with ReplicaSet(server.url, APP, Path(folder), servers=[server]) as replicas:
+            measure_takeovers(replicas, options.repeats)
+        # This replica has no link that can be cut, because such a link slows it down.
+        with ReplicaSet(f"{server.url}&schema=remote", APP, Path(folder)) as replicas:
+            measure_rates(replicas, f"{server.url}&schema=near", options.repeats)
+
+
+if __name__ == "__main__":
+    main()

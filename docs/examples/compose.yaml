@@ -1,0 +1,16 @@
+# Two replicas of raytx: see docs/how-to/kubernetes.md
+x-replica: &replica
+  image: example.com/orders:1
+  environment:
+    RAYTX_DATA: ${RAYTX_DATA:?set it to a PostgreSQL URL}
+  restart: unless-stopped
+  stop_grace_period: 60s
+  command: [sh, -c, "exec raytx up --foreground --app shop:app --listen $$(hostname):7400"]
+  healthcheck:
+    test: curl --fail --silent --noproxy '*' http://$$(hostname):7400/ready
+    interval: 2s
+    start_period: 2m
+
+services:
+  orders-a: *replica
+  orders-b: *replica
