@@ -49,6 +49,7 @@ nav:
           - how-to/retry-and-poll.md
           - how-to/wait-for-approval.md
           - how-to/start-and-schedule.md
+          - how-to/long-lived-order.md
           - how-to/recipes.md
       - Clients:
           - how-to/submit.md

@@ -42,7 +42,7 @@ SECTIONS: Final = {
     "Errors": """RaytxError DefiniteError RefusedForNowError OverloadedError IndefiniteError
         MissingResultsError ErrorCode""",
     "Testing": """testing.given testing.Scenario testing.Ended testing.ServiceBench
-        testing.SqlServiceBench testing.provider_books testing.check_app""",
+        testing.SqlServiceBench testing.provider_books testing.check_app testing.with_fakes""",
     "HTTP API": "serve.create_app serve.Token serve.ray_serve_app serve.error_response",
     "Web middleware": "raytx_web.Join raytx_web.after_commit",
     "Operators": "Operator TransactionQuery TransactionSummary",

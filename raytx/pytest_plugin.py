@@ -32,23 +32,44 @@ def raytx_client(raytx_app: App | str, raytx_connect: Callable[..., Client]) -> 
 
 @pytest.fixture
 def raytx_connect(tmp_path: Path) -> Iterator[Callable[..., Client]]:
-    """A function `(app, settings=None)` that connects to this test's data directory.
+    """A function `(app, settings=None, opening=False)` that connects to this test's data directory.
 
     To test a restart, close the client and call the function again. All clients are closed when
-    the test ends.
+    the test ends. `opening=True` runs the app's opening transactions. Database and web services
+    without settings are left out, so flows that use them abort.
     """
     from raytx.client.connecting import connect_in_process  # noqa: PLC0415 - see above
 
     data = tmp_path / "raytx-data"
     with ExitStack() as clients:
 
-        def connect(app: App | str, settings: Settings | None = None) -> Client:
-            client = connect_in_process(data, app, settings, copies_code=False)
+        def connect(
+            app: App | str, settings: Settings | None = None, *, opening: bool = False
+        ) -> Client:
+            client = connect_in_process(data, _configured(app), settings, copies_code=False)
             # The data is thrown away, so there is nothing to hand over.
             clients.callback(client.close, 0)
+            if opening:
+                _run_opening(client)
             return client
 
         yield connect
     # pytest keeps the directories of recent runs, which need no space reserved for a full disk.
     for reserve in data.glob("*/*.ballast"):
         reserve.unlink()
+
+
+def _configured(app: App | str) -> App | str:
+    from raytx.orchestrator.application.app import load_app  # noqa: PLC0415 - see above
+    from raytx.testing.fakes import unconfigured, without  # noqa: PLC0415
+
+    loaded = load_app(app) if isinstance(app, str) else app
+    absent = unconfigured(loaded) if hasattr(loaded, "databases") else {}
+    return without(loaded, absent) if absent else app
+
+
+def _run_opening(client: Client) -> None:
+    for number, (saga, data) in enumerate(client.deployment.app.opening_inputs()):
+        outcome = client.submit(saga.name, data, key=f"opening-{number}").applied().answer()
+        if not outcome.committed:
+            pytest.fail(f"opening transaction {number} aborted: {outcome.code} {outcome.message}")

@@ -16,14 +16,10 @@ from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.storage.memory.journal import Journal
 from raytx.orchestrator.storage.tables import StoreSnapshot
 
-# These texts complete the error message of `refuse_own_tables`.
+# This text completes the error message of `refuse_own_tables`.
 NOT_ON_A_DIRECTORY = (
     "it cannot run on a data directory: specify the database that has those tables, with --data "
     "postgresql://..."
-)
-NOT_IN_MEMORY = (
-    "it cannot run in memory: test it with raytx.testing.SqlServiceBench(service, url), and its "
-    "flow with `raytx test MODULE:FLOW --postgres URL --schema FILE`"
 )
 
 
@@ -197,12 +193,23 @@ def refuse_own_tables(services: Iterable[Participant], consequence: str) -> None
 def refuse_in_memory(services: Iterable[Participant]) -> None:
     """Raise E_CONFIG for a service whose handlers need PostgreSQL."""
     for service in services:
-        refuse_own_tables([service], NOT_IN_MEMORY)
-        if service.raytx_kind is ServiceKind.DATABASE:
-            raise config_error(
-                f"service {service.name!r} is a DatabaseService, so it cannot run in memory: use "
-                "the raytx_client fixture, or `raytx test MODULE:FLOW --postgres URL --schema FILE`"
-            )
+        if service.raytx_kind.uses_sql:
+            raise config_error(why_not_in_memory(service))
+
+
+def why_not_in_memory(service: Participant) -> str:
+    kind, command = (
+        service.raytx_kind.value,
+        "`raytx test MODULE:FLOW --postgres URL --schema FILE`",
+    )
+    if getattr(service, "raytx_prepares_early", False):
+        kind, command = "WebService", "`raytx test MODULE:FLOW`"
+    is_sql = service.raytx_kind is ServiceKind.SQL
+    tool = "raytx.testing.SqlServiceBench(service, url)" if is_sql else "the raytx_client fixture"
+    return (
+        f"service {service.name!r} is a {kind}, so it cannot run in memory: replace it with "
+        f"raytx.testing.with_fakes(app, fake), or test the real one with {tool} or {command}"
+    )
 
 
 class ParticipantSpec(msgspec.Struct, frozen=True):

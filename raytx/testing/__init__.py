@@ -3,6 +3,7 @@
 from raytx.testing.benches import ServiceBench, SqlServiceBench
 from raytx.testing.contract.check import check_app, check_service
 from raytx.testing.contract.report import ContractReport, Finding, Rule
+from raytx.testing.fakes import with_fakes
 from raytx.testing.simulation.crash_sweep import SweepReport, sweep
 from raytx.testing.simulation.fault_options import Options
 from raytx.testing.simulation.outside import provider_books
@@ -30,4 +31,5 @@ __all__ = [
     "provider_books",
     "sweep",
     "tell",
+    "with_fakes",
 ]

@@ -36,9 +36,10 @@ from raytx.orchestrator.definitions.service_kind import ServiceKind
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, OutsideCall, config_error
 from raytx.orchestrator.extras import from_extra
 from raytx.orchestrator.storage.postgres.url import DatabaseUrl
-from raytx.testing.contract.check import check_app, services_of
+from raytx.testing.contract.check import check_app, reach_absent_services, services_of
 from raytx.testing.contract.events import bodies_of
 from raytx.testing.contract.report import ContractReport
+from raytx.testing.fakes import in_memory, is_rebound, unconfigured, without
 from raytx.testing.simulation.crash_sweep import SweepReport, TrialResult, sweep
 from raytx.testing.simulation.fault_options import forks_of
 from raytx.testing.simulation.guarantees import Guarantee
@@ -69,6 +70,7 @@ FAILURES_MAX = 5
 POSTGRES_BATCH = 50
 _UNSIMULATED = (
     "a flow with a DatabaseService or WebService gets the contract check, but no sweep or simulator"
+    " unless you replace that service with raytx.testing.with_fakes"
 )
 _UNREPEATABLE = (
     "this violation did not recur when its schedule ran again, so the replay may pass: check "
@@ -202,7 +204,9 @@ def _app_errors_reported(plan: CheckPlan) -> Iterator[Tracebacks]:
 
 def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
     app, path, names = find_sagas(plan)
-    _check_database_options(plan, app)
+    is_in_memory = _stays_in_memory(plan, app, names)
+    if not is_in_memory:
+        _check_database_options(plan, app)
     forks_of(plan.variation)
     if not names and "contract" not in plan.parts:
         raise config_error(
@@ -216,8 +220,10 @@ def _run_all(plan: CheckPlan, progress: Progress, results: Results) -> Results:
             bodies_of(event)
     if "contract" in plan.parts:
         with results.timed("contract"):
-            results.contracts = _check_contracts(plan, app, names)
-    results.unsimulated = [name for name in names if _uses_databases(app.saga(name))]
+            results.contracts = _check_contracts(plan, app, names, is_in_memory=is_in_memory)
+    results.unsimulated = [
+        name for name in names if _uses_databases(app.saga(name)) and not is_in_memory
+    ]
     names = [name for name in names if name not in results.unsimulated]
     if results.unsimulated and not (names or "contract" in plan.parts):
         raise config_error(f"--only: {_UNSIMULATED}: add contract")
@@ -242,13 +248,28 @@ def _report_sweep(progress: Progress, saga: str, runs: int, case: int, cases: in
     progress(saga, f"{saga}: crash sweep, case {case} of {cases}, {runs:,} runs")
 
 
+def _stays_in_memory(plan: CheckPlan, app: App, names: list[str]) -> bool:
+    """Whether to leave out the app's database and web services, which these flows do not use."""
+    absent = app.by_service.keys() - in_memory(app).by_service.keys()
+    if plan.schema is not None or not (names and absent):
+        return False
+    sagas = [*map(app.saga, names), *(saga for saga, _ in app.opening_inputs())]
+    if not any(absent & services_of(saga) for saga in sagas):
+        return True
+    if absent == app.web_services.keys() and not unconfigured(app):
+        return False
+    # A flow may list services that it never calls.
+    return not reach_absent_services(app, names)
+
+
 def _check_database_options(plan: CheckPlan, app: App) -> None:
     if plan.postgres is None or plan.schema is None:
         options = {"--postgres URL": plan.postgres, "--schema FILE": plan.schema}
         missing = " and ".join(name for name, value in options.items() if value is None)
         remedy = (
             f"add {missing}: FILE is the SQL that creates and fills these tables, and the test "
-            "runs that SQL in a scratch database on the --postgres server"
+            "runs that SQL in a scratch database on the --postgres server. Or replace the service "
+            "with raytx.testing.with_fakes"
         )
         refuse_own_tables(app.services, remedy)
         for name in _with_scratch_databases(app):
@@ -256,6 +277,9 @@ def _check_database_options(plan: CheckPlan, app: App) -> None:
                 f"service {name!r} has tables in its own database, so {remedy}. If the services "
                 "need different tables, name a folder with a SERVICE.sql for each"
             )
+    for name, problem in unconfigured(app).items() if "contract" in plan.parts else ():
+        if name in app.web_services:
+            raise config_error(problem)
     if plan.schema is not None and not (_with_scratch_databases(app) or _shared_schema(plan, app)):
         raise config_error(
             "--schema: the app has no SqlService or DatabaseService: omit the option"
@@ -280,34 +304,37 @@ def _uses_databases(saga: Saga) -> TypeGuard[Flow]:
 
 
 @lru_cache(maxsize=4)
-def _simulated(app: App) -> App:
+def _simulated(app: App, tested: str, *, has_schema: bool) -> App:
     """Leave out each `DatabaseService`. Its flows do nothing, so others can still start them."""
-    if not app.databases:
-        return app
 
     async def nothing(_tx: object, _input: object) -> None: ...
 
-    sagas = [
-        replace(saga, run=nothing, services=[], example=None) if _uses_databases(saga) else saga
-        for saga in app.sagas
-    ]
-    services = [
-        service for service in app.services if service.raytx_kind is not ServiceKind.DATABASE
-    ]
-    return replace(app, services=services, sagas=sagas)
+    if app.databases:
+        kept = {tested, *(name for name, _ in app.opening)}
+        sagas = [
+            replace(saga, run=nothing, services=[], example=None)
+            if _uses_databases(saga) and saga.name not in kept
+            else saga
+            for saga in app.sagas
+        ]
+        app = without(replace(app, sagas=sagas), dict.fromkeys(app.databases, _UNSIMULATED))
+    return app if has_schema else in_memory(app)
 
 
-def _check_contracts(plan: CheckPlan, app: App, sagas: list[str]) -> list[ContractReport]:
+def _check_contracts(
+    plan: CheckPlan, app: App, sagas: list[str], *, is_in_memory: bool
+) -> list[ContractReport]:
+    services = {service for name in sagas for service in services_of(app.saga(name))}
     check = partial(
         check_app,
         app,
-        services={service for name in sagas for service in services_of(app.saga(name))},
+        services=services & in_memory(app).by_service.keys() if is_in_memory else services,
         flows=sagas,
         ignore_keys=plan.ignore_keys,
         ignore_attributes=plan.ignore_attributes,
     )
     has_schema = plan.postgres is not None and plan.schema is not None
-    if not (has_schema or app.web_services):
+    if is_in_memory or not (has_schema or app.web_services):
         return check()
     with from_extra("postgres", "a test on PostgreSQL"):
         from raytx.testing.contract.database_harness import database_harnesses  # noqa: PLC0415
@@ -318,8 +345,8 @@ def _check_contracts(plan: CheckPlan, app: App, sagas: list[str]) -> list[Contra
         if plan.postgres is not None and plan.schema is not None:
             if shared := _shared_schema(plan, app):
                 database = stack.enter_context(scratch_database(plan.postgres, shared))
-            services = _with_scratch_databases(app).values()
-            harnesses = database_harnesses(services, plan.postgres, plan.schema)
+            scratch = _with_scratch_databases(app).values()
+            harnesses = database_harnesses(scratch, plan.postgres, plan.schema)
             databases |= stack.enter_context(harnesses)
         if app.web_services:
             from raytx.testing.contract.web_harness import web_harnesses  # noqa: PLC0415 - httpx2 is an extra
@@ -373,7 +400,8 @@ def _run_batch(plan: CheckPlan, path: str, saga: str, cases: list[Case]) -> Batc
 @contextmanager
 def _simulator(plan: CheckPlan, path: str, saga: str) -> Iterator[Simulator]:
     app = load_app(path)
-    workload, schema = Workload(_simulated(app), saga), _shared_schema(plan, app)
+    schema = _shared_schema(plan, app)
+    workload = Workload(_simulated(app, saga, has_schema=schema is not None), saga)
     if plan.postgres is None or (app.databases and not schema):
         yield _opened(workload, on_disk=plan.on_disk)
         return
@@ -395,9 +423,15 @@ def _opened(workload: Workload, **engine: Any) -> Simulator:
 
 
 def _app_with(module: Any, saga: Saga) -> str:
-    for name, value in vars(module).items():
-        if isinstance(value, App) and saga in value.sagas:
-            return f"{module.__name__}:{name}"
+    """Prefer an app with fakes, which has a copy of the flow, to the real one that it imports."""
+    apps = {name: value for name, value in vars(module).items() if isinstance(value, App)}
+    is_imported = isinstance(saga, Flow) and saga.run.__module__ != module.__name__
+    real = [name for name, app in apps.items() if saga in app.sagas]
+    faked = [
+        name for name, app in apps.items() if any(is_rebound(flow, saga) for flow in app.sagas)
+    ]
+    for name in (*faked, *real) if is_imported else (*real, *faked):
+        return f"{module.__name__}:{name}"
     raise config_error(
         f"{module.__name__} has no App with the flow {saga.name!r}: "
         "name the app with --app MODULE:ATTRIBUTE"

@@ -54,6 +54,8 @@ from raytx.testing.contract.rules import (
     takes_snapshots,
 )
 from raytx.testing.contract.slow_patterns import PreparedStep, SlowPatterns
+from raytx.testing.fake_limits import NEEDS_FAKE
+from raytx.testing.fakes import in_memory
 
 if TYPE_CHECKING:
     from raytx.testing.contract.lane_harness import LaneHarness
@@ -109,12 +111,19 @@ def check_app(
         DefiniteError: E_SAGA_DEFINITION if an example or the opening is invalid, or if the check
             cannot make up a valid body for an event. The message says how to add samples.
     """
+    whole = app
     if database is None and databases is None:
-        refuse_in_memory(app.services)
+        refuse_in_memory(service for service in app.services if service.name in services)
+        app = in_memory(app)
     setup = Setup(seed, ignore_keys, ignore_attributes, database)
     run = _CleanRun(app, setup, databases or {})
     entries = run.run_opening()
     checks = run.run_examples(examples)
+    if flows is None:
+        flows = [flow.name for flow in checks if not services or services_of(flow) & {*services}]
+    for flow, check in checks.items():
+        if check.needs_fake and flow.name in flows:
+            raise DefiniteError(ErrorCode.CONFIG, f"flow {flow.name!r}: {check.needs_fake}")
     reports = []
     for name, service in app.by_service.items():
         if services and name not in services:
@@ -125,9 +134,15 @@ def check_app(
             harness, recorded = ContractHarness(service, setup, entries[name]), run.recorded[name]
             samples = list(recorded.samples)
             reports.append(_check(harness, samples, _case_numbers(cases, case), {}, recorded))
-    if flows is None:
-        flows = [flow.name for flow in checks if not services or services_of(flow) & {*services}]
-    return reports + [check.report(app) for flow, check in checks.items() if flow.name in flows]
+    return reports + [check.report(whole) for flow, check in checks.items() if flow.name in flows]
+
+
+def reach_absent_services(app: App, flows: Collection[str]) -> bool:
+    """Whether an example of these flows may need a service that cannot run in memory."""
+    run = _CleanRun(in_memory(app), Setup(0), {})
+    run.run_opening()
+    checks = run.run_examples(EXAMPLES)
+    return any(check.needs_fake for flow, check in checks.items() if flow.name in flows)
 
 
 def services_of(saga: Saga) -> set[str]:
@@ -365,7 +380,7 @@ class _CleanRun:
                 refused = f"{last.code} {last.message}" if isinstance(last, Fail) else ""
             else:
                 refused = self._transact(saga, sent)
-            if refused:
+            if refused and not refused.startswith(NEEDS_FAKE):
                 raise DefiniteError(
                     ErrorCode.SAGA_DEFINITION,
                     f"the app's opening transaction {number} was aborted: {saga.name}: {refused}",

@@ -48,6 +48,7 @@ from raytx.testing.contract.harness import BEGAN_MS
 from raytx.testing.contract.repeated_calls import RepeatedCalls
 from raytx.testing.contract.report import ContractReport, Rule, Verdicts, short
 from raytx.testing.contract.side_effects import NondeterminismCheck, collector_paused
+from raytx.testing.fake_limits import NEEDS_FAKE, ONE_WRITE
 
 # The maximum number of paths explored per example.
 PATHS_MAX = 32
@@ -142,6 +143,8 @@ class FlowCheck:
         self._flow, self._services, self._verdicts = flow, services, Verdicts(seed)
         self._nondeterminism = NondeterminismCheck(sleeps=True)
         self._paths: list[Path] = []
+        # Why a path could not use a service that was left out.
+        self.needs_fake = ""
         self._notes: dict[str, None] = {}
         self._repeats = RepeatedCalls()
         # The events of each `tx.receive` whose loop did not end on the first of them.
@@ -195,6 +198,8 @@ class FlowCheck:
             last = self._follow(path, choices)
         self._services.end(flow, payload, last, keep=keep)
         path.ending = _ending(last)
+        if isinstance(last, Fail) and last.code == NEEDS_FAKE:
+            self.needs_fake = last.message
         self._paths.append(path)
         used = self._nondeterminism.first_use()
         self._expect(Rule.DETERMINISTIC, used and _used(used), path)
@@ -465,6 +470,8 @@ def await_advice(message: str) -> str:
 
 
 def _fault(last: Next, path: Path) -> str:
+    if isinstance(last, Fail) and ONE_WRITE in last.message:
+        return last.message
     if not isinstance(last, Fail) or not last.is_fault:
         return ""
     if last.code == ErrorCode.REPLAY:

@@ -91,8 +91,14 @@ class SimulatedClient(SimulatedProcess):
         if self.waiting:
             self.cluster.coverage.fire("caller_crash")
 
-    def submit(self, saga: str, key: str, payload: bytes, deadline_ms: int) -> None:
-        self._begin(lambda number: SubmitRequest(number, key, saga, payload, deadline_ms))
+    def submit(
+        self, saga: str, key: str, payload: bytes, deadline_ms: int, start_ms: int = 0
+    ) -> None:
+        self._begin(
+            lambda number: SubmitRequest(
+                number, key, saga, payload, deadline_ms, "", None, start_ms
+            )
+        )
 
     def signal(self, signal: Signal) -> None:
         self._start(self._signal(signal))

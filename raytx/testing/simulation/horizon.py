@@ -39,11 +39,13 @@ class Horizon:
     Attributes:
         end_ms: the time at which the simulation ends, in Unix ms.
         schedules: the schedules that the shards run, which is none by default.
+        stalled: the transactions that wait for an outage which lasts until the end.
     """
 
     def __init__(self) -> None:
         self.end_ms = NEVER_MS
         self.schedules: list[Schedule] = []
+        self.stalled: set[str] = set()
         self._depths: dict[str, int] = {}
 
     def end_at(self, app: App, end_ms: int) -> None:
@@ -78,7 +80,13 @@ class Horizon:
         return msgspec.structs.replace(command, request=encode(postponed))
 
     def is_beyond(self, stored: StoredTransaction) -> bool:
+        if stored.begun.transaction in self.stalled:
+            return True
         return stored.flow is not None and (stored.flow.wake_ms or 0) >= self.end_ms
+
+    def left_open(self, log: LogContents) -> set[str]:
+        """Return the transactions that rightly keep their holds at the end."""
+        return {txn for txn, stored in log.held().items() if self.is_beyond(stored)}
 
     def next_ticks_ms(self, log: LogContents) -> list[int]:
         """Return the next tick of each schedule that has ticks left."""

@@ -46,6 +46,7 @@ Histories = Mapping[str, list[StepState]]
 
 def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
     log = cluster.stores.read_log()
+    still_open = cluster.horizon.left_open(log)
     readers = {name: cluster.stores.read_service(name) for name in cluster.app.by_service}
     try:
         yield from ((Guarantee.INTACT, text) for text in cluster.stores.damages())
@@ -75,10 +76,13 @@ def findings(cluster: SimulatedCluster) -> Iterator[Finding]:
             yield from _isolation_and_waits(cluster, log, readers)
         yield from (
             (Guarantee.NO_ORPHAN, text)
-            for text in cluster.outside.left(readers, log.watermark_ms, cluster.decisions)
+            for text in cluster.outside.left(
+                readers, log.watermark_ms, cluster.decisions, still_open
+            )
         )
         yield from (
-            (Guarantee.NO_ORPHAN, text) for text in cluster.outside.wrong_holds(cluster.decisions)
+            (Guarantee.NO_ORPHAN, text)
+            for text in cluster.outside.wrong_holds(cluster.decisions, still_open)
         )
         yield from ((Guarantee.NO_ORPHAN, text) for text in cluster.outside.early_voids())
         for check in cluster.final_checks:

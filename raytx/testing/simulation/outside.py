@@ -7,7 +7,7 @@ run reuses the same ids.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import deepcopy
@@ -221,11 +221,12 @@ class Outside:
         readers: Mapping[str, LedgerReader],
         watermark_ms: int,
         decisions: Mapping[str, Decided],
+        still_open: Container[str] = (),
     ) -> Iterator[str]:
         """Yield the external effects that remain in the end but belong to no committed step."""
         oldest = oldest_id(watermark_ms)
         for effect, captured in self.held.items():
-            if effect in self._by_hand:
+            if effect in self._by_hand or effect.transaction in still_open:
                 continue
             row = row_of(readers[effect.service], effect.transaction, effect.step)
             is_committed = row is not None and row.state == "COMMITTED"
@@ -238,6 +239,8 @@ class Outside:
                     f"{effect.step}: {_describe(row)}"
                 )
         for effect, request in self.effects.items():
+            if effect.transaction in still_open:
+                continue
             if effect.transaction < oldest:
                 # The transaction's row may have been purged, so the effect cannot be checked.
                 continue
@@ -248,10 +251,14 @@ class Outside:
                 )
                 yield f"{where}, and nothing undid it: {_describe(row)}"
 
-    def wrong_holds(self, decisions: Mapping[str, Decided]) -> Iterator[str]:
+    def wrong_holds(
+        self, decisions: Mapping[str, Decided], still_open: Container[str] = ()
+    ) -> Iterator[str]:
         """Yield the holds at fake providers that contradict their transaction's decision."""
         for service, books in self.books.items():
             for name, hold in books.holds.items():
+                if hold.transaction in still_open:
+                    continue
                 commits = _commits(decisions[hold.transaction], hold.step)
                 decision = Decision.COMMIT if commits else Decision.ABORT
                 if hold.state is HoldState.IGNORED and decision is not Decision.COMMIT:

@@ -15,15 +15,20 @@ from typing import Any
 from raytx.actors.runtime.handlers.operation import Refused
 from raytx.actors.runtime.under_test.fault_injection import SIMULATED_DECLINE
 from raytx.admin.audit_sends import sends_of
+from raytx.client.arguments import encoded_event
+from raytx.client.array_values import as_python
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.definitions.event import Event, check_item, encode_again
 from raytx.orchestrator.definitions.flow import Flow
-from raytx.orchestrator.definitions.saga import Saga, decode_plain
+from raytx.orchestrator.definitions.saga import Saga, decode_plain, in_ms
 from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
 from raytx.orchestrator.wire.messages import BUILT_IN, FlowWait, OutcomeMessage, OutcomeStatus
 from raytx.orchestrator.wire.records import Begun, Decision, Staged, StoredTransaction
+from raytx.testing.fake_limits import NEEDS_FAKE
+from raytx.testing.fakes import in_memory
 from raytx.testing.simulation.cluster import BOOT_MS
+from raytx.testing.simulation.lasting_outages import watch_outages
 from raytx.testing.simulation.process import PROVIDER_FAULTS
 from raytx.testing.simulation.scripted_cluster import (
     EVERY_ROLE,
@@ -64,6 +69,7 @@ class Submission:
     deadline_ms: int
     cancelled_ms: int | None
     after_ms: int = 0
+    start_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -102,16 +108,19 @@ class Scenario:
     # When the scenario begins, in Unix ms, and how long it lasts. 0 means the default.
     now_ms: int = 0
     lasting_ms: int = 0
+    # Each cancel is a key and its time from the start, in ms.
+    cancels: tuple[tuple[str, int], ...] = ()
 
     def submitted(
         self,
         saga: str | Saga,
         data: Any,
         *,
-        key: str = "",
-        deadline_ms: int = 0,
+        key: str | None = "",
+        deadline_ms: int | timedelta | None = 0,
         cancelled_ms: int | None = None,
         after: timedelta = _AT_ONCE,
+        at: datetime | None = None,
     ) -> Scenario:
         """Submit a transaction.
 
@@ -122,6 +131,7 @@ class Scenario:
             deadline_ms: the transaction's deadline; 0 uses the flow's own deadline.
             cancelled_ms: if given, cancel the transaction this many simulated ms after the submit.
             after: the time from the start of the scenario to the submit.
+            at: as in `Client.submit`. A time in the past has the effect of `Client.start`.
 
         Raises:
             DefiniteError: E_UNKNOWN_SAGA or E_INVALID_INPUT.
@@ -129,15 +139,22 @@ class Scenario:
         key = key or f"transaction-{len(self.submissions)}"
         name = saga if isinstance(saga, str) else saga.name
         newest = self.app.saga(name)
-        if not isinstance(saga, str) and saga.version != newest.version:
-            raise DefiniteError(
-                ErrorCode.UNKNOWN_SAGA,
-                f"saga: the app runs new transactions of {name} with version {newest.version}, "
-                f"not {saga.version}",
-            )
-        payload = newest.encode_input(data)
-        added = Submission(name, key, payload, deadline_ms, cancelled_ms, _delay_ms(after))
+        try:
+            payload = newest.encode_input(data)
+        except DefiniteError:
+            payload = newest.encode_input(as_python(data))
+        times = in_ms(deadline_ms or 0), cancelled_ms, _delay_ms(after)
+        added = Submission(name, key, payload, *times, 0 if at is None else _unix_ms(at, "at"))
         return replace(self, submissions=(*self.submissions, added))
+
+    def cancelled(self, key: str, *, after: timedelta = _AT_ONCE) -> Scenario:
+        """Cancel any transaction, such as a child.
+
+        Args:
+            key: the transaction's key.
+            after: the time from the start of the scenario to the cancel.
+        """
+        return replace(self, cancels=(*self.cancels, (key, _delay_ms(after))))
 
     def signalled(
         self,
@@ -180,7 +197,7 @@ class Scenario:
             raise invalid_input(problem)
         known = flow.event_named(name)
         # The log keeps the body as the shard reads it, with its values in their declared types.
-        payload = encode_again(known, known.encode(body))
+        payload = encode_again(known, encoded_event(known, body)[1])
         added = SentEvent(key, known.name, item, payload, _delay_ms(after), early)
         return replace(self, events=(*self.events, added))
 
@@ -191,8 +208,8 @@ class Scenario:
         next, stops after three calls of `tx.start`.
 
         Args:
-            duration: how long the scenario runs. A transaction that is still asleep at the end has
-                the outcome "WAITING".
+            duration: how long the scenario runs. A transaction that still sleeps at the end, or has
+                waited 400 s for an outage to pass, has the outcome "WAITING".
         """
         return replace(self, lasting_ms=max(_delay_ms(duration, "duration"), 1))
 
@@ -303,23 +320,35 @@ class Scenario:
         """
         faults: list[Fault] = [*self.crashes, *self.message_faults, *self.provider_faults]
         cluster = ScriptedCluster(
-            run_opening(self.app), faults, self.refusing, dict(self.refusals), self.shards
+            run_opening(in_memory(self.app)),
+            faults,
+            self.refusing,
+            dict(self.refusals),
+            self.shards,
         )
         if self.now_ms:
             cluster.jumped_ms = self.now_ms - BOOT_MS - cluster.wall_ms
         if self.lasting_ms:
             cluster.horizon.end_at(self.app, cluster.wall_ms + BOOT_MS + self.lasting_ms)
+            watch_outages(cluster)
         unsent = list(self.events)
         cluster.on_milestone.append(partial(_at_milestone, cluster, unsent))
         try:
             cluster.boot()
             for submission in self.submissions:
                 _submit(cluster, submission)
+            for key, after_ms in self.cancels:
+                cluster.plan_by_wall_clock(after_ms, partial(cluster.client.cancel, key))
             cluster.finish()
         except ViolationError as error:
             cluster.stop()
+            _check_fakes(cluster)
             raise _failure(cluster, str(error), error.guarantee) from None
         ended = Ended(cluster, self)
+        _check_fakes(cluster)
+        if self.lasting_ms:
+            # These flows might have waited for their events later.
+            unsent = [event for event in unsent if not _is_open(cluster, event.key)]
         unmet = [fault for fault, left in cluster.pending.items() if left]
         steps = [f"a step {step!r}" for step in cluster.refusals if step not in cluster.refused]
         if missed := ", ".join(map(str, [*unmet, *unsent, *steps])):
@@ -330,7 +359,7 @@ class Scenario:
         """Run the scenario, and check the outcome of its first transaction.
 
         Args:
-            status: "COMMITTED", "ABORTED", or "REJECTED" if the submit started no transaction.
+            status: "COMMITTED", "ABORTED", "WAITING", or "REJECTED" if the submit started nothing.
             code: if given, the code with which the transaction must have aborted.
             states: the expected state of each named step, as in `charge="ROLLED_BACK"`. A state is
                 "COMMITTED", "ROLLED_BACK", "REFUSED", "DONE" (for an after-commit step), or "" if
@@ -496,11 +525,26 @@ def given(app: App, *, shards: int = 1, now: datetime | None = None) -> Scenario
     Raises:
         DefiniteError: E_INVALID_INPUT if `now` has no time zone, or is before 1971.
     """
-    if now is None:
-        return Scenario(app, shards=shards)
-    if not isinstance(now, datetime) or now.utcoffset() is None or now.year <= _EPOCH.year:
-        raise invalid_input(f"now: must be a datetime with a time zone, after 1970; got {now!r}")
-    return Scenario(app, shards=shards, now_ms=_delay_ms(now - _EPOCH))
+    return Scenario(app, shards=shards, now_ms=0 if now is None else _unix_ms(now, "now"))
+
+
+def _unix_ms(when: datetime, field: str) -> int:
+    if not isinstance(when, datetime) or when.utcoffset() is None or when.year <= _EPOCH.year:
+        raise invalid_input(
+            f"{field}: must be a datetime with a time zone, after 1970; got {when!r}"
+        )
+    return _delay_ms(when - _EPOCH)
+
+
+def _is_open(cluster: ScriptedCluster, key: str) -> bool:
+    stored = cluster.stores.read_log().by_key(key)
+    return stored is not None and stored.decided is None
+
+
+def _check_fakes(cluster: ScriptedCluster) -> None:
+    for txn, decided in cluster.decisions.items():
+        if decided.code == NEEDS_FAKE and txn not in cluster.initial.decisions:
+            raise DefiniteError(ErrorCode.CONFIG, decided.message) from None
 
 
 def _outcome_of(stored: StoredTransaction) -> OutcomeMessage:
@@ -539,7 +583,7 @@ def _submit(cluster: ScriptedCluster, one: Submission) -> None:
     client = cluster.client
 
     def submit() -> None:
-        client.submit(one.saga, one.key, one.payload, one.deadline_ms)
+        client.submit(one.saga, one.key, one.payload, one.deadline_ms, one.start_ms)
         if one.cancelled_ms is not None:
             cluster.plan_by_wall_clock(one.cancelled_ms, lambda: client.cancel(one.key))
 

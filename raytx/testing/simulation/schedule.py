@@ -284,7 +284,9 @@ def at_rest(cluster: SimulatedCluster) -> bool:
     # A caller may be waiting for a flow that sleeps beyond the end of the run.
     if client.waiting and (cluster.horizon.end_ms == NEVER_MS or cluster.has_requests_under_way()):
         return False
-    return not wakes_ms(cluster) and not _locks(cluster)
+    if wakes_ms(cluster):
+        return False
+    return {txn for _, txn, _ in _locks(cluster)} <= cluster.horizon.left_open(_log(cluster))
 
 
 def wakes_ms(cluster: SimulatedCluster) -> list[int]:

@@ -134,6 +134,8 @@ class ScriptedCluster(SimulatedCluster):
         if not after_ms:
             self.plan(0, action)
             return
+        if self.wall_ms + after_ms > self.horizon.end_ms:
+            return
         insort(self._alarms, (self.wall_ms + after_ms, action), key=itemgetter(0))
         self._plan_tick()
 

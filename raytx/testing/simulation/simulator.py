@@ -12,6 +12,7 @@ from functools import lru_cache
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import refuse_in_memory
 from raytx.orchestrator.extras import from_extra
+from raytx.testing.fake_limits import NEEDS_FAKE
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.failure_catalogue import Marks
 from raytx.testing.simulation.fault_options import Options
@@ -265,7 +266,7 @@ def _submit_opening(cluster: SimulatedCluster, app: App) -> None:
         cluster.run_as(cluster.client, cluster.client.submit, name, f"opening-{number}", payload, 0)
         settle(cluster)
         outcome = cluster.answers[-1].outcome
-        if outcome.code:
+        if outcome.code not in ("", NEEDS_FAKE):
             raise OpeningError(
                 f"opening transaction {number} ({name}) aborted: {outcome.code} {outcome.message}"
             )

@@ -25,8 +25,10 @@ from raytx.testing import ServiceBench, check_app, check_service, given
 APPS = ["wallets", "cards", "transfers", "bills", "sponsors", "approvals", "checkout"]
 RUN_HERE = {*APPS, "airline", "trips", "patient", "dues", "statements", "spans", "shop_on_ray"}
 RUN_HERE |= {"memberships", "refunds", "nightly", "parties", "flexible", "payments"}
+RUN_HERE |= {"shipments", "ordering"}
 TEST_MODULES = {
     "test_memberships",
+    "test_ordering",
     "test_trips",
     "test_wallets",
     "test_cards",
@@ -380,3 +382,22 @@ def test_the_party_recipe_needs_three_friends_and_no_withdrawal(examples: Path) 
     assert scenario.expect("COMMITTED").value() == ["a", "c", "d"]
     withdrawn = scenario.signalled("withdrawn", {"approved": False}, after=timedelta(minutes=90))
     withdrawn.expect("ABORTED", "WITHDRAWN", debit="ROLLED_BACK")
+
+
+def test_an_orders_status_follows_its_shipments(examples: Path, raytx_connect) -> None:
+    client = raytx_connect("test_ordering:app", opening=True)
+    ordering = importlib.import_module("ordering")
+    client.submit("place", ordering.example(1), key="o1").outcome()
+    client.signal(ordering.packed, key="o1/1", wait_ms=60_000).answer()
+    client.lookup(key="o1/1").applied().answer()
+    status = client.query(ordering.shipments.query_status, "o1").answer()
+    assert status == {"o1/1": "shipped", "o1/2": "open"}
+    assert client.submit("cancel", {"id": "o1/1"}).outcome().code == "NOT_OPEN"
+
+
+@pytest.mark.slow
+def test_the_order_passes_the_crash_sweep_with_its_fake(examples: Path) -> None:
+    options = ["--seeds=20", "--pairs=0", "--workers=1", "--json"]
+    ended = CliRunner().invoke(cli, ["test", "test_ordering:app", *options])
+    assert ended.exit_code == 0, ended.output
+    assert json.loads(ended.stdout)["sweeps"]["place"]["ok"]

@@ -1,0 +1,89 @@
+"""Holds a flow to the limits of the services that a test has replaced or left out.
+
+The flow cannot catch a violation, because a fallback would hide it from the test.
+"""
+
+# ruff: noqa: SLF001 - this module wraps the two methods through which a `Tx` awaits anything
+
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from functools import wraps
+from typing import Any, Final, NamedTuple, NoReturn
+
+from raytx.orchestrator.core.flows.moves import wait_after_sql
+from raytx.orchestrator.definitions.asked import FlowStep, Target, WaitFor
+from raytx.orchestrator.definitions.tx import StepError, Tx
+from raytx.orchestrator.errors import ErrorCode
+
+# The code with which a flow aborts at a service that was left out.
+NEEDS_FAKE: Final = "RAYTX_NEEDS_FAKE"
+ONE_WRITE: Final = "a flow can make only one writing call to a web service"
+_Run = Callable[[Tx, Any], Awaitable[Any]]
+
+
+class FakeLimits(NamedTuple):
+    # The services after whose steps a flow cannot wait.
+    databases: Collection[str]
+    # The services that allow one write, each with the operations that only read.
+    reads: Mapping[str, Collection[str]]
+    # The services that were left out, each with the reason.
+    absent: Mapping[str, str]
+
+    def applied_to(self, function: _Run) -> _Run:
+        @wraps(function)
+        async def run(tx: Tx, data: Any) -> Any:
+            guard = _Guard(self, tx)
+            vars(tx).update(_run_step=guard.run_step, _sleep=guard.sleep)
+            value = await function(tx, data)
+            for step in tx._asked.performs:
+                guard.check_present(step)
+            return value
+
+        return run
+
+
+class _Guard:
+    """Watches one run of a flow's function."""
+
+    def __init__(self, limits: FakeLimits, tx: Tx) -> None:
+        self._limits, self._asked = limits, tx._asked
+        self._run_step, self._sleep = tx._run_step, tx._sleep
+        self._first_sql_step: FlowStep | None = None
+        self._writes: dict[str, FlowStep] = {}
+
+    async def run_step(self, step: FlowStep, target: Target) -> Any:
+        self.check_present(step)
+        if step.service in self._limits.databases:
+            self._first_sql_step = self._first_sql_step or step
+        if step.service in self._limits.reads:
+            self._check_unwritten(step)
+            if step.operation not in self._limits.reads[step.service]:
+                self._writes[step.service] = step
+        return await self._asked.track(self._run_step(step, target), step)
+
+    async def sleep(self, wait: WaitFor) -> None:
+        if self._first_sql_step is not None:
+            message = wait_after_sql(self._first_sql_step, wait).message
+            self._asked.refuse(message.removesuffix(f" ({wait.site})"))
+        await self._sleep(wait)
+
+    def check_present(self, step: FlowStep) -> None:
+        if not step.abandoned and (reason := self._limits.absent.get(step.service)):
+            self._abort(step, NEEDS_FAKE, reason)
+
+    def _check_unwritten(self, step: FlowStep) -> None:
+        write = self._writes.get(step.service)
+        if write and not (write.abandoned or (write.answer and write.answer.code)):
+            message = (
+                f"{ONE_WRITE}, but step {step.name!r} follows {write.name!r} at {step.service!r}: "
+                "use web.send_all, or set `stays_open = True` on the real service. If the earlier "
+                f"step only reads, set `read_only = [{write.operation!r}]` on the fake"
+            )
+            self._abort(step, ErrorCode.SERVICE_DEFINITION, message)
+
+    def _abort(self, step: FlowStep, code: str, message: str) -> NoReturn:
+        message = f"{message} ({step.site})"
+        if self._asked.parks_on_fault and code != NEEDS_FAKE:
+            # The real service's refusal would park this transaction too.
+            self._asked.refuse(f"{code}: {message}")
+        self._asked.fatal = self._asked.fatal or StepError(code, message, step.service, step.name)
+        self._asked.refuse(message)

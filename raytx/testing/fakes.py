@@ -1,0 +1,172 @@
+"""Copies of an app for tests, in which services are replaced by fakes or left out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from copy import copy
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any
+
+from pydantic import BaseModel
+
+from raytx.actors.runtime.handlers.binding import definition_error
+from raytx.actors.service import Service
+from raytx.orchestrator.application.app import App
+from raytx.orchestrator.application.participant import why_not_in_memory
+from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.definitions.service_kind import ServiceKind
+from raytx.orchestrator.definitions.tx import Abort
+from raytx.orchestrator.errors import DefiniteError, ErrorCode, invalid_input
+from raytx.orchestrator.values.boxes import Box
+from raytx.testing.fake_limits import NEEDS_FAKE, FakeLimits
+
+
+def with_fakes(app: App, *fakes: Service) -> App:
+    """Return a copy of the app in which each fake replaces the service of the same name.
+
+    Args:
+        app: the app, which stays unchanged.
+        fakes: services with the same operations, requests and results as the real ones.
+
+    Raises:
+        DefiniteError: E_SERVICE_DEFINITION if a fake differs from its service.
+    """
+    if not isinstance(app, App):
+        raise invalid_input(f"app: must be an App; got a {type(app).__name__}")
+    by_name = App(fakes, []).by_service
+    databases, reads = set[str](), dict[str, frozenset[str]]()
+    for fake in fakes:
+        real: Any = app.by_service.get(fake.name)
+        if real is None:
+            problem = f"is {fake.name!r}, but the app has only {', '.join(app.by_service)}"
+            raise definition_error(type(fake), "name", problem)
+        for member, problem in _differences(fake, real):
+            raise definition_error(type(fake), member, problem)
+        if fake.name in app.databases and fake.raytx_kind is not ServiceKind.DATABASE:
+            databases.add(fake.name)
+        is_web = fake.name in app.web_services and not getattr(fake, "raytx_prepares_early", False)
+        if is_web and not real.stays_open:
+            reads[fake.name] = _reads_of(fake)
+    return _with_services(app, {**app.by_service, **by_name}, FakeLimits(databases, reads, {}))
+
+
+@lru_cache(maxsize=16)
+def in_memory(app: App) -> App:
+    """Leave out the services that need PostgreSQL."""
+    absent = (service for service in app.services if service.raytx_kind.uses_sql)
+    return without(app, {service.name: why_not_in_memory(service) for service in absent})
+
+
+def unconfigured(app: App) -> dict[str, str]:
+    """Say what is wrong with the settings of each database or web service, without connecting."""
+    problems = {}
+    for name, service in app.databases.items():
+        try:
+            service.check_settings()
+            service.connection_options()
+        except DefiniteError as error:
+            if error.code != ErrorCode.CONFIG:
+                raise
+            problems[name] = f"{error.message}, or replace it with raytx.testing.with_fakes"
+    return problems
+
+
+def without(app: App, absent: Mapping[str, str]) -> App:
+    """Leave out services. A flow that uses one aborts with `NEEDS_FAKE` and the given message."""
+    kept = {name: service for name, service in app.by_service.items() if name not in absent}
+    return _with_services(app, kept, FakeLimits((), {}, absent)) if absent else app
+
+
+def is_rebound(one: Saga, original: Saga) -> bool:
+    """Whether `with_fakes` has made one flow from the other."""
+    return (
+        isinstance(one, Flow)
+        and isinstance(original, Flow)
+        and one is not original
+        and one.targets is original.targets
+    )
+
+
+def _with_services(app: App, services: Mapping[str, Any], limits: FakeLimits) -> App:
+    sagas = [_rebound(saga, services, limits) for saga in app.sagas]
+    return replace(app, services=list(services.values()), sagas=sagas)
+
+
+def _rebound(saga: Saga, services: Mapping[str, Any], limits: FakeLimits) -> Saga:
+    if absent := [
+        limits.absent[step.service] for step in saga.steps if step.service not in services
+    ]:
+        return _aborting(saga, absent[0])
+    if not isinstance(saga, Flow):
+        return saga
+    listed = [services[service.name] for service in saga.services if service.name in services]
+    is_limited = any(
+        one.name in (*limits.databases, *limits.reads, *limits.absent) for one in saga.services
+    )
+    # The copy keeps the real services' operations, against which it encodes its steps.
+    flow = copy(saga)
+    flow._set(  # noqa: SLF001 - the fields that derive from the services
+        services=listed,
+        databases=frozenset(one.name for one in listed if one.raytx_kind is ServiceKind.DATABASE),
+        run=limits.applied_to(saga.run) if is_limited else saga.run,
+    )
+    return flow
+
+
+def _aborting(saga: Saga, message: str) -> Flow:
+    async def run(_tx: object, _input: object) -> None:
+        raise Abort(NEEDS_FAKE, message)
+
+    return Flow(
+        name=saga.name,
+        version=saga.version,
+        input=saga.input,
+        run=run,
+        services=[],
+        example=saga.example,
+    )
+
+
+def _differences(fake: Service, real: Service) -> Iterator[tuple[str, str]]:
+    """Yield each wrong member of a fake, with its problem. A fake may add or omit queries."""
+    owner = type(real).__name__
+    if fake.raytx_kind.locks != real.raytx_kind.locks:
+        base = "SerializableService" if real.raytx_kind.locks else "Service"
+        yield "its base class", f"does not suit the handlers of {owner}: derive from {base}"
+    own, expected = _signatures(fake), _signatures(real)
+    for method, (request, result) in expected.items():
+        needs = f"take {request.__name__} and return {result.__name__}, as in {owner}"
+        if method not in own and not method.startswith("query_"):
+            yield method, f"is missing: it must {needs}"
+        if method in own and [*map(_type_of, own[method])] != [_type_of(request), _type_of(result)]:
+            yield method, f"must {needs}"
+    for method in own:
+        if method not in expected and not method.startswith("query_"):
+            yield method, f"is not a handler of {owner}: remove it"
+
+
+def _signatures(service: Service) -> dict[str, tuple[type[BaseModel], type[BaseModel]]]:
+    found = {
+        f"query_{name}": (one.request, one.answer) for name, one in service.bound_queries.items()
+    }
+    for name, one in service.bound.items():
+        part = "transact" if one.locks else "prepare" if one.prepares else "perform"
+        found[f"{part}_{name}"] = one.request, one.result
+    return found
+
+
+def _type_of(model: type[BaseModel]) -> object:
+    """Equal plain types have different boxes if they are spelled differently."""
+    root = model.model_fields["root"] if issubclass(model, Box) else None
+    return (root.annotation, root.metadata) if root else model
+
+
+def _reads_of(fake: Service) -> frozenset[str]:
+    given = getattr(fake, "read_only", ())
+    names = frozenset(str(name).removeprefix("transact_") for name in given)
+    if not names <= fake.bound.keys():
+        problem = f"must be a list of some of its operations: {', '.join(fake.bound)}"
+        raise definition_error(type(fake), "read_only", problem)
+    return names

@@ -1,0 +1,251 @@
+"""Tests without other teams' services, and scenarios that end before their flows do."""
+
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from pydantic import BaseModel
+
+from raytx import (
+    Abort,
+    App,
+    Call,
+    DatabaseService,
+    DefiniteError,
+    Event,
+    Flow,
+    NotYet,
+    Refused,
+    SerializableService,
+    Service,
+    SqlService,
+    State,
+    StepError,
+    Tx,
+    Web,
+    WebService,
+)
+from raytx.testing import check_app, given, provider_books, with_fakes
+from raytx.testing.run_all import CheckPlan, run_all
+
+DAY, PAST = timedelta(days=1), datetime(2000, 1, 1, tzinfo=UTC)
+
+
+class Script(BaseModel):
+    text: str = ""
+
+
+class Shop(WebService):
+    name = "shop"
+
+    def transact_buy(self, web: Web, how: str) -> None: ...
+
+    def transact_look(self, web: Web, how: str) -> None: ...
+
+
+class OpenShop(Shop):
+    name, stays_open, connections_max = "open", True, 2
+
+
+class Tables(DatabaseService):
+    name = "tables"
+
+    def transact_buy(self, db, how: str) -> None: ...
+
+    def transact_look(self, db, how: str) -> None: ...
+
+
+class Archive(SqlService):
+    name = "archive"
+
+    def perform_tell(self, db, how: str) -> None: ...
+
+
+def act(how):
+    if error := {"down": ConnectionError, "bug": KeyError}.get(how):
+        raise error
+    return {"no": Refused("NO"), "busy": NotYet("busy")}.get(how)
+
+
+class Fake(SerializableService):
+    read_only = ("look",)
+
+    def __init__(self, name="shop"):
+        self.name = name
+        super().__init__()
+
+    def transact_buy(self, state: State, how: str) -> Refused | None:
+        state.add("bought", 1)
+        return act(how)
+
+    def transact_look(self, state: State, how: str) -> None: ...
+
+
+class FakeArchive(Service):
+    name = "archive"
+
+    async def perform_tell(self, call: Call, how: str) -> NotYet | None:
+        return act(how)
+
+
+class Card(Service):
+    name = "card"
+
+    async def prepare_pay(self, call: Call, how: str) -> NotYet | None:
+        if not how:
+            provider_books().hold(call.key, call.request_key)
+        return act(how)
+
+    async def commit_pay(self, call: Call, how: str, result: None) -> None:
+        provider_books().capture(call.key, call.request_key)
+
+    async def rollback_pay(self, call: Call, how: str, result: None) -> None:
+        provider_books().release(call.key, call.request_key)
+
+
+async def follow(tx: Tx, script: Script) -> None:
+    own, _, later = script.text.partition(">")
+    if later:
+        tx.start("follow", Script(text=later), key="child")
+    for word in own.split():
+        step, _, how = word.partition(":")
+        if step == "wait":
+            await tx.wait(go, timeout=3 * DAY)
+        elif step == "archive.tell":
+            tx.after_commit(step, how)
+        elif how == "twice":
+            await tx.gather(tx.step(step, ""), tx.step(step, ""))
+        else:
+            with suppress(StepError, Abort):
+                async with tx.attempt():
+                    await tx.step(step, how)
+                    if how == "undone":
+                        raise Abort("UNDONE")
+
+
+def flow_of(name, text):
+    example = (lambda _: Script(text=text)) if text else None
+    return Flow(
+        name=name, input=Script, run=follow, services=services, events=[go], example=example
+    )
+
+
+go, services = Event("go", Script), [Shop(), OpenShop(), Tables(), Archive(), Card(), Fake("own")]
+local, remote = flow_of("local", "own.buy"), flow_of("remote", "shop.buy")
+real = App(services, [flow_of("follow", ""), local, remote])
+faked = with_fakes(real, Fake(), Fake("open"), Fake("tables"), FakeArchive())
+
+
+def scenario(text, app=faked, **options):
+    return given(app).submitted("follow", {"text": text}, **options)
+
+
+@pytest.mark.parametrize(
+    ("text", "code"),
+    [
+        ("shop.look shop.look shop.buy archive.tell", ""),
+        ("shop.buy:no shop.buy:undone shop.buy", ""),
+        ("open.buy open.look open.buy:twice tables.buy:twice", ""),
+        ("shop.buy shop.buy", "E_SERVICE_DEFINITION"),
+        ("shop.buy card.pay shop.look", "E_SERVICE_DEFINITION"),
+        ("shop.buy:twice", "E_SERVICE_DEFINITION"),
+        ("shop.look wait", "E_FLOW_FAILED"),
+        ("open.buy wait", "E_FLOW_FAILED"),
+        ("tables.buy card.pay own.buy wait", "E_FLOW_FAILED"),
+        ("own.buy wait", "E_WAIT_TIMEOUT"),
+    ],
+)
+def test_a_fake_keeps_the_limits_of_its_service(text, code):
+    scenario(text).expect("ABORTED" if code else "COMMITTED", code)
+
+
+@pytest.mark.parametrize(
+    ("text", "says"), [("shop.buy wait", "cannot wait after"), ("shop.buy shop.buy", "stays_open")]
+)
+def test_a_broken_limit_fails_a_child_and_the_contract_check(text, says):
+    with pytest.raises(AssertionError, match=says):
+        scenario(f">{text}").lasting(DAY).run()
+    app = with_fakes(App(services, [flow_of("one", text)]), Fake())
+    assert says in str(check_app(app, examples=1, cases=1)[-1].findings[0])
+
+
+def other_request(self, state: State, how: int) -> None: ...
+
+
+def other_result(self, state: State, how: str) -> int: ...
+
+
+@pytest.mark.parametrize(
+    ("name", "members", "says"),
+    [
+        ("shpo", {}, "the app has only shop"),
+        ("card", {}, "derive from Service"),
+        ("shop", {"transact_buy": None}, "transact_buy is missing"),
+        ("shop", {"transact_buy": other_request}, "must take str and return None"),
+        ("shop", {"transact_buy": other_result}, "must take str and return None"),
+        ("shop", {"transact_sell": other_result}, "not a handler of Shop"),
+        ("shop", {"read_only": "look"}, "read_only must be a list"),
+    ],
+)
+def test_a_fake_must_match_its_service(name, members, says):
+    with pytest.raises(DefiniteError, match=says):
+        with_fakes(real, type("Wrong", (Fake,), members)(name))
+
+
+@pytest.mark.parametrize("text", ["shop.buy", "tables.buy", "archive.tell", ">own.buy shop.look"])
+def test_only_a_flow_that_calls_the_service_needs_a_fake(text):
+    app = replace(real, opening=[("follow", {"text": one}) for one in ("shop.buy", "own.buy")])
+    assert scenario("own.buy", app).expect("COMMITTED").stored("own") == {"bought": 2}
+    with pytest.raises(DefiniteError, match="with_fakes"):
+        scenario(text, app).run()
+
+
+def test_the_fixtures_leave_out_a_service_without_settings(raytx_connect):
+    client = raytx_connect(with_fakes(real, FakeArchive(), Fake("tables")))
+    assert client.submit(local, {"text": "own.buy tables.buy"}).outcome().committed
+    assert "RAYTX_SHOP_BASE_URL" in client.submit(local, {"text": "shop.buy"}).outcome().message
+
+
+@pytest.mark.slow
+def test_the_command_sweeps_flows_with_fakes_and_flows_that_need_none():
+    for flow, app in ("local", "real"), ("remote", "faked"):
+        results = run_all(CheckPlan(f"{__name__}:{flow}", f"{__name__}:{app}", seeds=5, pairs=0))
+        assert (results.ok, list(results.sweeps)) == (True, [flow])
+    for check in (lambda: check_app(real), lambda: run_all(CheckPlan(f"{__name__}:remote"))):
+        with pytest.raises(DefiniteError, match="with_fakes"):
+            check()
+
+
+@pytest.mark.parametrize("last", ["wait", "card.pay:down", "card.pay:busy", "shop.buy:down"])
+def test_a_scenario_can_end_while_a_flow_has_holds(last):
+    first = scenario(f"card.pay own.buy {last}", at=PAST)
+    ended = (
+        first.submitted(local, {"text": "own.buy"}, after=DAY).lasting(2 * DAY).expect("WAITING")
+    )
+    assert ended.stored("own") == {"bought": 1}
+
+
+@pytest.mark.parametrize("how", ["down", "busy"])
+def test_a_scenario_can_end_before_an_after_commit_step(how):
+    scenario(f"archive.tell:{how}").lasting(DAY).expect("COMMITTED", tell="")
+
+
+@pytest.mark.parametrize("step", ["own.buy", "card.pay", "archive.tell"])
+def test_a_bug_is_not_taken_for_an_outage(step):
+    with pytest.raises(AssertionError, match="KeyError"):
+        scenario(f">{step}:bug").lasting(DAY).run()
+
+
+def test_nothing_happens_after_the_end():
+    signalled = scenario("wait shop.buy").signalled(go, after=2 * DAY)
+    signalled.lasting(DAY).expect("WAITING")
+    assert signalled.expect("COMMITTED").stored("shop") == {"bought": 1}
+
+
+def test_a_scenario_accepts_what_a_client_accepts():
+    app = App(services, [local, replace(local, version=2)])
+    given(app).submitted(local, Script(), key=None, deadline_ms=DAY).expect("COMMITTED")
+    ended = scenario(">own.buy wait").cancelled("child", after=DAY).run()
+    ended.expect("child", "ABORTED", "E_CANCELLED")
+    scenario("", at=datetime(2024, 1, 1, tzinfo=UTC)).lasting(DAY).expect("WAITING")
