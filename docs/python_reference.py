@@ -24,11 +24,13 @@ INTRODUCTION: Final = """# Python API
 Import these names from `raytx`, unless the heading names another module. An
 argument or attribute named `saga` stands for a flow or a [`Saga`](../how-to/older-styles.md).
 
-This page leaves out rare cases, and gives only a summary of names that few programs need. Python's
+This page leaves out rare cases, and gives only a summary of names that a guide explains or few
+programs need. Python's
 `help` has the full text, as in `help(raytx.Client.submit)`. It also lists the errors for invalid
 arguments, whose messages say what to change.
 
-*Plain data* means dictionaries and lists in place of models. The [glossary](glossary.md) explains
+*Plain data* means dictionaries and lists in place of models; inputs and bodies may be either.
+The [glossary](glossary.md) explains
 the other terms, such as *shard*, *prepare*, *hold*, *ledger* and *parked*."""
 ADVANCED_INTRODUCTION: Final = "Python's `help` shows the arguments and attributes of these names."
 SECTIONS: Final = {
@@ -73,14 +75,42 @@ RETURNED: Final = {
     "Hold",
     "MissingResultsError",
 }
-# Few programs call these methods, so the page shows only their signature and summary.
+# A guide explains these, or few programs call them, so they get only a signature and a summary.
 SUMMARIZED: Final = {
+    "backward_compatible",
+    "Ended.expect",
+    "Operator.acts",
     "Operator.catch_up",
     "Operator.close_loss",
+    "Operator.forget",
+    "Operator.pin",
+    "Operator.resolve",
     "Operator.select",
+    "provider_books",
+    "RateLimited",
+    "RetryPolicy",
+    "Saga",
     "Saga.labels_of",
     "Scenario.message",
+    "Scenario.refused_at",
+    "Service.audit",
     "Service.check_settings",
+    "ServiceBench.commit",
+    "ServiceBench.hold",
+    "ServiceBench.migrate",
+    "ServiceBench.prepare",
+    "ServiceBench.query",
+    "SqlServiceBench",
+    "State.held",
+    "State.scan",
+    "State.take",
+    "Step",
+    "Tx.after_commit",
+    "Tx.attempt",
+    "Tx.gather",
+    "Tx.sleep",
+    "Web.earlier",
+    "with_fakes",
 }
 # The members of these classes are listed even without a docstring.
 LISTED_IN_FULL: Final = {"Handle", "OutcomeKind", "RollbackOrder", "State"}
@@ -92,11 +122,20 @@ INTERNAL: Final = re.compile(
     |opening_inputs|delay_ms|postponed_ms|exhausted|operations|models_of_queries|actor_class|reader
     |encode|read|event_named|encode_value|read_value|encode_again|sample|saga|serializable
     |connection_options|isolation_level|check_database|databases|web_services|external_operations|payload|draw
-    |draw_saga|add|adapt_input|migrated|wrong_errors|count|endpoint""",
+    |draw_saga|add|adapt_input|migrated|wrong_errors|count|endpoint|renamed""",
     re.VERBOSE,
 )
+# Members that the page describes for a similar class.
+REPEATED: Final = re.compile(r"SqlServiceBench\.(done|query|audit)|WebService\.check_settings")
 # Public members that share their name with an internal one.
 NOT_INTERNAL: Final = {"State.add", "Change.saga"}
+# The descriptions of parameters that their names and types, or the introduction, make redundant.
+EVIDENT: Final = re.compile(
+    r"(the (`Saga` or `Flow`|`Event`)|a `Flow` or `Saga` of the app), or its name\."
+    r"|(the operator's name, )?stored with the action\.|used by `raytx test`.*"
+    r"|the (app|service) to (test|check|deploy)\.|the (services|handler's request)\."
+    r"|the (flow's input|event's body|input), as a model or (as )?plain data.*"
+)
 # The entries of "Raises:" that only report an invalid argument.
 INVALID_ARGUMENT: Final = re.compile(
     r"(TypeError, )?ValueError`|DefiniteError`: E_(INVALID_|UNKNOWN_|SERVICE_DEFINITION)"
@@ -141,7 +180,7 @@ def _entry(public: Any) -> Iterator[str]:
     constructor = None if public.name in RETURNED else public.members.get("__init__")
     if constructor is not None and len(constructor.parameters) > 1:
         yield _signature(public.name, constructor)
-    yield from _description(public)
+    yield from _summary(public) if public.name in SUMMARIZED else _description(public)
     if constructor is not None:
         yield from _description(constructor)
     if public.name == "QueryHandle":
@@ -150,7 +189,7 @@ def _entry(public: Any) -> Iterator[str]:
         members = [one for one in public.all_members.values() if _is_shown(public, one)]
         if attributes := [_attribute(one) for one in members if one.is_attribute]:
             is_second = "Attributes:" in public.docstring.value
-            yield "**Further attributes:**" if is_second else "**Attributes:**"
+            yield "" if is_second else "**Attributes:**"
             yield "\n".join(attributes)
         for method in (one for one in members if one.is_function):
             path = f"{public.name}.{method.name}"
@@ -160,6 +199,8 @@ def _entry(public: Any) -> Iterator[str]:
 
 
 def _is_shown(owner: Any, member: Any) -> bool:
+    if REPEATED.fullmatch(f"{owner.name}.{member.name}"):
+        return False
     if INTERNAL.fullmatch(member.name) and f"{owner.name}.{member.name}" not in NOT_INTERNAL:
         return False
     if member.name not in owner.members and member.name not in INHERITED:
@@ -171,7 +212,7 @@ def _is_shown(owner: Any, member: Any) -> bool:
 def _signature(name: str, function: Any) -> str:
     parameters = list(_parameters(function))
     start = f"async {name}" if "async" in function.labels else name
-    end = f" -> {function.returns}" if function.returns and function.name != "__init__" else ""
+    end = f" -> {function.returns}" if str(function.returns) != "None" else ""
     text = f"{start}({', '.join(parameters)}){end}"
     if len(text) > SIGNATURE_WIDTH:
         text = "\n".join([f"{start}(", *(f"    {one}," for one in parameters), f"){end}"])
@@ -190,7 +231,11 @@ def _parameters(function: Any) -> Iterator[str]:
             yield "*"
         has_star = is_keyword or bool(stars)
         default = "" if one.default is None or stars else f" = {one.default}"
-        yield f"{stars}{_typed(one)}{default}"
+        is_evident = one.default is not None and str(one.annotation) in {"bool", "int", "str"}
+        if is_evident or str(one.annotation) == "Any":
+            yield f"{stars}{one.name}{default.replace(' = ', '=', 1)}"
+        else:
+            yield f"{stars}{_typed(one)}{default}"
 
 
 def _description(documented: Any) -> Iterator[str]:
@@ -212,13 +257,20 @@ def _description(documented: Any) -> Iterator[str]:
                 text = documented.docstring.value.partition(f"{kind.capitalize()}:\n")[2]
                 yield f"**{kind.capitalize()}:** " + textwrap.dedent(text.partition("\n\n")[0])
             case "parameters" | "attributes":
-                yield f"**{kind.capitalize()}:**"
-                yield "\n".join(_bullet(one.name, one.description) for one in section.value)
+                yield from _described_names(kind, section.value)
             case "raises":
                 # A class raises only for an invalid argument or definition.
                 yield from () if documented.is_class else _errors(section.value)
             case _:
                 raise ValueError(f"{documented.path}: cannot render a docstring's {kind} section")
+
+
+def _described_names(kind: str, described: list[Any]) -> Iterator[str]:
+    if kind == "attributes":
+        yield "**Attributes:**"
+    else:
+        described = [one for one in described if not EVIDENT.fullmatch(one.description)]
+    yield "\n".join(_bullet(one.name, one.description) for one in described)
 
 
 def _errors(raised: list[Any]) -> Iterator[str]:

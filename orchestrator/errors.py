@@ -429,8 +429,10 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         field="after",
     ),
     ErrorCode.NOT_RESOLVABLE: CatalogueEntry(
-        "only a parked step of a decided transaction can be resolved",
-        "use `raytx cancel` if the transaction is undecided; otherwise wait or use `raytx retry`",
+        "only a parked step, or a transaction that a restore or failover has put in doubt, can be "
+        "resolved",
+        "after a restore or failover, follow `raytx reconcile`; otherwise wait, or use `raytx "
+        "retry` or `raytx cancel`",
     ),
     ErrorCode.TOO_LATE: CatalogueEntry(
         "a cancel or an event came after the transaction was decided, or an event came after the "

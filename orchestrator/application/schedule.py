@@ -33,7 +33,7 @@ class Schedule:
 
     Args:
         name: lower-case letters, digits and _.
-        saga: a `Flow` or `Saga` of the app, or its name. The newest version runs.
+        saga: a `Flow` or `Saga` of the app, or its name. The newest or the pinned version runs.
         cron: five fields: minute, hour, day of month, month and day of week.
         input: a function that builds the flow's input from the tick's time, which is a `datetime`
             in `zone`.

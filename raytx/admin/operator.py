@@ -277,7 +277,7 @@ class Operator:
         """Erase the personal content of ended transactions, in the log and in every ledger.
 
         The input, requests, results, events, return value, messages, business key and labels are
-        erased. The id, key, times, outcome and code stay, so a resubmitted key never runs again.
+        erased. The id, key, times, outcome and code stay until the retention period ends.
         An open transaction is refused with E_STILL_OPEN. See `retry` for the results.
 
         Args:

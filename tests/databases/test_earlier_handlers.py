@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 from databases.banks import sql
 from databases.stacks import AsyncOrm, Plain, new_engine, service_on
 from django_setup import set_up_django
-from raytx import DjangoService, Refused
+from raytx import Abort, DjangoService, Refused
 from raytx.actors.runtime.databases.jobs import FailureCause
 from raytx.lending import turns
 
@@ -211,3 +211,19 @@ def test_many_idle_writers_overlap_unless_that_would_change_their_result(
     meetings = []
     tasks.run(work)
     assert (tasks.commit(), len(meetings)) == (list(rows), runs)
+
+
+@pytest.mark.parametrize(
+    ("raised", "refusals", "code"),
+    [
+        (Abort, {}, "E_SERVICE_DEFINITION"),
+        (Refused, {}, "E_SERVICE_DEFINITION"),
+        (Abort, {Abort: "LISTED"}, "LISTED"),
+        (Refused, {TypeError: "LISTED"}, "LISTED"),
+    ],
+)
+def test_a_raised_refusal_is_a_mistake_unless_it_is_listed(site_with, raised, refusals, code):
+    def work(_):
+        raise raised("NO")
+
+    assert site_with(refusals=refusals).attempt(work).code == code

@@ -135,6 +135,9 @@ go, services = Event("go", Script), [Shop(), OpenShop(), Tables(), Archive(), Ca
 local, remote = flow_of("local", "own.buy"), flow_of("remote", "shop.buy")
 real = App(services, [flow_of("follow", ""), local, remote])
 faked = with_fakes(real, Fake(), Fake("open"), Fake("tables"), FakeArchive())
+pair = [services[0], services[-1]]
+small = App(pair, [replace(flow, services=pair) for flow in (local, remote)])
+small_faked = with_fakes(small, Fake())
 
 
 def scenario(text, app=faked, **options):
@@ -209,10 +212,10 @@ def test_the_fixtures_leave_out_a_service_without_settings(raytx_connect):
 
 @pytest.mark.slow
 def test_the_command_sweeps_flows_with_fakes_and_flows_that_need_none():
-    for flow, app in ("local", "real"), ("remote", "faked"):
+    for flow, app in ("local", "small"), ("remote", "small_faked"):
         results = run_all(CheckPlan(f"{__name__}:{flow}", f"{__name__}:{app}", seeds=5, pairs=0))
         assert (results.ok, list(results.sweeps)) == (True, [flow])
-    for check in (lambda: check_app(real), lambda: run_all(CheckPlan(f"{__name__}:remote"))):
+    for check in (lambda: check_app(real), lambda: run_all(CheckPlan(f"{__name__}:small"))):
         with pytest.raises(DefiniteError, match="with_fakes"):
             check()
 

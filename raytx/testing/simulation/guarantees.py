@@ -1,4 +1,4 @@
-"""The guarantees that the simulator checks; tests/README.md explains each of them."""
+"""The guarantees that the simulator checks; tests/simulation/README.md explains each of them."""
 
 from raytx.checkers.lettered_rule import LetteredRule
 

@@ -49,7 +49,7 @@ INTERNAL = {
         "encode_again",
         "sample",
     },
-    "raytx.Step": {"build"},
+    "raytx.Step": {"build", "renamed"},
     "raytx.App": {"opening_inputs", "saga", "serializable", "databases", "web_services"},
     "raytx.Tx": set(),
     "raytx.Event": {"encode", "read"},

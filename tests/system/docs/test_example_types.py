@@ -1,0 +1,49 @@
+"""The manual's examples pass mypy and pyright, which both notice the usual mistakes."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from manual import write_examples
+
+MISTAKES = """
+from cards import Charge, cards
+from raytx import Client, State, Tx
+from trips import Trip, app, trip
+
+def query_count(state: State) -> int:
+    return len(app.flows)
+
+async def run(tx: Tx, client: Client, charge: Charge, given: Trip) -> None:
+    (await tx.step(cards.prepare_charge, charge)).id.upper()
+    (await tx.step(cards.prepare_charge, charge)).code.upper()  # wrong
+    tx.start(trip, given, key="a")
+    tx.start(trip, {}, key="b")
+    tx.start(trip, charge, key="c")  # wrong
+    (await client.query(query_count)).bit_length()
+    (await client.query(query_count)).upper()  # wrong
+"""
+OPTIONS = {
+    # Django and Celery have no type hints.
+    "mypy": ["--check-untyped-defs", "--disable-error-code=import-untyped"],
+    "pyright": ["--pythonpath", sys.executable],
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("checker", OPTIONS)
+def test_a_type_checker_finds_only_the_planted_mistakes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, checker: str
+) -> None:
+    monkeypatch.setenv("PYRIGHT_PYTHON_IGNORE_WARNINGS", "1")
+    write_examples(tmp_path)
+    (tmp_path / "mistakes.py").write_text(MISTAKES)
+    command = [sys.executable, "-m", checker, *OPTIONS[checker], "."]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    found = set(re.findall(r"(\w+)\.py:(\d+):(?:\d+ -)? error", ended.stdout))
+    lines = enumerate(MISTAKES.splitlines(), 1)
+    planted = {("mistakes", str(number)) for number, line in lines if line.endswith("# wrong")}
+    assert found == planted, ended.stdout + ended.stderr
