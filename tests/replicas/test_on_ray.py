@@ -6,6 +6,7 @@ import re
 import subprocess
 import sys
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import httpx2
 import psutil
@@ -34,6 +35,13 @@ async def nap(tx, order):
     await tx.sleep(timedelta(days=1))
 
 app = App(services, [*old.sagas, Flow(name="nap", input=Order, run=nap, services=services)])
+"""
+WITH_MIGRATION = """
+def to_cents(key, value):
+    return {key: value * 100}
+
+class Tally(SerializableService):
+    state_migrations = [to_cents]
 """
 
 
@@ -115,6 +123,31 @@ def restore(folder, url):
         # The rig notices an exit code that it was not told to expect.
         (problem,) = replicas.problems_after_down()
         assert "the exit code is 3, not 0" in problem
+
+
+def test_a_successor_on_the_same_machine_brings_its_migration_and_settings(
+    postgres_url, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RAYTX_DATA", postgres_url)
+    up = [*RAYTX, "up", "--foreground", "--app", f"{MODULE}:app", "--listen", "127.0.0.1:0"]
+    source, place = Path(__file__).with_name("tallies.py").read_text(), place_at(postgres_url)
+    (module := tmp_path / f"{MODULE}.py").write_text(source)
+    with ChildProcess(up) as old:
+        until(place.running, timeout_s=WAIT_S)
+        with connect(postgres_url, start=False) as client:
+            assert client.submit("add", {}).outcome(WAIT_S).value == 1
+            module.write_text(source.replace("class Tally(SerializableService):", WITH_MIGRATION))
+            with ChildProcess([*up, "--shards", "2"]) as new:
+                assert raytx("reload", "--check")["changed"]
+                until(place.count_standbys, timeout_s=WAIT_S)
+                old.terminate()
+                assert old.wait(WAIT_S) == 0
+                assert client.submit("add", {}).outcome(WAIT_S).value == 101
+                new.terminate()
+    assert (new.returncode, (last := place.running()).shards) == (0, 2)
+    assert not Path(last.temp_dir).exists()
+    assert raytx("down")["stopped"]
 
 
 def test_serve_exits_when_the_deployment_that_it_started_is_lost(tmp_path):
