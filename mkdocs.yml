@@ -64,6 +64,7 @@ nav:
   - Operate:
       - Deploy:
           - how-to/production.md
+          - how-to/kubernetes.md
           - how-to/run.md
           - how-to/upgrade.md
           - how-to/roll-back.md
@@ -81,7 +82,6 @@ nav:
           - how-to/failover.md
       - Scale:
           - how-to/cluster.md
-          - how-to/kubernetes.md
           - how-to/load-test.md
           - how-to/scale-up.md
   - Concepts:
