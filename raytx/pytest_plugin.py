@@ -64,7 +64,7 @@ def _configured(app: App | str) -> App | str:
     from raytx.testing.fakes import unconfigured, without  # noqa: PLC0415
 
     loaded = load_app(app) if isinstance(app, str) else app
-    absent = unconfigured(loaded) if hasattr(loaded, "databases") else {}
+    absent = unconfigured(getattr(loaded, "databases", {}))
     return without(loaded, absent) if absent else app
 
 

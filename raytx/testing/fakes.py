@@ -59,10 +59,10 @@ def in_memory(app: App) -> App:
     return without(app, {service.name: why_not_in_memory(service) for service in absent})
 
 
-def unconfigured(app: App) -> dict[str, str]:
+def unconfigured(services: Mapping[str, Any]) -> dict[str, str]:
     """Say what is wrong with the settings of each database or web service, without connecting."""
     problems = {}
-    for name, service in app.databases.items():
+    for name, service in services.items():
         try:
             service.check_settings()
             service.connection_options()

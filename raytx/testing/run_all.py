@@ -256,7 +256,7 @@ def _stays_in_memory(plan: CheckPlan, app: App, names: list[str]) -> bool:
     sagas = [*map(app.saga, names), *(saga for saga, _ in app.opening_inputs())]
     if not any(absent & services_of(saga) for saga in sagas):
         return True
-    if absent == app.web_services.keys() and not unconfigured(app):
+    if absent == app.web_services.keys() and not unconfigured(app.web_services):
         return False
     # A flow may list services that it never calls.
     return not reach_absent_services(app, names)
@@ -277,9 +277,8 @@ def _check_database_options(plan: CheckPlan, app: App) -> None:
                 f"service {name!r} has tables in its own database, so {remedy}. If the services "
                 "need different tables, name a folder with a SERVICE.sql for each"
             )
-    for name, problem in unconfigured(app).items() if "contract" in plan.parts else ():
-        if name in app.web_services:
-            raise config_error(problem)
+    for problem in unconfigured(app.web_services).values() if "contract" in plan.parts else ():
+        raise config_error(problem)
     if plan.schema is not None and not (_with_scratch_databases(app) or _shared_schema(plan, app)):
         raise config_error(
             "--schema: the app has no SqlService or DatabaseService: omit the option"
