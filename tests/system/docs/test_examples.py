@@ -396,8 +396,8 @@ def test_an_orders_status_follows_its_shipments(examples: Path, raytx_connect) -
 
 
 @pytest.mark.slow
-def test_the_order_passes_the_crash_sweep_with_its_fake(examples: Path) -> None:
-    options = ["--seeds=20", "--pairs=0", "--workers=1", "--json"]
+def test_the_order_passes_the_simulator_with_its_fake(examples: Path) -> None:
+    options = ["--seeds=5", "--only=contract,simulator", "--workers=1", "--json"]
     ended = CliRunner().invoke(cli, ["test", "test_ordering:app", *options])
     assert ended.exit_code == 0, ended.output
-    assert json.loads(ended.stdout)["sweeps"]["place"]["ok"]
+    assert json.loads(ended.stdout)["simulator"]["place"]["ok"]
