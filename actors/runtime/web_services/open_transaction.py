@@ -48,7 +48,7 @@ SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND NOT granted
 AND classid = '{}' AND objid = '{}'"""
 
 
-class OpenTransaction:
+class OpenWebTransaction:
     """`connection` holds the latest envelope's claim, in a transaction with these `settings`.
 
     Attributes:

@@ -40,7 +40,7 @@ from raytx.actors.runtime.web_services.envelope import (
 )
 from raytx.actors.runtime.web_services.open_transaction import (
     OLD_MIDDLEWARE,
-    OpenTransaction,
+    OpenWebTransaction,
     cause_of_silence,
     new_open,
 )
@@ -109,7 +109,7 @@ class WebSession:
         self._stays_open, self._sending = service.stays_open is True, threading.Lock()
         self._vote = EarlyVote(service.name, OLD_MIDDLEWARE if self._stays_open else "")
         # This stays set until its first write is undone or sealed, even if the app has lost it.
-        self._open: OpenTransaction | None = None
+        self._open: OpenWebTransaction | None = None
         # With `stays_open`, the cookies after each of the execution's steps, by position.
         self._cookies: dict[int, httpx2.Cookies] = {}
         self._endpoint: WebEndpoint | None = None
@@ -212,7 +212,7 @@ class WebSession:
             self._open.close()
         self._forget_endpoint()
 
-    def _seal_open(self, opened: OpenTransaction, receipt: Receipt) -> None:
+    def _seal_open(self, opened: OpenWebTransaction, receipt: Receipt) -> None:
         envelope = replace(self._envelope([]), prepare=self._prepare(), open=None)
         if failed := failure_of_reply(
             envelope, opened.send(envelope), is_prepared=True, waited_ms=0
@@ -333,7 +333,9 @@ class WebSession:
                 error.args = (f"{error}, probably because {cause}",)
             raise StepFailedError(failure_of_error(error)) from None
         if envelope.open and reply.outcome is WebOutcome.OPEN:
-            self._open = OpenTransaction(connection, settings, endpoint.signer, envelope, replies)
+            self._open = OpenWebTransaction(
+                connection, settings, endpoint.signer, envelope, replies
+            )
         return reply
 
     def _log(self, requests: list[WebRequest], reply: WebReply | None, error: str = "") -> None:
