@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from psycopg.errors import LockNotAvailable
 
 from databases.banks import PATIENCE_S, BanksRig, sql
 from polling import until
@@ -36,6 +37,27 @@ def test_an_outage_is_named_and_rows_are_freed_if_the_service_says_so(rig, ops, 
     assert handle.applied().answer(PATIENCE_S).committed
     charges = [call for call in rig.cards.calls if call.startswith("prepare")]
     assert (rig.balances(), len(charges)) == ([98, 101], 1 + frees_rows)
+
+
+@pytest.mark.parametrize(("priced_by", "charges"), [(1, 1), (0, 2)])
+def test_a_charge_after_mere_reads_keeps_no_rows_until_it_is_replaced(rig, priced_by, charges):
+    async def priced(tx):
+        await tx.step("cards.charge", str(await tx.step("east.read", priced_by)))
+        balances.append(await tx.step("east.add", (0, -1)))
+        await tx.step("west.add", (0, 1))
+
+    balances, faults = [], rig.sites[1].faults
+    faults += [lambda _: BAD_GATEWAY] * 1_000
+    handle = rig.submit(priced)
+    until(lambda: balances)
+    sql(rig.urls[0], f"SET lock_timeout = '15s'; {PURCHASE}")
+    until(lambda: 98 in balances)
+    if charges > 1:
+        with pytest.raises(LockNotAvailable):
+            sql(rig.urls[0], f"SET lock_timeout = '3s'; {PURCHASE}")
+    faults[:] = [lambda deliver: deliver()] * 10
+    assert handle.applied().answer(PATIENCE_S).committed
+    assert sum(call.startswith("prepare") for call in rig.cards.calls) == charges
 
 
 @pytest.mark.parametrize("kind", [BanksRig, WebBanksRig])
