@@ -100,7 +100,9 @@ class _Server(WSGIServer):
     workers: ThreadPoolExecutor
 
     def process_request(self, request, address):
-        self.workers.submit(super().process_request, request, address)
+        served = self.workers.submit(super().process_request, request, address)
+        # The handler raises if its client has been killed.
+        served.add_done_callback(lambda _: request.close())
 
 
 class Site(ExitStack):
