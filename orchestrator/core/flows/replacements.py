@@ -117,9 +117,12 @@ def binding_failures(stages: Sequence[Staged]) -> dict[StepIdentity, StepAnswer]
 
 
 def is_within_limits(stages: Sequence[Staged], *, has_caller: bool = False) -> bool:
-    if has_caller:
-        return sum(stage.replaces is not None for stage in stages) <= LOST_CALLS_MAX
     answered, total = _counts(stages)
+    if has_caller:
+        # Only a rewind can repeat the calls of an earlier part.
+        if any(stage.is_rewind for stage in stages):
+            total = sum(stage.replaces is not None for stage in stages)
+        return total <= LOST_CALLS_MAX
     return answered <= REPLACEMENTS_MAX and total <= UNANSWERED_REPLACEMENTS_MAX
 
 

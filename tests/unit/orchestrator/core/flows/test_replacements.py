@@ -226,3 +226,11 @@ def test_a_flow_whose_request_changes_with_every_retry_outlasts_a_long_outage():
     bench.failing_prepares = ()
     bench.tick(3_600_000)
     assert (bench.outcome.code, len(bench.calls(COMMIT))) == ("", 1)
+
+
+def test_an_order_with_a_caller_makes_no_sixth_call():
+    bench = RerunBench(checkout, count(1), silent=["charge"])
+    for number in range(1, 6):
+        bench.crash(f"charge.r{number}")
+    charges = {name for name in bench.calls(PREPARE) if name.startswith("charge")}
+    assert (bench.outcome.code, len(charges)) == ("E_FINGERPRINT", 5)
