@@ -1,13 +1,17 @@
 """`synchronous_failover` excuses the promotion of a synchronous standby, and nothing else."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
 
+from polling import until
 from postgres.dumps import dump
 from postgres.owners import Log, Service, Stores
 from raytx import Settings
 from raytx.orchestrator.storage.place import split_settings
+from raytx.orchestrator.storage.postgres import histories
+from raytx.orchestrator.storage.postgres.snapshot import borrowed
 from raytx.orchestrator.storage.tables import SupersededError
 from raytx.testing.postgres_server import PostgresServer, url_of_all
 
@@ -63,6 +67,19 @@ def test_a_lost_zone_needs_no_operator_but_a_restore_does(zone):
     assert zone.losses() == POSSIBLE_LOSS
 
 
+@pytest.mark.parametrize("hides_lineage", [False, True])
+def test_a_dump_restored_on_the_same_server_is_reported(
+    pristine, contender, monkeypatch, hides_lineage
+):
+    if hides_lineage:
+        monkeypatch.setattr(histories, "_LINEAGE", "refused_by_a_managed_server()")
+    with Zone() as zone:
+        restore = dump(zone.start(pristine, contender).stores)
+        zone.active.close()
+        restore()
+        assert zone.losses() == POSSIBLE_LOSS
+
+
 @pytest.mark.parametrize("doubt", ["setting is off", "asynchronous", "server began later"])
 def test_any_other_failover_may_have_lost_commits(zone, doubt):
     if doubt == "setting is off":
@@ -96,3 +113,23 @@ def test_a_survivor_proves_the_declaration_wrong(zone, survivor):
         with pytest.raises(SupersededError):
             service.turn()
     assert zone.losses() == [(int(survivor == "service"), 0, False)]
+
+
+def test_a_standby_proves_a_loss_while_the_history_is_beginning(zone):
+    zone.stop_waiting()
+    zone.primary.hold_replication()
+    zone.active.write()
+    zone.witness.presence.look()
+    zone.fail()
+    waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted"
+    with (
+        ThreadPoolExecutor() as pool,
+        borrowed(zone.stores.place.url) as connection,
+        connection.driver.transaction(),
+    ):
+        histories.enter_history(connection)
+        look = pool.submit(zone.witness.presence.look)
+        until(lambda: look.done() or connection.value(waiting))
+    # The first look may have run into its lock timeout.
+    zone.witness.presence.look()
+    assert zone.losses() == POSSIBLE_LOSS

@@ -24,10 +24,11 @@ INSERT INTO notes SELECT {_NAME}, json_build_object(
     'history', {PRESENT}, 'at_s', extract(epoch FROM now()),
     'is_synchronous', current_setting('synchronous_standby_names') <> '')::text
 WHERE {PRESENT} IS NOT NULL ON CONFLICT (name) DO UPDATE SET json = excluded.json"""
+# The lock makes `withdraw_assurance` wait until it can see the new history.
 _EVIDENCE: Final = f"""
 SELECT notes.json, record, floor, lineage, extract(epoch FROM pg_postmaster_start_time())::float8
 FROM notes, deployment, histories WHERE name = {_NAME} AND record <> ''
-ORDER BY floor DESC LIMIT 1"""
+ORDER BY floor DESC LIMIT 1 FOR SHARE OF notes"""
 
 
 def note_replication(sql: Sql) -> None:
@@ -45,8 +46,7 @@ def is_assured(sql: Sql, lineage: str) -> bool:
         and note["is_synchronous"]
         and note["history"] == floor
         and started_s < note["at_s"]
-        # A promotion changes only the timeline, which is the middle part.
-        and lineage.split("/")[::2] == before.split("/")[::2]
+        and _differ_only_in_timeline(before, lineage)
     )
 
 
@@ -56,3 +56,9 @@ def withdraw_assurance(sql: Sql) -> None:
     sql.rows(
         f"UPDATE losses SET lost_decisions = NULL WHERE lost_turns IS NULL AND history = {PRESENT}"
     )
+
+
+def _differ_only_in_timeline(before: str, lineage: str) -> bool:
+    """On a server that hides its identity, a promotion cannot be told from a restored dump."""
+    (server, *timeline, tables), old = lineage.split("/"), before.split("/")
+    return bool(timeline) and [server, tables] == old[::2]
