@@ -119,7 +119,8 @@ MOVED = {
     "orchestrator.deploy": "deploy",
     "orchestrator.storage.postgres.app_savepoints": "lending.app_savepoints",
     "orchestrator.storage.postgres.link": "lending.link",
-    # This package moved after commit 24ec799.
+    # These modules moved after commit 24ec799.
+    "admin.settle": "deploy.settle",
     "web": "web_safety",
     **{
         f"orchestrator.runtime.{name}": f"orchestrator.application.{name}"
