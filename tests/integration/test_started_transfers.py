@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from integration.shop import running
-from integration.transfers_app import Transfer
+from integration.transfers_app import Transfer, app
 from polling import until
 from raytx import Settings
 from raytx.admin.audit import audit
@@ -43,4 +43,4 @@ def test_all_commit_without_an_operator_and_the_money_adds_up(head: None, tmp_pa
             outcome = client.lookup(key=str(number)).applied().answer(600)
             assert outcome.committed, outcome
         assert {one: client.query("balances", "balance", one).answer() for one in due} == due
-        assert audit(tmp_path, APP).to_json()["ok"]
+        assert audit(tmp_path, app).to_json()["ok"]
