@@ -233,7 +233,6 @@ class HeldKeys:
         """Act on a kept refusal; return False if its holder must first be looked up."""
         path, progress = self.holders.path(wait.terms), txn.steps[wait.refusal.step]
         wait.ruling = wait.ruling or self._ruling(txn, wait, path)
-        may_keep = execution_of(txn).has_called and self._call.now_ms < wait.received_ms + KEEP_MS
         if wait.ruling:
             wait.execution = None
             self._deliver(txn, wait.refusal)
@@ -243,9 +242,16 @@ class HeldKeys:
             self._executions.restart(txn)
         elif not path:
             self._ask_again(txn, progress, wait)
-        elif not may_keep or any(holder.is_parked for holder in path):
+        elif not self._may_keep_locks(txn, wait, path):
             self._enqueue(txn, wait)
         return True
+
+    def _may_keep_locks(self, txn: Transaction, wait: HoldWait, path: list[Holder]) -> bool:
+        """Spare a waiter a costly rerun for a while, unless a holder may be waiting for it."""
+        execution = execution_of(txn)
+        if any(one.is_parked or (one.is_blocked and execution.is_contested) for one in path):
+            return False
+        return execution.has_called and self._call.now_ms < wait.received_ms + KEEP_MS
 
     def _ruling(self, txn: Transaction, wait: HoldWait, path: list[Holder]) -> Ruling | None:
         members = [holder.transaction for holder in path]

@@ -30,7 +30,8 @@ class Holders:
         if txn is None or txn.decided is not None:
             return Holder(transaction)
         is_parked = txn.fault is not None or txn.is_parked
-        return Holder(transaction, txn.held.execution, is_parked, self._wait_of(txn))
+        wait, waiters = self._wait_of(txn), txn.execution.waiters if txn.execution else ()
+        return Holder(transaction, txn.held.execution, is_parked, wait, len(waiters) > bool(wait))
 
     def path(self, wait: HolderWait | None) -> list[Holder]:
         """Return the awaited holder, the one that it waits for, and so on, while the holds last."""

@@ -211,6 +211,8 @@ class Holder(Wire, frozen=True):
     held: int = 0
     is_parked: bool = False
     wait: HolderWait | None = None
+    # Whether one of its steps waits for a lock, a row or a connection.
+    is_blocked: bool = False
 
 
 class Reply(Wire, frozen=True):

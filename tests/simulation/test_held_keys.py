@@ -23,10 +23,13 @@ from raytx import (
     StepError,
     Tx,
 )
+from raytx.orchestrator.core import holders
 from raytx.orchestrator.core.holders import Holders
 from raytx.orchestrator.wire.ids import partition_of_key
+from raytx.orchestrator.wire.messages import Holder
 from raytx.orchestrator.wire.records import Parked
 from raytx.testing import Simulator, Workload
+from simulation import generated_sql
 from simulation.club_cluster import Driven
 from simulation.databases.model import with_empty_databases
 from simulation.generated_sql import Tables
@@ -366,3 +369,12 @@ def test_a_crowd_of_transfers_commits_with_few_charges(shop):
     charges = [len(shop.calls(key)) for key in keys]
     assert sum(charges) < 200
     assert max(charges) <= 5
+
+
+@pytest.mark.slow
+def test_a_waiter_gives_up_the_connection_that_its_holder_needs(monkeypatch):
+    with monkeypatch.context() as planted:
+        planted.setattr(holders, "Holder", lambda *fields: Holder(*fields[:4]))
+        runs = map(generated_sql.simulator().run, range(920_606, 922_606))
+        run = next(one for one in runs if "left to a timeout" in str(one.violation))
+    assert generated_sql.simulator().run(run.seed).violation is None

@@ -59,7 +59,8 @@ class Screening(Carrier):
     async def prepare_run(self, call: Call, program: Program) -> Result | Refused | NotYet:
         if program.mood != "broken":
             return await super().prepare_run(call, program)
-        if call.attempt <= FAILED_ATTEMPTS:
+        # A replaced call counts its attempts from 1 again, which would prolong the fault.
+        if call.step == "ship" and call.attempt <= FAILED_ATTEMPTS:
             raise ValueError("the provider cannot read this order")
         return Result()
 

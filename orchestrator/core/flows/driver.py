@@ -40,6 +40,7 @@ from raytx.orchestrator.core.flows.progress import (
 from raytx.orchestrator.core.flows.replacements import (
     CURES,
     LOST_CALLS_MAX,
+    TOO_OFTEN,
     is_within_limits,
     retry_pause_ms,
     stale_databases,
@@ -537,7 +538,7 @@ class FlowDriver(Driver[Transaction]):
         elif not txn.parks_on_fault and (failing := next(failing_prepares(txn), None)):
             return _ended_by_outage(stale, failing)
         else:
-            message = f"its calls have been replaced too often: {stale.message}"
+            message = f"{TOO_OFTEN}: {stale.message}"
         return replace(stale, message=clipped(message), is_fault=True)
 
     def _obey(self, txn: Transaction, following: Next) -> None:

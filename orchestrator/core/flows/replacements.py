@@ -27,6 +27,7 @@ UNANSWERED_REPLACEMENTS_MAX = 100
 # How many of those replacements may follow serialization failures or deadlocks between holds.
 # For an order with a caller, this limits the replacements of any cause.
 LOST_CALLS_MAX = 4
+TOO_OFTEN = "its calls have been replaced too often"
 CURES = "lock those rows before the call, or leave generated ids out of its request"
 
 

@@ -3,7 +3,7 @@
 A replica starts all of its actors, which stand by. The one that gets the lease names its own run in
 the record, and its actors take over the stores. A replica serves at most once: if it loses the
 lease or its Ray, it exits, for the service manager to restart. It does not resign merely because
-the database is away, since only its log can prove that a failover has lost nothing.
+the database is unavailable, since only its log can prove that a failover has lost nothing.
 """
 
 import argparse
