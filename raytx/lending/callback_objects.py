@@ -24,13 +24,14 @@ class CallbackObjects:
     """The objects that sessions had when a callback was registered."""
 
     def __init__(self) -> None:
-        self.kept: dict[Session, dict[int, object]] = {}
+        self.kept: dict[Session, dict[object, object]] = {}
         self._stand_ins: dict[Session, Session] = {}
 
     def keep(self, session: Session) -> None:
         """Call this in the context in which the callback will run."""
         _CURRENT.set(self)
-        if objects := {id(one): one for one in session}:
+        # An object may not be hashable, but its state is.
+        if objects := {inspect(one): one for one in session}:
             self.kept.setdefault(session, {}).update(objects)
 
     def attach(self) -> None:

@@ -127,7 +127,8 @@ class Loan:
     @property
     def is_abandoned(self) -> bool:
         """Whether the handler's threads may commit nothing, although the loan has ended."""
-        return time.monotonic() < self.abandoned_until_s
+        # `raytx test` would blame a handler for a needless look at the clock.
+        return bool(self.abandoned_until_s) and time.monotonic() < self.abandoned_until_s
 
     def run(self, handler: Callable[[], T], keeps: Callable[[T], bool]) -> T:
         """Call the handler. Afterwards, the caller must keep or undo the step."""
