@@ -308,9 +308,8 @@ def serve(
             path_prefix=path_prefix,
             tokens=limited,
         )
-        server, connection = WebServer(host, listener, certificate, private_key), client._connection  # noqa: SLF001 - not public
-        _run_api(api, place, server, path_prefix, until=lambda: connection.has_failed)
-        if connection.has_failed:
+        server = WebServer(host, listener, certificate, private_key)
+        if _run_api(api, place, server, path_prefix, until=lambda: client._connection.has_failed):  # noqa: SLF001 - not public
             raise unreachable_error(
                 f"this server has lost the deployment on {place.data} for good (see "
                 f"{place.path}/logs): start the server again"
@@ -319,14 +318,14 @@ def serve(
 
 def _run_api(
     api: Any, place: Place, server: WebServer, path_prefix: str, *, until: Callable[[], bool]
-) -> None:
+) -> bool:
     typer.echo(
         f"HTTP API of {place.data}: {server.url}{path_prefix.lstrip('/')}  (press Ctrl-C to stop)"
     )
     # Everything loaded so far is permanent, so the garbage collector can skip it.
     gc.collect()
     gc.freeze()
-    run_server(
+    return run_server(
         api,
         server,
         connections_max=API_CONNECTIONS_MAX,
@@ -438,12 +437,12 @@ def run_server(
     lifespan: bool = False,
     outgoing_max: int = 0,
     until: Callable[[], bool] = lambda: False,
-) -> None:
+) -> bool:
     """Serve an ASGI application until SIGTERM or SIGINT, then finish the requests in flight.
 
     `before_shutdown` runs on the event loop when the shutdown begins. `outgoing_max` is the number
     of sockets that the application opens itself, which count against the open-file limit. The
-    server also shuts down once `until` returns True.
+    server also shuts down once `until` returns True, in which case the result is True.
     """
     # Import this lazily, because only `console` and `serve` need it.
     import uvicorn  # noqa: PLC0415
@@ -474,6 +473,7 @@ def run_server(
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: sys.exit(0))
     Server(config).run([server.listener])
+    return until()
 
 
 def connection_limits(wanted: int, outgoing_max: int = 0) -> tuple[int, int]:
