@@ -119,9 +119,6 @@ MOVED = {
     "orchestrator.deploy": "deploy",
     "orchestrator.storage.postgres.app_savepoints": "lending.app_savepoints",
     "orchestrator.storage.postgres.link": "lending.link",
-    # These modules moved after commit 24ec799.
-    "admin.settle": "deploy.settle",
-    "web": "web_safety",
     **{
         f"orchestrator.runtime.{name}": f"orchestrator.application.{name}"
         for name in _APPLICATION.split()
@@ -132,6 +129,8 @@ MOVED = {
         for name in names.split()
     },
 }
+# Unlike the modules above, these have only ever been imported with the prefix `raytx.`.
+_MOVED_IN_RAYTX = {"admin.settle": "deploy.settle", "web": "web_safety"}
 # The packages of the user's project that have one of the old names; see `alias`.
 _SHARED: dict[str, ModuleType] = {}
 
@@ -239,10 +238,11 @@ def current_name(name: str) -> str:
         name: an old name such as `actors.service`, or one that begins with `raytx.`.
     """
     parent, rest = name.removeprefix("raytx."), ""
-    while parent not in MOVED and parent:
+    moved = MOVED | _MOVED_IN_RAYTX
+    while parent not in moved and parent:
         parent, _, last = parent.rpartition(".")
         rest = f".{last}{rest}"
-    return current_name(MOVED[parent] + rest) if parent else f"raytx{rest}"
+    return current_name(moved[parent] + rest) if parent else f"raytx{rest}"
 
 
 def _old_name(name: str) -> str:
@@ -256,7 +256,7 @@ def _old_name(name: str) -> str:
 
 @cache
 def _in_current_packages() -> dict[str, str]:
-    parts = (old.rpartition(".") for old in MOVED if "." in old)
+    parts = (old.rpartition(".") for old in MOVED)
     return {f"{current_name(package)}.{last}": f"{package}.{last}" for package, _, last in parts}
 
 
