@@ -103,13 +103,13 @@ def call_wsgi(app: WsgiApp, outer: dict[str, Any], request: Request, budget: Bud
 
 async def call_asgi(app: AsgiApp, outer: Message, request: Request, budget: Budget) -> Response:
     """`outer` is the scope of the envelope, as the server has made it."""
-    buffer, is_complete = _Buffer(request, budget), asyncio.Event()
+    buffer, completion = _Buffer(request, budget), asyncio.get_running_loop().create_future()
     unread = [{"type": "http.request", "body": request.body, "more_body": False}]
 
     async def receive() -> Message:
         if unread:
             return unread.pop()
-        await is_complete.wait()
+        await asyncio.shield(completion)
         return {"type": "http.disconnect"}
 
     async def send(message: Message) -> None:
@@ -117,15 +117,18 @@ async def call_asgi(app: AsgiApp, outer: Message, request: Request, budget: Budg
             buffer.head = int(message["status"]), _as_text(message.get("headers", ()))
         elif message["type"] == "http.response.body":
             buffer.write(message.get("body", b""))
-            if not message.get("more_body"):
-                is_complete.set()
+            if not (message.get("more_body") or completion.done()):
+                completion.set_result(None)
 
     try:
         async with asyncio.timeout(budget.left_s):
             await app(_scope(outer, request), receive, send)
     except Exception as error:  # noqa: BLE001 - it is logged
         buffer.fail(error)
-    if not is_complete.is_set():
+    finally:
+        # Django leaves a task waiting in `receive` when its request is cancelled.
+        completion.cancel()
+    if completion.cancelled():
         buffer.head = None
     return buffer.response()
 
