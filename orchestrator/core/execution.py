@@ -67,9 +67,7 @@ class Execution(msgspec.Struct, eq=False):
     has_stalled: bool = False
     # Whether a call was sent after a locking step, so that a rerun may have to replace it.
     has_called: bool = False
-    # The steps with `Reply.has_only_read`, by name.
-    reads: tuple[str, ...] = ()
-    # Whether this very execution has sent a call after an SQL step that may have generated ids.
+    # Whether this very execution has sent a call after an SQL step, which may have generated ids.
     has_sent_ids: bool = False
     # Whether a program other than raytx has waited for one of this execution's rows.
     blocks_program: bool = False
@@ -129,10 +127,8 @@ class Execution(msgspec.Struct, eq=False):
     def note_call(self) -> None:
         self.has_called = True
 
-    def note_call_after(self, databases: Iterable[str], reruns: int) -> None:
-        """Reads count only once a rerun has replaced a call, which may depend on what they find."""
-        names = {one.step.name for service in databases for one in self.entries.get(service, ())}
-        self.has_sent_ids |= bool(names if reruns else names.difference(self.reads))
+    def note_call_after(self, databases: Iterable[str]) -> None:
+        self.has_sent_ids |= not self.entries.keys().isdisjoint(databases)
 
     def note_stall(self) -> None:
         self.has_stalled = True
@@ -186,8 +182,6 @@ class Execution(msgspec.Struct, eq=False):
             self.has_changed = True
         progress.note_locking_vote(refusal, has_locks=reply.has_locks)
         vote.ticket, vote.is_read_only = reply.ticket, reply.is_read_only
-        if reply.has_only_read:
-            self.reads += (reply.step,)
         if (carried := reply.carried) is not None:
             self.carried_bytes += (len(carried) or CARRIED_BYTES_MAX + 1) - len(vote.carried or b"")
             vote.carried = carried

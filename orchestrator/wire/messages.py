@@ -259,8 +259,6 @@ class Reply(Wire, frozen=True):
     is_bad_request: bool = False
     # With E_HELD and `lock`, the execution of the hold.
     held: int = 0
-    # With a web service's vote, whether the step has only read, and so has generated no ids.
-    has_only_read: bool = False
 
 
 class CommandBatch(Wire, frozen=True):

@@ -39,10 +39,9 @@ def test_an_outage_is_named_and_rows_are_freed_if_the_service_says_so(rig, ops, 
     assert (rig.balances(), len(charges)) == ([98, 101], 1 + frees_rows)
 
 
-@pytest.mark.parametrize(("priced_by", "charges"), [(1, 1), (0, 2)])
-def test_a_charge_after_mere_reads_keeps_no_rows_until_it_is_replaced(rig, priced_by, charges):
+def test_an_ordinary_request_never_replaces_a_charge_that_rests_on_a_read(rig):
     async def priced(tx):
-        await tx.step("cards.charge", str(await tx.step("east.read", priced_by)))
+        await tx.step("cards.charge", str(await tx.step("east.read", 0)))
         balances.append(await tx.step("east.add", (0, -1)))
         await tx.step("west.add", (0, 1))
 
@@ -50,14 +49,11 @@ def test_a_charge_after_mere_reads_keeps_no_rows_until_it_is_replaced(rig, price
     faults += [lambda _: BAD_GATEWAY] * 1_000
     handle = rig.submit(priced)
     until(lambda: balances)
-    sql(rig.urls[0], f"SET lock_timeout = '15s'; {PURCHASE}")
-    until(lambda: 98 in balances)
-    if charges > 1:
-        with pytest.raises(LockNotAvailable):
-            sql(rig.urls[0], f"SET lock_timeout = '3s'; {PURCHASE}")
+    with pytest.raises(LockNotAvailable):
+        sql(rig.urls[0], f"SET lock_timeout = '4s'; {PURCHASE}")
     faults[:] = [lambda deliver: deliver()] * 10
     assert handle.applied().answer(PATIENCE_S).committed
-    assert sum(call.startswith("prepare") for call in rig.cards.calls) == charges
+    assert sum(call.startswith("prepare") for call in rig.cards.calls) == 1
 
 
 @pytest.mark.parametrize("kind", [BanksRig, WebBanksRig])

@@ -23,9 +23,6 @@ class RecordedStep(NamedTuple):
     answer: Answer
     is_kept: bool
 
-    def stored(self) -> tuple[bytes, tuple[bytes, str, str], bool]:
-        return self.fingerprint, self.answer[:3], self.is_kept
-
 
 # A receipt stores the fingerprint of its order's input like that of a step with this name.
 _INPUT = "(input)"
@@ -130,8 +127,7 @@ class SqlEntry:
             for command, answer in zip(commands, self.answers, strict=True)
         }
         given = RecordedStep(bytes.fromhex(order.fingerprint), Answer(b""), is_kept=False)
-        steps = {_INPUT: given} | (self.past or steps)
-        return msgspec.msgpack.encode({name: step.stored() for name, step in steps.items()})
+        return msgspec.msgpack.encode({_INPUT: given} | (self.past or steps))
 
     def reply_to(self, command: Command) -> Reply:
         """Return a step's vote, or say what the step is waiting for."""
@@ -140,8 +136,8 @@ class SqlEntry:
         if command.position == len(self.answers):
             ticket = self.ticket if self.lock else 0
             return ledger.answer(command, Status.WORKING, lock=self.lock, ticket=ticket)
-        result, code, message, has_only_read = self.answers[command.position]
-        vote = ledger.answer(
+        result, code, message = self.answers[command.position]
+        return ledger.answer(
             command,
             Status.NO if code else Status.YES,
             code,
@@ -151,7 +147,6 @@ class SqlEntry:
             has_locks=True,
             has_committed=self.past is not None,
         )
-        return msgspec.structs.replace(vote, has_only_read=True) if has_only_read else vote
 
 
 def _fingerprint(command: Command) -> bytes:

@@ -35,8 +35,6 @@ class Answer(NamedTuple):
     result: bytes
     code: str = ""
     message: str = ""
-    # See `Reply.has_only_read`. Receipts do not store this field.
-    has_only_read: bool = False
 
 
 class Receipt(NamedTuple):

@@ -85,8 +85,6 @@ class LaneSession(Protocol):
 
     connection: DatabaseConnection
     deferrables: Deferrables
-    # Whether the latest step is known to have written nothing.
-    has_only_read: bool
 
     def begin(
         self, ticket: int, identity: str, timeouts: app.Timeouts, isolation: str, /
@@ -319,7 +317,7 @@ class PostgresLane:
             return result.failure
         if isinstance(result, BaseException):
             return self._failure_of(run.command, unwrapped(result))
-        return result._replace(has_only_read=True) if session.has_only_read else result
+        return result
 
     def _attempt(self, run: jobs.Run) -> Answer | BaseException:
         session, command = self._current(), run.command

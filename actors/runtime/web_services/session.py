@@ -122,7 +122,6 @@ class WebSession:
         self._has_written = False
         # The refusal of a POST that has not used the database, until a later call does use it.
         self._unused = ""
-        self.has_only_read = True
 
     def begin(self, ticket: int, identity: str, timeouts: Timeouts, _isolation: str) -> Began:
         if not self._is_pooled:
@@ -136,7 +135,6 @@ class WebSession:
 
     def enter_step(self, run: Run) -> None:
         self._run, self._error, self._has_written, self._unused = run, None, False, ""
-        self.has_only_read = True
 
     def call(self, handler: Callable[[Any], T]) -> T | Refused:
         endpoint = self._endpoint = self._endpoint or self._service.endpoint()
@@ -259,7 +257,6 @@ class WebSession:
             proof = "" if self._open else self._proof("ROLLBACK")
         waited_ms = int((time.monotonic() - began_s) * 1_000)
         self._has_written |= reply.has_written
-        self.has_only_read &= envelope.prepare is None or reply.is_read
         if reply.reason == WebReason.MISSING_FIELD:
             raise MissingFieldError(reply.message, reply.responses)
         if reply.reason == WebReason.UNUSED:

@@ -621,7 +621,7 @@ class FlowDriver(Driver[Transaction]):
         if txn.databases and steps[0].locking and flow.run and flow.run.has_called:
             execution_of(txn).note_call()
         elif txn.databases and not steps[0].locking and (execution := txn.execution):
-            execution.note_call_after(txn.databases, rerun_count(flow.records.stages))
+            execution.note_call_after(txn.databases)
         for step in steps:
             staged = StagedStep(
                 step.name,
