@@ -87,12 +87,12 @@ def _is_lent(loan: Loan, alias: str) -> bool:
 
 def _check_read(read: OutsideRead, alias: str) -> None:
     loan = read.loan
-    if not (table := read.written_table()):
+    table = read.written_table()
+    if not table or read.has_same_rows():
         return
     if not _is_lent(loan, alias):
         loan.refuse(_STALE.format(table, alias, [*vars(loan.link)["aliases"], alias]))
-    if not read.has_same_rows(getattr(loan.link, "real", loan.link.driver)):
-        loan.refuse(_ELSEWHERE.format(f"miss the flow's writes to {table}"))
+    loan.refuse(_ELSEWHERE.format(f"miss the flow's writes to {table}"))
 
 
 def _is_asynchronous_orm(loan: Loan) -> bool:

@@ -96,10 +96,9 @@ def _after_statement(conn: Any, statement: str, parameters: Any, **details: Any)
     read, link = OutsideRead(loan, conn.connection, statement, parameters), vars(loan.link)
     if conn.dialect.name != "postgresql" or not (table := read.written_table()):
         return
-    if all(engine.pool is not conn.engine.pool for engine in link.get("engines", ())):
-        loan.refuse(_OTHER_ENGINE.format(table))
-    if not read.has_same_rows(link["real"]):
-        loan.refuse(_OTHER_THREAD.format(table))
+    if not read.has_same_rows():
+        is_lent = any(engine.pool is conn.engine.pool for engine in link.get("engines", ()))
+        loan.refuse((_OTHER_THREAD if is_lent else _OTHER_ENGINE).format(table))
 
 
 def _before_rollback(connection: Any) -> None:

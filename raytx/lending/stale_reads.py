@@ -12,6 +12,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
+from .driver_errors import database_error, may_pass
 from .loan import Loan
 from .own_sql import literal
 from .psycopg_names import TransactionStatus
@@ -58,15 +59,21 @@ class OutsideRead:
             (one[1] for one in tables if one in read or (one[1].lower(),) in words), default=""
         )
 
-    def has_same_rows(self, lent: Any) -> bool:
-        """Repeat the query there and on `lent`, the loan's connection of the same driver."""
+    def has_same_rows(self) -> bool:
+        """Repeat the query there and on the loan's connection."""
         digest, loan = _DIGEST.format(self.text.rstrip("; \n")), self.loan
+        lent = getattr(loan.link, "real", loan.link.driver)
 
         def repeat() -> list[tuple[Any, ...]]:
             # The statement is raytx's own, and belongs to no borrower.
             loan.is_sending = True
             try:
                 return _rows(lent, digest, self.parameters)
+            except Exception as raised:
+                if (error := database_error(raised)) and (may_pass(error)):
+                    raise
+                # The query needs the other connection's driver, role or schema.
+                return []
             finally:
                 loan.is_sending = False
 

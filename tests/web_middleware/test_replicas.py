@@ -54,7 +54,7 @@ def test_a_block_can_roll_back_around_a_read_of_the_replica(site_of, stack):
 
 
 @pytest.mark.parametrize("stack", STACKS)
-def test_an_unlisted_replica_may_read_only_unwritten_tables(url, site_of, stack):
+def test_an_unlisted_replica_may_read_only_unchanged_rows(url, site_of, stack):
     def attempt(source):
         def work(_):
             on_replica(site, COUNT)
@@ -69,6 +69,9 @@ def test_an_unlisted_replica_may_read_only_unwritten_tables(url, site_of, stack)
     advice = "alias=['east', 'west']" if site.framework == "django" else "engine=[primary, replica]"
     for source in ("notes", "prices, names", "sales", "total()"):
         assert_refused(site, attempt(source), advice)
+    assert_refused(site, attempt("notes, (SELECT 1 / (1 - total())) AS one(n) WHERE n = 1"), advice)
+    assert attempt("notes WHERE name = 'b'")["outcome"] == "prepared"
+    site.abort()
     assert attempt("prices WHERE notes % 2 = 1")["outcome"] == "prepared"
     assert site.found == 1
 
