@@ -40,6 +40,7 @@ COSTLY_RETRY_MS = 6 * 3_600_000
 # The longest pause before a step asks again a service that still has a hold that has ended.
 MISS_MS_MAX = 1_000
 # A waiter keeps its locks for this long if a rerun of its SQL steps might replace a call.
+# Its fallback, and that of any order with a caller, begins after this time at the latest.
 KEEP_MS = 5_000
 # Once a key is free, its waiters run in doubling groups at this interval, until it is held again.
 TURN_MS = 100
@@ -116,9 +117,17 @@ class HeldKeys:
             self._executions.restart(txn)
             return True
         progress.note_locking_vote(None, has_locks=False)
+        if wait.limits.timeout_ms < NEVER_MS:
+            progress.set_timeout(wait.limits.timeout_ms)
+            self._delivery.arm(txn, progress.timeout_ms)
         self._enqueue(txn, wait)
         self._review_at(self._call.now_ms)
         return True
+
+    def outlasts_fallback(self, txn: Transaction) -> bool:
+        """Let work without a caller wait on, if its fallback would abort it; return True if so."""
+        steps = txn.hold_waits if txn.hold_waits and txn.outlasts_trouble else ()
+        return any(self.go_on_waiting(txn, step) for step in steps)
 
     def on_lock_wait(self, txn: Transaction, progress: StepProgress) -> None:
         """Keep the time limit of a waiter that now finds its key locked; see `Votes.resend`."""
@@ -260,8 +269,8 @@ class HeldKeys:
             victim, ruling = victim_of([*path[:place], replace(path[place], wait=wait.terms)])
             if victim == txn.id:
                 return ruling
-        is_parked = wait.terms.has_caller and any(holder.is_parked for holder in path)
-        return Ruling.FINAL if is_parked else wait.limits.ruling(self._call.now_ms)
+        is_parked = wait.ruling_if_parked and any(holder.is_parked for holder in path)
+        return wait.ruling_if_parked if is_parked else wait.limits.ruling(self._call.now_ms)
 
     def _ask_again(self, txn: Transaction, progress: StepProgress, wait: HoldWait) -> None:
         """Run a step again soon, because the hold that has refused it has ended or changed."""
@@ -282,7 +291,7 @@ class HeldKeys:
         self._suspend(txn, wait, max(retry_ms, waited_ms))
         queue = self._queues.setdefault(wait.place, _Queue(wait.terms))
         queue.latest, queue.group, queue.turn_ms = wait.terms, 1, 0
-        queue.is_parked &= txn.has_no_caller
+        queue.is_parked &= wait.ruling_if_parked is None
         rank = not txn.held.execution, txn.has_no_caller, begin_order(txn.id), next(self._arrivals)
         heappush(queue.heap, (rank, txn, wait))
 
@@ -305,8 +314,8 @@ class HeldKeys:
             self._break_cycle(path)
         was_parked, queue.is_parked = queue.is_parked, any(holder.is_parked for holder in path)
         for _, txn, wait in queue.heap if queue.is_parked and not was_parked else ():
-            if wait.terms.has_caller and self._is_open(txn, wait):
-                self._wake(txn, wait, Ruling.FINAL)
+            if wait.ruling_if_parked and self._is_open(txn, wait):
+                self._wake(txn, wait, wait.ruling_if_parked)
 
     def _break_cycle(self, cycle: list[Holder]) -> None:
         victim, ruling = victim_of(cycle)
@@ -345,17 +354,16 @@ def _rerun_pause_ms(txn: Transaction) -> int:
 
 
 def _limits(txn: Transaction, progress: StepProgress, now_ms: int) -> WaitLimits:
-    """Leave a fallback half of the caller's time, and let E_HELD come before any timeout."""
-    if txn.has_no_caller:
-        return WaitLimits(now_ms, NEVER_MS, NEVER_MS)
-    left_ms = txn.deadline_ms - now_ms
-    fallback_ms = min(left_ms, txn.begun.duration_ms) // 2
+    """Leave a fallback half of the flow's time, and let E_HELD come before any timeout."""
+    left_ms = txn.duration_ms if txn.has_no_caller else txn.deadline_ms - now_ms
+    fallback_ms, final_ms = min(left_ms, txn.begun.duration_ms) // 2, left_ms * 9 // 10
     if progress.timeout_ms < NEVER_MS:
-        final_ms = min(left_ms // 2, (progress.timeout_ms - now_ms) * 3 // 4)
-        return WaitLimits(now_ms, NEVER_MS, now_ms + final_ms)
-    if execution_of(txn).has_called:
+        fallback_ms = final_ms = min(left_ms // 2, (progress.timeout_ms - now_ms) * 3 // 4)
+    elif execution_of(txn).has_called or not txn.has_no_caller:
         fallback_ms = min(fallback_ms, KEEP_MS)
-    final_ms = now_ms + left_ms * 9 // 10
     return WaitLimits(
-        now_ms, now_ms + fallback_ms if txn.driver.may_fall_back else NEVER_MS, final_ms
+        now_ms,
+        now_ms + fallback_ms if txn.driver.may_fall_back else NEVER_MS,
+        NEVER_MS if txn.has_no_caller else now_ms + final_ms,
+        progress.timeout_ms,
     )

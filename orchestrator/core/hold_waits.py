@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from raytx.orchestrator.core.execution import Execution
+from raytx.orchestrator.core.step_progress import NEVER_MS
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import Holder, HolderWait, LockWait, Reply
 
@@ -35,6 +36,8 @@ class WaitLimits(NamedTuple):
     since_ms: int
     fallback_ms: int
     final_ms: int
+    # The step's own timeout, which must outlast the offer of a fallback.
+    timeout_ms: int
 
     def left_ms(self, now_ms: int) -> int:
         return max(min(self.fallback_ms, self.final_ms) - now_ms, 0)
@@ -70,6 +73,13 @@ class HoldWait(msgspec.Struct, eq=False):
     @property
     def is_victim(self) -> bool:
         return self.ruling in (Ruling.REWIND, Ruling.DEADLOCK)
+
+    @property
+    def ruling_if_parked(self) -> Ruling | None:
+        """The ruling that applies at once behind a parked holder."""
+        if self.terms.has_caller:
+            return Ruling.FINAL
+        return Ruling.FALLBACK if self.limits.fallback_ms < NEVER_MS else None
 
     def runs_out(self, execution: Execution | None, now_ms: int) -> bool:
         """Rule on a step that has run again and waits for a lock; return False if it has time."""

@@ -217,3 +217,7 @@ class Flow(Saga, Copyable, Generic[InputT, ValueT]):
 
     def _error(self, message: str) -> DefiniteError:
         return DefiniteError(ErrorCode.SAGA_DEFINITION, f"flow {self.name!r}: {message}")
+
+
+def frees_rows_in_outages(service: object) -> bool:
+    return getattr(service, "frees_rows_in_outages", None) is True

@@ -62,6 +62,8 @@ async def renewal(tx: Tx, data: Input) -> None:
 
 
 _SERVICES = [Carrier(), Shop("shop", "SERIALIZABLE"), Shop("depot", "SERIALIZABLE")]
+# This limits the charges of every order with a caller, whatever makes it run again.
+_SERVICES[-1].frees_rows_in_outages = True
 _COMMON = {"input": Input, "services": _SERVICES, "example": lambda number: {"number": number}}
 app = App(_SERVICES, [Flow(name=run.__name__, run=run, **_COMMON) for run in (checkout, renewal)])
 

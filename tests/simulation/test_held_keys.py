@@ -11,6 +11,7 @@ import pytest
 from pydantic import BaseModel
 
 from raytx import (
+    Abort,
     App,
     Call,
     Flow,
@@ -94,6 +95,8 @@ async def _run(tx: Tx, words: str) -> None:
             await tx.step("slow.call", number, name=word)
         elif word == "insert":
             number = (await tx.step("tables.run", Program(ops=[Op("insert", "")]))).digest
+        elif word == "abort":
+            raise Abort("GAVE_UP")
         elif word.isdigit():
             await tx.sleep(timedelta(milliseconds=int(word)))
         elif word.startswith("+"):
@@ -192,10 +195,12 @@ def test_waiters_are_refused_when_the_holder_falls_asleep(shop):
 @pytest.mark.parametrize(
     ("words", "flow", "after_ms", "end"),
     [
-        ("a or b", "follow", 15_000, "COMMITTED"),
+        ("a or b", "follow", 5_000, "COMMITTED"),
+        ("a or b", "start", 15_000, "COMMITTED"),
         ("a! or b", "follow", 750, "COMMITTED"),
         ("a", "follow", 27_000, "E_HELD"),
         ("a", "declared", 27_000, "E_HELD"),
+        ("a! or b", "start", 750, "COMMITTED"),
         ("a!", "start", 1_000, "E_TIMEOUT"),
     ],
 )
@@ -210,7 +215,8 @@ def test_a_wait_ends_before_its_time_is_up(shop, words, flow, after_ms, end):
 @pytest.mark.parametrize(
     ("words", "flow", "after_ms", "end"),
     [
-        ("a or b", "follow", 15_000, "COMMITTED"),
+        ("a or b", "follow", 5_000, "COMMITTED"),
+        ("a or b", "start", 15_000, "COMMITTED"),
         ("a", "follow", 27_000, "E_HELD"),
         ("a", "declared", 27_000, "E_HELD"),
     ],
@@ -222,6 +228,21 @@ def test_it_also_ends_if_the_holder_has_locked_the_key_again(shop, words, flow, 
     assert shop.end(waiter) == "open"
     shop.run_for(200)
     assert shop.end(waiter) == end
+
+
+def test_started_work_falls_back_at_once_behind_a_parked_holder(shop):
+    with patch.object(BROKEN, "is_broken", new=True):
+        shop.order("a charge z broken", "start")
+        early = shop.order("a or early", "start", then_ms=12_000)
+        late = shop.order("a or late", "start")
+        assert {*map(shop.end, [early, late])} == {"COMMITTED"}
+
+
+@pytest.mark.parametrize("fallback", ["abort", "b abort", "charge abort"])
+def test_started_work_goes_on_waiting_if_its_fallback_aborts(shop, fallback):
+    shop.order("a 1 slow")
+    waiter = shop.order(f"a or {fallback}", "start", then_ms=20_000)
+    assert (shop.finish(), shop.end(waiter)) == ({"a": 2}, "COMMITTED")
 
 
 def test_cancelled_waiters_and_holders_leave_the_queue_at_once(shop):

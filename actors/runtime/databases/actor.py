@@ -15,7 +15,6 @@ from typing import Any, Final
 from raytx.actors.runtime.actor import ServiceActor
 from raytx.actors.runtime.batches.ledger import Key
 from raytx.actors.runtime.batches.work import Handled, Work
-from raytx.actors.runtime.databases.attributes import frees_rows_in_outages
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.jobs import Database, JobRunner
 from raytx.actors.runtime.databases.pool import PoolOwner, WorkerPool
@@ -24,6 +23,7 @@ from raytx.actors.runtime.databases.sweeper import SWEEP_MS, TICK_MS, Sweeper
 from raytx.actors.runtime.handlers.suspects import SUSPECTS, Suspects
 from raytx.actors.runtime.queries.query import Query
 from raytx.actors.runtime.service_kinds import queries_of
+from raytx.orchestrator.definitions.flow import frees_rows_in_outages
 from raytx.orchestrator.errors import RaytxError
 from raytx.orchestrator.rpc.transport import worker_actors
 from raytx.orchestrator.storage.place import Loss, lost_period

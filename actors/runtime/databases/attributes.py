@@ -27,10 +27,6 @@ def settings_outlast_commits_of(service: object) -> bool | None:
     return given if isinstance(given, bool) else None
 
 
-def frees_rows_in_outages(service: object) -> bool:
-    return getattr(service, "frees_rows_in_outages", None) is True
-
-
 def queries_max_of(service: object) -> int:
     given = getattr(service, "queries_max", None)
     return given if type(given) is int and given > 0 else QUERIES_MAX

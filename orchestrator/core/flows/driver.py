@@ -40,7 +40,8 @@ from raytx.orchestrator.core.flows.progress import (
 from raytx.orchestrator.core.flows.replacements import (
     CURES,
     LOST_CALLS_MAX,
-    TOO_OFTEN,
+    SIXTH_CALL,
+    is_sixth_call,
     is_within_limits,
     retry_pause_ms,
     stale_databases,
@@ -63,7 +64,7 @@ from raytx.orchestrator.core.step_progress import NEVER_MS, AnyStep, StepProgres
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.definitions.asked import FlowStep
-from raytx.orchestrator.definitions.flow import Flow
+from raytx.orchestrator.definitions.flow import Flow, frees_rows_in_outages
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import clipped
@@ -533,12 +534,14 @@ class FlowDriver(Driver[Transaction]):
                 f"its rows in the database of {txn.stale_at!r} keep changing while it calls a "
                 f"provider: {CURES}; {stale.message}"
             )
-        elif is_within_limits(stages, has_caller=not txn.parks_on_fault):
+        elif not txn.parks_on_fault and is_sixth_call(stages, frees_rows=_frees_rows(txn)):
+            if failing := next(failing_prepares(txn), None):
+                return _ended_by_outage(stale, failing)
+            message = f"{SIXTH_CALL}: {stale.message}"
+        elif is_within_limits(stages):
             return following
-        elif not txn.parks_on_fault and (failing := next(failing_prepares(txn), None)):
-            return _ended_by_outage(stale, failing)
         else:
-            message = f"{TOO_OFTEN}: {stale.message}"
+            message = f"its calls have been replaced too often: {stale.message}"
         return replace(stale, message=clipped(message), is_fault=True)
 
     def _obey(self, txn: Transaction, following: Next) -> None:
@@ -662,6 +665,8 @@ class FlowDriver(Driver[Transaction]):
     def _fail(self, txn: Transaction, fail: Fail) -> None:
         if fail.code == ErrorCode.HELD and fail.step and self._outlasts_hold(txn, fail):
             return
+        if not fail.is_fault and self._protocol.held_keys.outlasts_fallback(txn):
+            return
         if not fail.is_fault:
             progress, where = txn.steps.get(fail.step), (fail.service, fail.step)
             self._decisions.decide_abort(txn, fail.code, fail.message, progress, where=where)
@@ -754,10 +759,14 @@ def _is_locking(following: Send | Sleep) -> bool:
 _flow_of: Callable[[Transaction], FlowProgress] = attrgetter("flow")
 
 
+def _frees_rows(txn: Transaction) -> bool:
+    return any(map(frees_rows_in_outages, cast("Flow", txn.saga).services))
+
+
 def _ended_by_outage(stale: Fail, failing: StepProgress) -> Fail:
     step = failing.step
     message = (
-        f"another try would call its provider a sixth time: step {step.name!r} failed at "
+        f"{SIXTH_CALL}: step {step.name!r} failed at "
         f"{step.service}; last: {failing.error_code}: {failing.error_message}"
     )
     code, message = ErrorCode.SERVICE_UNAVAILABLE, clipped(message)

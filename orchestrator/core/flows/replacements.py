@@ -25,9 +25,8 @@ from raytx.orchestrator.wire.records import Staged, StepAnswer
 REPLACEMENTS_MAX = 10
 UNANSWERED_REPLACEMENTS_MAX = 100
 # How many of those replacements may follow serialization failures or deadlocks between holds.
-# For an order with a caller, this limits the replacements of any cause.
 LOST_CALLS_MAX = 4
-TOO_OFTEN = "its calls have been replaced too often"
+SIXTH_CALL = "another try would call its provider a sixth time"
 CURES = "lock those rows before the call, or leave generated ids out of its request"
 
 
@@ -117,14 +116,17 @@ def binding_failures(stages: Sequence[Staged]) -> dict[StepIdentity, StepAnswer]
     return found
 
 
-def is_within_limits(stages: Sequence[Staged], *, has_caller: bool = False) -> bool:
+def is_within_limits(stages: Sequence[Staged]) -> bool:
     answered, total = _counts(stages)
-    if has_caller:
-        # Only a rewind can repeat the calls of an earlier part.
-        if any(stage.is_rewind for stage in stages):
-            total = sum(stage.replaces is not None for stage in stages)
-        return total <= LOST_CALLS_MAX
     return answered <= REPLACEMENTS_MAX and total <= UNANSWERED_REPLACEMENTS_MAX
+
+
+def is_sixth_call(stages: Sequence[Staged], *, frees_rows: bool) -> bool:
+    """Apply the lower limit for a flow that has rewound, or that frees its rows in outages."""
+    # Only a rewind can repeat the calls of an earlier part.
+    if any(stage.is_rewind for stage in stages):
+        return sum(stage.replaces is not None for stage in stages) > LOST_CALLS_MAX
+    return frees_rows and _counts(stages)[1] > LOST_CALLS_MAX
 
 
 def stale_databases(stages: Sequence[Staged]) -> list[str]:

@@ -8,7 +8,7 @@ from itertools import chain
 
 from raytx.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
 from raytx.orchestrator.application.participant import LedgerReader, StepState
-from raytx.orchestrator.core.flows.replacements import CURES, TOO_OFTEN
+from raytx.orchestrator.core.flows.replacements import CURES, SIXTH_CALL
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -238,8 +238,8 @@ def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
         # A declared saga with a caller replaces no step. Another program may win every conflict.
         has_diverged = decided.flow and decided.code in (ErrorCode.REPLAY, ErrorCode.FINGERPRINT)
         is_outrun = cluster.options.database_faults and CURES in decided.message
-        # Faults may use up the five calls of an order with a caller.
-        is_spent = decided.message.startswith(TOO_OFTEN) and any(
+        # Faults may use up the five calls of a flow that has that lower limit.
+        is_spent = decided.message.startswith(SIXTH_CALL) and any(
             kind != "transaction" for kind, _ in cluster.rng.fired
         )
         if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (

@@ -7,7 +7,6 @@ from datetime import timedelta
 import pytest
 
 from raytx import Abort, DatabaseService, RollbackOrder, StepError
-from raytx.orchestrator.core.flows.replacements import LOST_CALLS_MAX, TOO_OFTEN
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import BUILT_IN, Kind, Status
 from unit.orchestrator.core.flows.flow_bench import (
@@ -117,8 +116,7 @@ def test_exactly_the_calls_of_the_last_run_commit(key):
     for seed in range(SEEDS):
         bench = run_to_the_end(seed, key)
         decided, numbers = bench.stored(key).decided, bench.numbers
-        is_spent = bench.crashes > LOST_CALLS_MAX and decided.message.startswith(TOO_OFTEN)
-        assert is_spent or decided.code in ("", "SOLD_OUT"), (seed, decided.message)
+        assert decided.code in ("", "SOLD_OUT"), (seed, decided.message)
         commits = numbers.keys() & bench.steps(Kind.COMMIT)
         kept = [] if decided.code else decode_plain(decided.flow.value)
         assert sorted(map(numbers.get, commits)) == kept, seed

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from raytx import Abort, StepError
+from raytx import Abort, SerializableService, StepError
 from raytx.orchestrator.core.flows.parts import logged_step_of
 from raytx.orchestrator.core.flows.replacements import REPLACEMENTS_MAX
 from raytx.orchestrator.core.flows.run import FlowRun
@@ -228,9 +228,12 @@ def test_a_flow_whose_request_changes_with_every_retry_outlasts_a_long_outage():
     assert (bench.outcome.code, len(bench.calls(COMMIT))) == ("", 1)
 
 
-def test_an_order_with_a_caller_makes_no_sixth_call():
+@pytest.mark.parametrize(("frees_rows", "end"), [(True, ("E_FINGERPRINT", 5)), (False, ("", 7))])
+def test_only_a_flow_that_frees_its_rows_makes_no_sixth_call(monkeypatch, frees_rows, end):
+    monkeypatch.setattr(SerializableService, "frees_rows_in_outages", frees_rows, raising=False)
     bench = RerunBench(checkout, count(1), silent=["charge"])
     for number in range(1, 6):
         bench.crash(f"charge.r{number}")
+    bench.crash()
     charges = {name for name in bench.calls(PREPARE) if name.startswith("charge")}
-    assert (bench.outcome.code, len(charges)) == ("E_FINGERPRINT", 5)
+    assert (bench.outcome.code, len(charges)) == end
