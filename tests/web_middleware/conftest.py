@@ -2,6 +2,7 @@ from contextlib import ExitStack
 
 import pytest
 from django.conf import settings
+from django.core.handlers.asgi import ASGIHandler
 from django.db import connections
 from psycopg.conninfo import conninfo_to_dict
 
@@ -43,3 +44,16 @@ def site_of(url, monkeypatch):
         monkeypatch.setitem(connections.settings[alias], "OPTIONS", options)
     with ExitStack() as stack:
         yield lambda *given, **more: stack.enter_context(Site(given[0], url, *given[1:], **more))
+
+
+@pytest.fixture
+def closes_bodies(monkeypatch):
+    """Django 5.2 leaves the body of a cancelled request to the garbage collector, which warns."""
+    read_body = ASGIHandler.read_body
+
+    async def remember(*arguments):
+        return bodies.enter_context(await read_body(*arguments))
+
+    monkeypatch.setattr(ASGIHandler, "read_body", remember)
+    with ExitStack() as bodies:
+        yield

@@ -198,6 +198,7 @@ def test_an_unreachable_database_is_an_error(site_of, stack):
 
 
 @pytest.mark.parametrize("stack", STACKS)
+@pytest.mark.usefixtures("closes_bodies")
 def test_nothing_is_prepared_after_the_time_limit(site_of, stack):
     def work(_):
         site.execute(note("a"))

@@ -91,6 +91,7 @@ def test_a_commit_before_an_error_response_is_discarded(site_of):
 
 
 @pytest.mark.parametrize("stack", ["fastapi asyncpg", "django asgi"])
+@pytest.mark.usefixtures("closes_bodies")
 def test_an_envelope_whose_task_is_cancelled_still_ends_its_transaction(site_of, stack):
     def work(_):
         site.execute(note("a"))
