@@ -26,6 +26,7 @@ class Fitness:
         self._checker: Checker | None = None
         self.problem, self.is_replaced = "", False
         self._was_deployed, self._due_s = False, 0.0
+        self._is_audited = False
 
     @property
     def is_deployed(self) -> bool:
@@ -39,6 +40,7 @@ class Fitness:
         checker = None if is_same else Checker(self._place, self._release, import_path())
         self.close()
         self._checker, self._deployed, self._due_s = checker, deployed, 0.0
+        self._is_audited = False
         self._was_deployed |= is_same
         self.is_replaced = self._was_deployed and not is_same
         if is_same:
@@ -56,7 +58,10 @@ class Fitness:
         if (checker := self._checker) is None:
             return True
         checker.start()
-        found = [*checker.latest_obstacles(), *checker.latest_migration_obstacles()]
+        # An audit reads the whole state, so it is repeated only until it passes.
+        found = [] if self._is_audited else checker.migration_obstacles()
+        self._is_audited = not found
+        found = found or [*checker.latest_obstacles(), *checker.latest_migration_obstacles()]
         lasting = self._lasting(found) if found and is_served else found
         before, self.problem = self.problem, lasting[0].message if lasting else ""
         if self.problem not in ("", before):
