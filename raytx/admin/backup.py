@@ -371,7 +371,7 @@ def _copy_code(source: Place, target: Place, digest: str) -> bytes | None:
         return None
     if not (copy := target.path / FOLDER / digest).exists():
         shutil.copytree(source.path / FOLDER / digest, copy, symlinks=True)
-    return pack_code(target.path, code)
+    return source.code_archive(digest) or pack_code(target.path, code)
 
 
 def _audited(place: Place, app: App, which: str) -> AuditReport:

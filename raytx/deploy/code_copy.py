@@ -160,8 +160,11 @@ def pack_code(data_dir: Path, code: DeployedCode, *, with_hidden: bool = True) -
     archive = io.BytesIO()
     with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as packed:
         for name in (CODE_MANIFEST, *code.files):
-            if with_hidden or not Path(name).name.startswith("."):
-                packed.write(data_dir / FOLDER / code.digest / name, name)
+            path = data_dir / FOLDER / code.digest / name
+            # A copy that was unpacked from a replica's archive has at most links to hidden files.
+            is_copied = path.exists() and not path.is_symlink()
+            if (with_hidden and is_copied) or not path.name.startswith("."):
+                packed.write(path, name)
     return archive.getvalue()
 
 

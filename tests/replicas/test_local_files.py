@@ -1,7 +1,9 @@
 """What a replica keeps on its machine, and what it gives to others."""
 
 from contextlib import closing
+from io import BytesIO
 from pathlib import Path
+from zipfile import ZipFile
 
 from raytx.deploy.code_copy import CodeCopier, entries_of, fetch_code, pack_code
 from raytx.deploy.replicas.folder import ReplicaFolder
@@ -35,3 +37,9 @@ def test_stored_code_has_no_hidden_files_but_finds_those_of_its_machine(tmp_path
     assert {Path(entry, name).read_text() for name in ("store/.env", "prices.csv")} == {
         "second machine"
     }
+    for _ in ("linked", "missing"):
+        with ZipFile(BytesIO(pack_code(place.path, code))) as repacked:
+            assert {".env", "__init__.py"} & {Path(one).name for one in repacked.namelist()} == {
+                "__init__.py"
+            }
+        Path(entry, "store/.env").unlink(missing_ok=True)
