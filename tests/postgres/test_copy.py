@@ -4,6 +4,7 @@ import json
 import shutil
 import sqlite3
 from contextlib import closing
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -13,7 +14,10 @@ from raytx.actors.shop import app
 from raytx.admin.audit import audit
 from raytx.admin.backup import back_up
 from raytx.deploy.code_copy import CodeCopier, read_code
+from raytx.deploy.successor import note_copy
+from raytx.deploy.supervisor.cluster import supervise_cluster
 from raytx.orchestrator.app_code.import_path import import_path
+from raytx.orchestrator.errors import DefiniteError
 from raytx.orchestrator.storage.data_directory import DataDirectory
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.storage.place import WEBHOOKS
@@ -119,6 +123,13 @@ def test_a_copy_that_differs_is_removed(tmp_path, postgres_url, monkeypatch):
         assert "differs from the original" in copy(source, postgres_url)[1]
     assert not place_at(postgres_url).exists()
     assert copy(source, postgres_url)[0] == 0
+
+
+def test_a_deployment_that_has_moved_does_not_start_on_a_cluster(tmp_path, postgres_url):
+    (place := place_at(postgres_url)).create_stores(())
+    note_copy(place, place_at(tmp_path), 0, is_move=True)
+    with pytest.raises(DefiniteError, match="was moved"), patch("os.fork", side_effect=OSError):
+        supervise_cluster(place, None, None, None)
 
 
 def test_a_backup_shows_one_moment_while_orders_run(tmp_path, postgres_url):

@@ -35,6 +35,7 @@ from raytx.deploy.leftovers import clean_up
 from raytx.deploy.open_votes import finish_votes
 from raytx.deploy.own_databases import engine_warnings, refuse_connected_original
 from raytx.deploy.record import actor_names, log_serving
+from raytx.deploy.successor import check_successor
 from raytx.deploy.supervisor.deployment import ServingDeployment, on_head
 from raytx.deploy.supervisor.handover import reload_deployment
 from raytx.deploy.supervisor.launcher import (
@@ -95,6 +96,7 @@ def supervise_cluster(
     `failed` is a function that reports an error and returns the exit code for that error.
     """
     assert isinstance(place, PostgresPlace)
+    check_successor(place)
     # This flag is shared with the children. Once a child has served or stood by, errors no longer
     # stop the supervisor.
     has_started = mmap.mmap(-1, 1)
