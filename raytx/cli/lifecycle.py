@@ -128,6 +128,9 @@ def up(
         _check_replica(place, listening, context.params)
         source = context.get_parameter_source("dashboard")
         dashboard &= source is not None and source.name != "DEFAULT"
+        # Only `raytx down` ends an inspection, so a replica that joins one is paused too.
+        if running := place.running():
+            paused |= running.all_settings.get("paused", False)
     elif certificate or private_key:
         raise config_error("--certificate, --private-key: only a replica uses TLS; give --listen")
     folder = cluster_folder(working_dir, on_cluster=place.is_shared and bool(address))

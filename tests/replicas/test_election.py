@@ -108,6 +108,13 @@ def test_a_replica_joins_only_its_own_kind(contender, changes, refusal):
         contender().look()
 
 
+def test_a_takeover_cannot_end_an_inspection(contender):
+    standby = contender()
+    contender().lead(later_settings={"paused": True}, is_switching=True)
+    with pytest.raises(DefiniteError, match="started with --paused"):
+        standby.look()
+
+
 def test_a_replica_does_not_convert_the_data_of_running_ones(contender):
     with borrowed(contender().lead().place.url) as connection:
         connection.script("UPDATE deployment SET schema = schema - 1")

@@ -88,6 +88,18 @@ def test_commands_that_do_not_suit_replicas_say_what_to_do(contender, monkeypatc
     assert refusal in " ".join(result.output.split())
 
 
+@pytest.mark.parametrize(("state", "is_paused"), [("serving", True), ("stopped", False)])
+def test_new_replicas_are_paused_until_the_inspection_is_stopped(
+    contender, monkeypatch, state, is_paused
+):
+    monkeypatch.setattr("signal.signal", lambda *_: None)
+    monkeypatch.setattr("raytx.deploy.start_stop.bring_up", start := Mock(side_effect=SystemExit))
+    first = contender().lead(state=state, later_settings={"paused": True})
+    CliRunner().invoke(cli, [*UP, "--app", "tallies:app", "--data", first.place.data])
+    _, _, settings = start.call_args.args
+    assert settings.paused is is_paused
+
+
 def test_serve_can_be_kept_from_starting_a_deployment(postgres_url):
     result = CliRunner().invoke(cli, ["serve", "--no-start", "--port", "0", "--data", postgres_url])
     assert (result.exit_code, "no deployment runs" in result.output) == (3, True)

@@ -53,9 +53,11 @@ class Candidate:
         presence: Presence,
         fitness: Fitness,
         free_rows: Callable[[], bool],
+        *,
+        is_paused: bool = False,
     ) -> None:
         self._place, self._presence, self._fitness = place, presence, fitness
-        self._free_rows = free_rows
+        self._free_rows, self._is_paused = free_rows, is_paused
         self.lease = place.lease = Lease(place.url)
         self.running: DeploymentRecord | None = None
         self._has_joined, self._freed_run = False, ""
@@ -67,7 +69,7 @@ class Candidate:
         state = read_lease(self._place.url)
         if (running := self._place.running_in(state)) is not None:
             if self.running is None or running.run != self.running.run:
-                _refuse_other_kind(self._place, running)
+                _refuse_other_kind(self._place, running, is_paused=self._is_paused)
             self._has_joined |= running.state == "serving" or state.request == STOP
         self.running = running
         return state
@@ -127,7 +129,7 @@ class Candidate:
         self.lease = self._place.lease = Lease(self._place.url)
 
 
-def _refuse_other_kind(place: PostgresPlace, running: DeploymentRecord) -> None:
+def _refuse_other_kind(place: PostgresPlace, running: DeploymentRecord, *, is_paused: bool) -> None:
     if not running.has_replicas:
         raise place.in_use(running)
     found = data_version(place)
@@ -135,4 +137,10 @@ def _refuse_other_kind(place: PostgresPlace, running: DeploymentRecord) -> None:
         raise config_error(
             f"the replicas on {place.data} run {found.describe()}, which this version of raytx "
             "cannot join: stop them, run `raytx down`, and then start the new ones"
+        )
+    # A takeover must neither begin nor end an inspection.
+    if running.all_settings.get("paused", False) != is_paused:
+        raise config_error(
+            f"another replica has started {'without' if is_paused else 'with'} --paused on "
+            f"{place.data}: to join it, start this replica again without that option"
         )

@@ -85,7 +85,11 @@ class Replica:
         self._presence = Presence(place.url, new.owner, options.listen)
         self._fitness = Fitness(place, release_of(place.path, new.app, code), self._definitions)
         self._candidate = Candidate(
-            place, self._presence, self._fitness, partial(free_rows, place, app)
+            place,
+            self._presence,
+            self._fitness,
+            partial(free_rows, place, app),
+            is_paused=settings.paused,
         )
         self._candidate.read()
         self._gateway = Gateway(
