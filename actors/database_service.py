@@ -71,7 +71,8 @@ class DatabaseService(Service):
             `connections_max`.
         queries_max: how many queries may run at once, each on its own connection; 4 by default.
         frees_rows_in_outages: if True, a flow that waits to retry a failing step always frees its
-            rows here for other programs, even if it must then repeat a call to a provider.
+            rows here for other programs, even if it must then repeat a call to a provider. An
+            order with a caller then makes that call at most five times.
         lock_timeout_ms: how long a statement may wait for a lock; 2,000 by default. raytx then
             rolls back the flow's database transaction, and runs its steps again.
         statement_timeout_ms: how long a statement may run before its step is retried; 60,000 by

@@ -241,7 +241,10 @@ def unreachable(observed: Observed) -> Iterator[Advice]:
         yield problem(
             "no actor answers",
             "the supervisor or Ray is down, or cannot be reached from here: check the network and "
-            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited",
+            "the supervisor's output (logs/keeper.log); `raytx up` replaces one that has exited"
+            if observed.replicas is None
+            else "no replica is active, or it cannot be reached from here: check the network and "
+            "the replicas' output, and start one if none is running",
         )
         return
     for actor in silent:
