@@ -7,6 +7,7 @@ read, also through views and partitions. Of a stored function, only the text can
 # ruff: noqa: S608 - the statements contain only quoted literals and the app's own query
 
 import json
+import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -31,7 +32,9 @@ _SUBSCRIBED: Final = f"{_TABLES} c.oid IN (SELECT srrelid FROM pg_subscription_r
 _IN_FUNCTIONS: Final = """
 SELECT regexp_split_to_table(lower(pg_get_functiondef(oid)), '[^[:alnum:]_]+')
 FROM pg_proc WHERE oid >= 16384 AND prokind = 'f' AND lower(proname) IN ({})"""
-_DIGEST: Final = "SELECT sum(hashtextextended(raytx_row::text, 0))::text FROM ({}\n) raytx_row"
+_DIGEST: Final = """SELECT sum(hash)::text FROM (
+    SELECT hashtextextended(raytx_row::text, {seed}) AS hash FROM ({query}\n) raytx_row) hashes"""
+_ORDER_BY: Final = re.compile(r"\border\s+by\b", re.IGNORECASE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,9 @@ class OutsideRead:
 
     def has_same_rows(self) -> bool:
         """Repeat the query there and on the loan's connection."""
-        digest, loan = _DIGEST.format(self.text.rstrip("; \n")), self.loan
+        # A write may change nothing but the order of the rows.
+        seed = "row_number() OVER ()" if _ORDER_BY.search(self.text) else "0"
+        digest, loan = _DIGEST.format(seed=seed, query=self.text.rstrip("; \n")), self.loan
         lent = getattr(loan.link, "real", loan.link.driver)
 
         def repeat() -> list[tuple[Any, ...]]:

@@ -77,6 +77,18 @@ def test_an_unlisted_replica_may_read_only_unchanged_rows(url, site_of, stack):
 
 
 @pytest.mark.parametrize("stack", ["flask psycopg2", "django wsgi"])
+def test_a_read_is_refused_if_only_its_order_is_stale(url, site_of, stack):
+    def work(price):
+        site.execute(f"UPDATE offers SET price = {price} WHERE id = 1")
+        return on_replica(site, "SELECT id FROM offers ORDER BY price")
+
+    sql(url, "SET ROLE shop; CREATE TABLE offers (id, price) AS VALUES (1, 1), (2, 2)")
+    site = site_of(stack)
+    assert_refused(site, site.attempt(lambda _: work(3)), "the flow's writes")
+    assert site.attempt(lambda _: work(0))["outcome"] == "prepared"
+
+
+@pytest.mark.parametrize("stack", ["flask psycopg2", "django wsgi"])
 def test_another_database_is_not_taken_for_a_replica(server, site_of, monkeypatch, stack):
     options = conninfo_to_dict(other := new_database(server, NOTES))
     monkeypatch.setitem(connections.settings["west"], "NAME", options["dbname"])
