@@ -107,27 +107,25 @@ class HeldKeys:
             self._keep(txn, progress, reply, lock)
         return None
 
-    def go_on_waiting(self, txn: Transaction, step: str) -> bool:
-        """Take back a refusal for which the flow has no fallback; return False if it is final."""
-        wait, progress = txn.hold_wait_of(step), txn.steps.get(step)
-        if not (wait and progress and wait.ruling is Ruling.FALLBACK):
-            return False
+    def go_on_waiting(self, txn: Transaction, wait: HoldWait) -> None:
+        """Take back the offer of a fallback, after the flow's function has failed on it."""
         wait.ruling, wait.limits = None, wait.limits._replace(fallback_ms=NEVER_MS)
-        if not progress.has_voted:
+        execution, progress = execution_of(txn), txn.steps.get(wait.refusal.step)
+        if (timeout_ms := wait.limits.timeout_ms) < NEVER_MS:
+            # The step inherits its timeout if it runs again.
+            execution.note_failure(replace(progress or wait.progress, timeout_ms=timeout_ms))
+            self._delivery.arm(txn, timeout_ms)
+        if not (progress and progress.has_voted):
             self._executions.restart(txn)
-            return True
+            return
         progress.note_locking_vote(None, has_locks=False)
-        if wait.limits.timeout_ms < NEVER_MS:
-            progress.set_timeout(wait.limits.timeout_ms)
-            self._delivery.arm(txn, progress.timeout_ms)
-        self._enqueue(txn, wait)
-        self._review_at(self._call.now_ms)
-        return True
-
-    def outlasts_fallback(self, txn: Transaction) -> bool:
-        """Let work without a caller wait on, if its fallback would abort it; return True if so."""
-        steps = txn.hold_waits if txn.hold_waits and txn.outlasts_trouble else ()
-        return any(self.go_on_waiting(txn, step) for step in steps)
+        if timeout_ms < NEVER_MS:
+            progress.set_timeout(timeout_ms)
+            # The function must await the step again, so that it can be given the timeout.
+            txn.driver.replay(txn)
+        if txn.execution is execution and txn.is_undecided:
+            self._enqueue(txn, wait)
+            self._review_at(self._call.now_ms)
 
     def on_lock_wait(self, txn: Transaction, progress: StepProgress) -> None:
         """Keep the time limit of a waiter that now finds its key locked; see `Votes.resend`."""
@@ -214,7 +212,7 @@ class HeldKeys:
         cost = not txn.has_no_caller, *txn.driver.rewind_terms(txn)
         terms = HolderWait(lock.holder, reply.held, progress.step.service, *cost)
         limits = before.limits if before else _limits(txn, progress, now_ms)
-        wait = HoldWait(reply, lock, terms, limits, now_ms, txn.execution)
+        wait = HoldWait(progress, reply, lock, terms, limits, now_ms, txn.execution)
         if before is not None:
             before.execution, wait.misses = None, before.misses * (before.lock == lock)
         txn.note_hold_wait(wait)
@@ -269,8 +267,13 @@ class HeldKeys:
             victim, ruling = victim_of([*path[:place], replace(path[place], wait=wait.terms)])
             if victim == txn.id:
                 return ruling
-        is_parked = wait.ruling_if_parked and any(holder.is_parked for holder in path)
-        return wait.ruling_if_parked if is_parked else wait.limits.ruling(self._call.now_ms)
+        if wait.ruling_if_parked and any(holder.is_parked for holder in path):
+            return wait.ruling_if_parked
+        is_costly = path and txn.has_no_caller and execution_of(txn).has_called
+        if is_costly and not self._may_keep_locks(txn, wait, path):
+            # A later offer would need a rerun of its own, which might replace a call.
+            return wait.ruling_if_parked
+        return wait.limits.ruling(self._call.now_ms)
 
     def _ask_again(self, txn: Transaction, progress: StepProgress, wait: HoldWait) -> None:
         """Run a step again soon, because the hold that has refused it has ended or changed."""

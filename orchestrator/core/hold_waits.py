@@ -9,7 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from raytx.orchestrator.core.execution import Execution
-from raytx.orchestrator.core.step_progress import NEVER_MS
+from raytx.orchestrator.core.step_progress import NEVER_MS, StepProgress
 from raytx.orchestrator.wire.ids import begin_order
 from raytx.orchestrator.wire.messages import Holder, HolderWait, LockWait, Reply
 
@@ -51,6 +51,8 @@ class WaitLimits(NamedTuple):
 class HoldWait(msgspec.Struct, eq=False):
     """The latest E_HELD of a step."""
 
+    # The step as it was in the execution that was refused.
+    progress: StepProgress
     refusal: Reply
     lock: LockWait
     terms: HolderWait

@@ -91,6 +91,8 @@ async def _run(tx: Tx, words: str) -> None:
     for word in words.split():
         if word in ("charge", "slow", "broken"):
             await tx.step(f"{word}.call", number, name=word)
+        elif "&" in word:
+            await tx.gather(*(_run(tx, branch) for branch in word.split("&")))
         elif word.startswith("gate"):
             await tx.step("slow.call", number, name=word)
         elif word == "insert":
@@ -102,13 +104,14 @@ async def _run(tx: Tx, words: str) -> None:
         elif word.startswith("+"):
             await tx.step("left.add", word[1:])
         else:
-            timeout = timedelta(seconds=1) if word.endswith("!") else None
+            key, has_timeout, seconds = word.partition("!")
+            timeout = timedelta(seconds=int(seconds or 1)) if has_timeout else None
             service = "left" if word.islower() else "right"
-            await tx.step(f"{service}.write", word.rstrip("!"), timeout=timeout)
+            await tx.step(f"{service}.write", key, timeout=timeout)
 
 
 async def start(tx: Tx, script: Script) -> None:
-    tx.start("follow", script, key=script.key)
+    tx.start("sql" if "insert" in script.words else "follow", script, key=script.key)
 
 
 BROKEN, TABLES = Callee("broken"), Tables("tables", "READ COMMITTED")
@@ -243,6 +246,50 @@ def test_started_work_goes_on_waiting_if_its_fallback_aborts(shop, fallback):
     shop.order("a 1 slow")
     waiter = shop.order(f"a or {fallback}", "start", then_ms=20_000)
     assert (shop.finish(), shop.end(waiter)) == ({"a": 2}, "COMMITTED")
+
+
+@pytest.mark.parametrize("fallback", ["abort", "b abort", "charge abort", "c!"])
+def test_it_also_goes_on_waiting_if_the_holder_has_locked_the_key_again(shop, fallback):
+    shop.order("a c 1 gate z slow", "start")
+    with patch.object(Callee, "open_gate", "gate"):
+        waiter = shop.order(f"a or {fallback}", "start", then_ms=20_000)
+    assert (shop.finish()["a"], shop.end(waiter)) == (2, "COMMITTED")
+
+
+@pytest.mark.parametrize("holder", ["a c 1 slow", "a c 1 gate z slow"])
+@pytest.mark.parametrize("words", ["a!8", "a!8&b", "a!8 or abort", "a!8 or b abort"])
+def test_a_timeout_outlasts_the_offer_of_a_fallback(shop, holder, words):
+    shop.order(holder)
+    with patch.object(Callee, "open_gate", "gate"):
+        waiter = shop.order(words, "start", then_ms=7_900)
+    assert shop.end(waiter) == "open"
+    shop.run_for(1_400)
+    assert shop.end(waiter) == "E_TIMEOUT"
+    assert shop.finish()["a"] == 1
+
+
+@pytest.mark.parametrize(
+    ("words", "end", "charges"), [("a!60", "COMMITTED", 2), ("a!", "E_TIMEOUT", 1)]
+)
+def test_the_offer_of_a_fallback_costs_no_charge(shop, words, end, charges):
+    shop.order("a 1 slow")
+    waiter = shop.order(f"insert charge {words}", "start", then_ms=20_000)
+    shop.finish()
+    assert (shop.end(waiter), len(shop.calls(waiter))) == (end, charges)
+
+
+@pytest.mark.parametrize("words", ["a! abort or c", "a! or slow abort"])
+def test_an_abort_stands_once_the_wait_is_over(shop, words):
+    shop.order("a c 1 slow")
+    waiter = shop.order(words, "start", then_ms=3_000)
+    assert (shop.finish()["a"], shop.end(waiter)) == (1, "GAVE_UP")
+
+
+@pytest.mark.parametrize("words", ["a", "a or slow", "a or charge abort"])
+def test_work_can_be_cancelled_after_the_offer_of_a_fallback(shop, words):
+    shop.order("a 1 slow")
+    shop.cancel(waiter := shop.order(words, "start", then_ms=20_000))
+    assert (shop.finish(), shop.end(waiter)) == ({"a": 1}, "E_CANCELLED")
 
 
 def test_cancelled_waiters_and_holders_leave_the_queue_at_once(shop):

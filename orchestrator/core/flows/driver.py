@@ -665,7 +665,7 @@ class FlowDriver(Driver[Transaction]):
     def _fail(self, txn: Transaction, fail: Fail) -> None:
         if fail.code == ErrorCode.HELD and fail.step and self._outlasts_hold(txn, fail):
             return
-        if not fail.is_fault and self._protocol.held_keys.outlasts_fallback(txn):
+        if not fail.is_fault and txn.hold_waits and self._outlasts_fallback(txn):
             return
         if not fail.is_fault:
             progress, where = txn.steps.get(fail.step), (fail.service, fail.step)
@@ -686,7 +686,7 @@ class FlowDriver(Driver[Transaction]):
         """Wait, rewind or park instead of aborting with an uncaught E_HELD; return True if so."""
         flow, wait = _flow_of(txn), txn.hold_wait_of(fail.step)
         if not fail.message.endswith(DEADLOCK):
-            return self._protocol.held_keys.go_on_waiting(txn, fail.step)
+            return self._go_on_waiting(txn, fail.step)
         if wait is None:
             # The refusal is in a logged part, so the flow has caught it, and has raised it later.
             return False
@@ -700,6 +700,27 @@ class FlowDriver(Driver[Transaction]):
             return False
         self._protocol.held_keys.note_stuck(wait)
         self._protocol.parking.park(txn, fail.code, f"{CANNOT_REWIND}: {fail.message}")
+        return True
+
+    def _outlasts_fallback(self, txn: Transaction) -> bool:
+        """Let work without a caller wait on, if its fallback would abort it; return True if so."""
+        run = _flow_of(txn).run
+        for step, answer in run.answers.items() if run and txn.outlasts_trouble else ():
+            # A ruling outlives its execution, so the step may have succeeded since.
+            wait = txn.hold_wait_of(step) if answer.code == ErrorCode.HELD else None
+            has_time = wait and self._call.now_ms < wait.limits.timeout_ms
+            if has_time and self._go_on_waiting(txn, step):
+                return True
+        return False
+
+    def _go_on_waiting(self, txn: Transaction, step: str) -> bool:
+        """Take back a step's E_HELD; return False if it is final."""
+        run, wait = _flow_of(txn).run, txn.hold_wait_of(step)
+        if not (run and wait and wait.ruling is Ruling.FALLBACK):
+            return False
+        for identity in [identity for identity in run.left_out if identity[0] == step]:
+            del run.left_out[identity]
+        self._protocol.held_keys.go_on_waiting(txn, wait)
         return True
 
     def _yield(self, txn: Transaction, record: Staged) -> None:
