@@ -45,7 +45,12 @@ class CountedPostgres:
 
 def rows_read(tables) -> int:
     """The rows and index entries that the server has read."""
-    tables.rows("SELECT pg_stat_force_next_flush()")
+    if tables.value("SELECT to_regproc('pg_stat_force_next_flush') IS NOT NULL"):
+        tables.rows("SELECT pg_stat_force_next_flush()")
+    else:
+        # A session of PostgreSQL 14 reports every 500 ms at most, and reads counts just as old.
+        for _ in range(2):
+            tables.rows("SELECT pg_sleep(0.6)")
     return tables.value(_ROWS_READ)
 
 

@@ -208,7 +208,7 @@ def test_the_sql_that_doctor_prints_repairs_missing_grants(site, tmp_path, has_s
         sql(site.url_of(site.role), RECEIPTS_TABLE)
         sql(site.url, f"REVOKE ALL ON raytx_receipts FROM {site.role}")
     sql(site.url, f"REVOKE {site.role} FROM {site.login}")
-    sql(site.url, f"REVOKE CREATE ON SCHEMA public FROM {site.role}")
+    sql(site.url, f"REVOKE CREATE ON SCHEMA public FROM PUBLIC, {site.role}")
     findings = doctor(tmp_path)
     assert len(findings) == 2
     for _, remedy in findings:
