@@ -25,3 +25,12 @@ def test_a_task_that_awaits_the_disconnect_is_cancelled_with_its_request():
         return listeners[0].cancelled()
 
     assert asyncio.run(is_cancelled())
+
+
+def test_a_request_is_overdue_even_if_the_timer_fires_early(monkeypatch):
+    """uvloop rounds to milliseconds. A mere 500 would let the request's threads commit."""
+    timeout, request = asyncio.timeout, Request("GET", "/", [], b"")
+    monkeypatch.setattr(asyncio, "timeout", lambda _: timeout(0))
+    outer = {"path": "/_raytx/", "headers": []}
+    with pytest.raises(OverdueError):
+        asyncio.run(call_asgi(lambda *_: asyncio.sleep(60), outer, request, Budget(100, 60_000)))

@@ -8,7 +8,8 @@ import asyncio
 import io
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, MutableMapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, MutableMapping
+from contextlib import asynccontextmanager
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
@@ -44,6 +45,17 @@ class Budget:
     @property
     def left_s(self) -> float:
         return self._end_s - time.monotonic()
+
+    @asynccontextmanager
+    async def timeout(self) -> AsyncIterator[None]:
+        """Cancel the block when the time is up. The loop's clock decides, since it may be ahead."""
+        timer = asyncio.timeout(self.left_s)
+        try:
+            async with timer:
+                yield
+        finally:
+            if timer.expired():
+                self._end_s = 0
 
     def spend(self, count: int) -> None:
         """Count more bytes, and raise if either limit is passed. Later calls raise too."""
@@ -121,7 +133,7 @@ async def call_asgi(app: AsgiApp, outer: Message, request: Request, budget: Budg
                 completion.set_result(None)
 
     try:
-        async with asyncio.timeout(budget.left_s):
+        async with budget.timeout():
             await app(_scope(outer, request), receive, send)
     except Exception as error:  # noqa: BLE001 - it is logged
         buffer.fail(error)
