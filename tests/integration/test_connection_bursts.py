@@ -2,11 +2,14 @@
 
 import asyncio
 import threading
+from unittest.mock import create_autospec
 
 import pytest
 from pydantic import BaseModel
 
+from polling import until
 from raytx import App, Call, Event, Flow, RaytxError, Service, Settings, connect
+from raytx.orchestrator.core.service_limits import ServiceLimits
 
 
 class Order(BaseModel):
@@ -45,12 +48,16 @@ flows = [
 
 def test_a_burst_waits_while_other_sagas_run(tmp_path, monkeypatch):
     monkeypatch.setattr("raytx.orchestrator.core.service_limits.STALLED_MS", 600_000)
+    working = create_autospec(ServiceLimits.on_working, side_effect=ServiceLimits.on_working)
+    monkeypatch.setattr(ServiceLimits, "on_working", working)
     app, settings = App(services=[provider], sagas=flows), Settings(open_transactions_max=64)
     with connect(tmp_path, app=app, in_process=True, settings=settings) as client:
         handles = []
         for _ in range(6):
             handles += [client.submit("pay", {}) for _ in range(10)]
             assert client.submit("other", {}).outcome(60).committed
+        # Steps leave the service's bulkhead for that of its calls, so both may briefly have room.
+        until(lambda: working.call_args and working.call_args.args[0].awaiting_outside >= 16)
         with pytest.raises(RaytxError, match="E_OVERLOADED"):
             client.submit("pay", {}, deadline_ms=1).outcome(60)
         handles.append(client.submit("pay", {"waits": True}, key="signalled"))
