@@ -424,7 +424,9 @@ class Network(World):
         wrong = {step: state for step, state in states.items() if state in ("PREPARED", "ASKED")}
         # Only a journal still has the rows that were purged.
         if self.stores.log_journal is not None:
-            steps = decided.commits or [step.partition("@")[0] for step in decided.outline.split()]
+            # Only a saga has an outline. Its `commits` include the after-commit steps.
+            prepares = [step.partition("@")[0] for step in decided.outline.split()]
+            steps = prepares or decided.commits or ()
             # SQL steps have no ledger. Their acknowledgements are checked when they are sent.
             locking = decided.flow.locking if decided.flow else ()
             states |= {step.name: "COMMITTED" for step in locking if step.service in self.databases}
