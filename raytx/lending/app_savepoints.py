@@ -28,6 +28,7 @@ _ONE_TRANSACTION: Final = (
     "each one before another one writes"
 )
 _DIVISION_BY_ZERO: Final = "22012"
+_STATEMENTS_MAX: Final = 1_000
 _numbers: Final = itertools.count(1)
 
 
@@ -46,6 +47,7 @@ class Borrower:
         only_inserts: whether the transaction has changed no existing row.
         is_overtaken: whether it has given up its turn, although it has writes or a snapshot.
         queries: the transaction's statements, or None if any of them is more than a query.
+        statements: all of its statements, or None if they are unknown or too many.
     """
 
     nested: dict[str, int] = field(default_factory=dict)
@@ -58,10 +60,19 @@ class Borrower:
     only_inserts: bool = True
     is_overtaken: bool = False
     queries: set[str] | None = field(default_factory=set)
+    statements: set[str] | None = field(default_factory=set)
+
+    def remember(self, statement: object) -> None:
+        known = self.statements
+        if isinstance(statement, str) and known is not None and len(known) < _STATEMENTS_MAX:
+            known.add(statement)
+        else:
+            self.statements = None
 
     def end(self) -> None:
         self.is_open = self.is_read_only = self.has_snapshot = self.has_sound_keys = False
         self.queries, self.only_inserts, self.is_overtaken = set(), True, False
+        self.statements = set()
 
 
 @dataclass(slots=True)
@@ -145,6 +156,9 @@ class SharedSavepoints:
         at = [savepoint.owner for savepoint in self._stack].index(borrower)
         depth = self._depth() - len(self._stack[at + 1 :])
         return int(self._link.rows(_LEVELS_WITH_WRITES)[0][0]) >= depth
+
+    def open_writers(self) -> set[Borrower]:
+        return set(filter(self.has_written, {one.owner for one in self._stack if one.owner}))
 
     def leave_readers(self) -> None:
         """Prepare for a write of raytx's own, which must not make a reader look like a writer."""

@@ -7,13 +7,14 @@ existing thread that takes its work from one of the app's own queues.
 import asyncio
 import threading
 from contextlib import suppress
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any, Final
 
 from asgiref.sync import SyncToAsync
 from django.db.backends.utils import CursorWrapper
 
 from .app_errors import whole_stack
+from .fresh_rows import cursor_for
 from .loan import LOAN, Loan
 from .session_state import only_reads
 from .stale_reads import OutsideRead
@@ -52,11 +53,10 @@ def watch_other_connections() -> None:
         if not loan or used is loan.link.driver or hasattr(used, "borrower"):
             return own(cursor, sql, params, *values, **options)
         is_checked = _check(loan, cursor.db.alias, text_of(sql))
-        result = own(cursor, sql, params, *values, **options)
         if is_checked and cursor.db.vendor == "postgresql" and not options.get("many"):
-            text = sql.as_string(used) if hasattr(sql, "as_string") else text_of(sql)
-            _check_read(OutsideRead(loan, used, text, params), cursor.db.alias)
-        return result
+            # The app's own wrappers may still rewrite the statement.
+            options["executor"] = partial(_read, loan, cursor, options["executor"])
+        return own(cursor, sql, params, *values, **options)
 
     CursorWrapper._execute_with_wrappers = execute  # noqa: SLF001
     watch_threads()
@@ -85,14 +85,19 @@ def _is_lent(loan: Loan, alias: str) -> bool:
     return alias in getattr(loan.link, "aliases", [alias])
 
 
-def _check_read(read: OutsideRead, alias: str) -> None:
-    loan = read.loan
-    table = read.written_table()
-    if not table or read.has_same_rows():
-        return
-    if not _is_lent(loan, alias):
-        loan.refuse(_STALE.format(table, alias, [*vars(loan.link)["aliases"], alias]))
-    loan.refuse(_ELSEWHERE.format(f"miss the flow's writes to {table}"))
+def _read(loan: Loan, cursor: Any, execute: Any, sql: Any, *values: Any) -> Any:
+    result, used, alias = execute(sql, *values), cursor.db.connection, cursor.db.alias
+    text = sql.as_string(used) if hasattr(sql, "as_string") else text_of(sql)
+    read = OutsideRead(loan, used, text, values[0])
+    if not read.written_tables or read.has_same_rows():
+        return result
+    table = read.written_tables[0]
+    if _is_lent(loan, alias):
+        loan.refuse(_ELSEWHERE.format(f"miss the flow's writes to {table}"))
+    advice = _STALE.format(table, alias, [*vars(loan.link)["aliases"], alias])
+    cursor.cursor = cursor_for(read, cursor.cursor, advice, has_same_driver=True)
+    # psycopg returns the cursor, and psycopg2 returns None.
+    return result and cursor.cursor
 
 
 def _is_asynchronous_orm(loan: Loan) -> bool:

@@ -1,6 +1,6 @@
 """Notices a write that a handler commits through a SQLAlchemy engine outside its step.
 
-If the handler is confined, this also refuses a read that misses the flow's writes.
+If the handler is confined, this also corrects a read that misses the flow's writes.
 """
 
 import re
@@ -11,6 +11,7 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from .app_errors import whole_stack
+from .fresh_rows import cursor_for
 from .loan import LOAN, Loan
 from .stale_reads import OutsideRead
 from .watched_threads import WATCHED, refuse_abandoned_work
@@ -93,12 +94,20 @@ def _after_statement(conn: Any, statement: str, parameters: Any, **details: Any)
         return
     if getattr(details["context"], "no_parameters", False):
         parameters = parameters or None
-    read, link = OutsideRead(loan, conn.connection, statement, parameters), vars(loan.link)
-    if conn.dialect.name != "postgresql" or not (table := read.written_table()):
-        return
-    if not read.has_same_rows():
-        is_lent = any(engine.pool is conn.engine.pool for engine in link.get("engines", ()))
-        loan.refuse((_OTHER_THREAD if is_lent else _OTHER_ENGINE).format(table))
+    read = OutsideRead(loan, conn.connection, statement, parameters)
+    if conn.dialect.name == "postgresql" and read.written_tables and not read.has_same_rows():
+        _correct(read, conn.engine, details["context"])
+
+
+def _correct(read: OutsideRead, engine: Any, context: Any) -> None:
+    engines = getattr(read.loan.link, "engines", [])
+    is_lent = any(one.pool is engine.pool for one in engines)
+    advice = (_OTHER_THREAD if is_lent else _OTHER_ENGINE).format(read.written_tables[0])
+    is_same = bool(engines) and all(
+        getattr(engine.dialect, name, None) == getattr(engines[0].dialect, name, None)
+        for name in ("driver", "is_async", "_json_deserializer")
+    )
+    context.cursor = cursor_for(read, context.cursor, advice, has_same_driver=is_same)
 
 
 def _before_rollback(connection: Any) -> None:

@@ -222,6 +222,7 @@ class Loan:
         if borrower or self.unmanaged:
             self.use(sender, effects)
             self._note(sender, effects, text)
+            sender.remember(statement)
         self.postponed = borrower if getattr(method, "__name__", "") in ("copy", "stream") else None
         is_read_only = sender.is_read_only and values and not self.postponed
         with (

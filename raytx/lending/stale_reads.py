@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import dataclass
+from functools import cached_property, partial
 from typing import Any, Final, TypeVar
 
 from .driver_errors import database_error, may_pass
@@ -34,10 +35,11 @@ SELECT regexp_split_to_table(lower(pg_get_functiondef(oid)), '[^[:alnum:]_]+')
 FROM pg_proc WHERE oid >= 16384 AND prokind = 'f' AND lower(proname) IN ({})"""
 _DIGEST: Final = """SELECT sum(hash)::text FROM (
     SELECT hashtextextended(raytx_row::text, {seed}) AS hash FROM ({query}\n) raytx_row) hashes"""
+_READ_ONLY_TRANSACTION: Final = "25006"
 _ORDER_BY: Final = re.compile(r"\border\s+by\b", re.IGNORECASE)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class OutsideRead:
     """A statement that has succeeded on `connection`, a DB-API connection to PostgreSQL."""
 
@@ -46,58 +48,42 @@ class OutsideRead:
     text: str
     parameters: Any
 
-    def written_table(self) -> str:
-        """Return the name of a table that it has read and the flow has written, or ""."""
+    @cached_property
+    def plan(self) -> object:
+        ((plan,),) = self.rows(f"EXPLAIN (VERBOSE, FORMAT JSON) {self.text}", self.parameters)
+        return json.loads(plan) if isinstance(plan, str) else plan
+
+    @cached_property
+    def written_tables(self) -> list[str]:
+        """The names of the tables that it has read and the flow has written."""
         if not is_one_query(self.text):
-            return ""
-        written = self._in_flow(lambda: self.loan.link.rows(_WRITTEN))
+            return []
+        written = self.in_flow(lambda: self.loan.link.rows(_WRITTEN))
         if not (written and (tables := self._copies_of(written))):
-            return ""
-        explain = f"EXPLAIN (VERBOSE, FORMAT JSON) {self.text}"
-        ((plan,),) = _rows(self.connection, explain, self.parameters)
-        read = set(_tables_in(json.loads(plan) if isinstance(plan, str) else plan))
+            return []
+        read = set(_tables_in(self.plan))
         calls = ", ".join(map(literal, calls_in(self.text)))
-        words = _rows(self.connection, _IN_FUNCTIONS.format(calls)) if calls else []
-        return min(
-            (one[1] for one in tables if one in read or (one[1].lower(),) in words), default=""
-        )
+        words = self.rows(_IN_FUNCTIONS.format(calls)) if calls else []
+        return sorted(one[1] for one in tables if one in read or [one[1].lower()] in words)
 
     def has_same_rows(self) -> bool:
         """Repeat the query there and on the loan's connection."""
         # A write may change nothing but the order of the rows.
         seed = "row_number() OVER ()" if _ORDER_BY.search(self.text) else "0"
         digest, loan = _DIGEST.format(seed=seed, query=self.text.rstrip("; \n")), self.loan
-        lent = getattr(loan.link, "real", loan.link.driver)
-
-        def repeat() -> list[tuple[Any, ...]]:
-            # The statement is raytx's own, and belongs to no borrower.
-            loan.is_sending = True
-            try:
-                return _rows(lent, digest, self.parameters)
-            except Exception as raised:
-                if (error := database_error(raised)) and (may_pass(error)):
-                    raise
-                # The query needs the other connection's driver, role or schema.
-                return []
-            finally:
-                loan.is_sending = False
-
         if loan.effects_of(self.text) & (Effect.WRITES | Effect.LOCKS):
             return False
-        if self._in_flow(lambda: only_reads(loan.link, {self.text})) is False:
+        if self.in_flow(lambda: only_reads(loan.link, {self.text})) is False:
             return False
-        return self._in_flow(repeat) in (None, _rows(self.connection, digest, self.parameters))
+        repeat = partial(_rows, text=digest, parameters=self.parameters)
+        ours = self.in_flow(lambda: self.try_on_lent(repeat) or [])
+        return ours in (None, self.rows(digest, self.parameters))
 
-    def _copies_of(self, written: list[list[str]]) -> set[_Table]:
-        """Return those that the other connection has too. An equal name alone proves nothing."""
-        names = ", ".join(literal(row[-1]) for row in written)
-        theirs = _rows(self.connection, f"{_TABLES} relname IN ({names})")
-        same = [row for row in theirs if list(row) in written]
-        if theirs and not same:
-            same = _rows(self.connection, _SUBSCRIBED)
-        return {(row[2], row[3]) for row in same} & {(row[2], row[3]) for row in written}
+    def rows(self, text: str, parameters: Any = None) -> list[list[Any]]:
+        return _rows(self.connection, text, parameters)
 
-    def _in_flow(self, ask: Callable[[], T]) -> T | None:
+    def in_flow(self, ask: Callable[[], T]) -> T | None:
+        """Call a function that uses the lent connection, unless that is unusable."""
         link = self.loan.link
 
         def in_turn() -> T | None:
@@ -107,11 +93,38 @@ class OutsideRead:
 
         return link.call(in_turn) if link.can_call() else None
 
+    def try_on_lent(self, query: Callable[[Any], T]) -> T | None:
+        """Within `in_flow`, run a query that may fail, and leave the transaction as it was."""
+        loan, link = self.loan, self.loan.link
+        link.rows("SAVEPOINT raytx_repeat; SET TRANSACTION READ ONLY")
+        # The statement is raytx's own, and belongs to no borrower.
+        loan.is_sending = True
+        try:
+            return query(getattr(link, "real", link.driver))
+        except Exception as raised:
+            error = database_error(raised)
+            if error and may_pass(error) and error.sqlstate != _READ_ONLY_TRANSACTION:
+                raise
+            # The query writes, or needs the other connection's driver, role or schema.
+            return None
+        finally:
+            loan.is_sending = False
+            link.rows("ROLLBACK TO raytx_repeat; RELEASE raytx_repeat")
 
-def _rows(connection: Any, text: str, parameters: Any = None) -> list[tuple[Any, ...]]:
+    def _copies_of(self, written: list[list[str]]) -> set[_Table]:
+        """Return those that the other connection has too. An equal name alone proves nothing."""
+        names = ", ".join(literal(row[-1]) for row in written)
+        theirs = self.rows(f"{_TABLES} relname IN ({names})")
+        same = [row for row in theirs if row in written]
+        if theirs and not same:
+            same = self.rows(_SUBSCRIBED)
+        return {(row[2], row[3]) for row in same} & {(row[2], row[3]) for row in written}
+
+
+def _rows(connection: Any, text: str, parameters: Any = None) -> list[list[Any]]:
     with closing(connection.cursor()) as cursor:
         cursor.execute(text, parameters)
-        return [tuple(row) for row in cursor.fetchall()]
+        return [list(row) for row in cursor.fetchall()]
 
 
 def _tables_in(plan: object) -> Iterator[_Table]:

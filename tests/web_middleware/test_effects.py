@@ -100,7 +100,7 @@ def test_another_alias_may_only_read(site_of, stack):
 
     site = site_of(stack)
     assert_refused(site, site.attempt(partial(work, note("b"))), "alias 'west'")
-    assert site.attempt(partial(work, "TABLE pg_am"))["outcome"] == "prepared"
+    assert site.attempt(partial(work, "TABLE notes"))["outcome"] == "prepared"
 
 
 @pytest.mark.parametrize("stack", DJANGO_STACKS)
