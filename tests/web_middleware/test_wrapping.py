@@ -1,20 +1,26 @@
-"""However Join is added, the app behaves as before, and a flow's requests pass through it all."""
+"""However Join is added, the app behaves as before, and no write of a flow is lost."""
 
 from contextlib import nullcontext
+from contextvars import ContextVar
 from unittest.mock import patch
 
 import fastapi
 import flask
+import httpx2
 import pytest
 import sqlalchemy as sa
 from django.db import connections
+from fastapi.middleware.gzip import GZipMiddleware
 from fastapi.testclient import TestClient
-from sqlalchemy.orm import Session
+from sqlalchemy.ext.asyncio import AsyncEngine, async_scoped_session, async_sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
+from sqlalchemy.util import greenlet_spawn
 
 from databases.stacks import Note, new_engine
 from raytx_web import Join
+from raytx_web.reports import warn_once
 from web_middleware.coordinator import SECRET, request, statuses
-from web_middleware.sites import assert_joins, assert_refused, note
+from web_middleware.sites import OnLoop, assert_joins, assert_refused, note
 
 
 def add_note(sent: fastapi.Request) -> None:
@@ -39,7 +45,10 @@ def test_a_request_passes_every_middleware_once(site_of, position, has_lifespan)
 
     site, app, seen = site_of("fastapi psycopg"), fastapi.FastAPI(), []
     layers = [lambda: add_sessions(app, site.engine), lambda: app.middleware("http")(authenticate)]
-    layers.insert(position, lambda: app.add_middleware(Join, engine=site.engine, secret=SECRET))
+    layers.insert(
+        position,
+        lambda: app.add_middleware(Join, engine=site.engine, secret=SECRET, whole_app=True),
+    )
     for add in layers:
         add()
     app.post("/add")(add_note)
@@ -55,13 +64,130 @@ def test_a_request_passes_every_middleware_once(site_of, position, has_lifespan)
         pass
 
 
+async def pass_on(sent, call_next):
+    return await call_next(sent)
+
+
+def join_inside(site, outer, **options):
+    site.app.add_middleware(Join, engine=site.engine, secret=SECRET, **options)
+    site.app.middleware("http")(outer)
+    layer = site.app.middleware_stack = site.app.build_middleware_stack()
+    while not isinstance(layer, Join):
+        layer = layer.app
+    site.callback(layer.close)
+    transport = OnLoop(site.app, site.loop)
+    site.http = site.raytx.http = httpx2.Client(transport=transport, base_url="http://shop")
+
+
+@pytest.mark.parametrize("options", [{}, {"whole_app": False}])
+def test_outer_middlewares_see_only_envelopes_by_default(site_of, options):
+    async def guard(sent, call_next):
+        is_allowed = sent.url.path in allowed
+        return await call_next(sent) if is_allowed else fastapi.Response(status_code=403)
+
+    site, allowed = site_of("fastapi psycopg"), ["/_raytx/v1"]
+    join_inside(site, guard, **options)
+    site.run(lambda _: site.execute(note("a")))
+    assert site.commit() == ["a"]
+    assert statuses(site.attempt(lambda _: 1 / 0)) == [500]
+    allowed.clear()
+    assert site.http.post("/_raytx/v1").status_code == 403
+
+
+@pytest.mark.parametrize("whole_app", [None, False, True])
+@pytest.mark.parametrize("is_outermost", [False, True])
+def test_a_warning_names_the_skipped_middlewares(site_of, caplog, whole_app, is_outermost):
+    warn_once.cache_clear()
+    site = site_of("fastapi psycopg")
+    add_sessions(site.app, site.engine)
+    site.app.add_middleware(Join, engine=site.engine, secret=SECRET, whole_app=whole_app)
+    if not is_outermost:
+        site.app.middleware("http")(pass_on)
+        site.app.add_middleware(GZipMiddleware)
+    with TestClient(site.app) as site.raytx.http:
+        logged = list(caplog.messages)
+        assert site.raytx.send(prepare=None).get("warnings", []) == logged
+    assert len(logged) == (whole_app is None and not is_outermost)
+    assert all("(GZipMiddleware, pass_on): pass `whole_app=True`" in text for text in logged)
+
+
+@pytest.mark.parametrize("whole_app", [None, False, True])
+@pytest.mark.parametrize("flushes", [False, True])
+@pytest.mark.parametrize("place", ["state", "begun", "lazy", "variable", "scoped"])
+@pytest.mark.parametrize("stack", ["fastapi psycopg", "fastapi asyncpg"])
+def test_a_write_that_an_outer_middleware_commits_is_never_lost(
+    site_of, stack, place, flushes, whole_app
+):
+    site, variable = site_of(stack), ContextVar("db")
+    if site.engine.dialect.is_async:
+        new = async_sessionmaker(AsyncEngine(site.engine))
+        scoped = async_scoped_session(new, variable.get)
+    else:
+        scoped = scoped_session(new := sessionmaker(site.engine), variable.get)
+
+    def session_of(sent):
+        if place in ("variable", "scoped"):
+            db = scoped() if place == "scoped" else variable.get()
+        else:
+            db = sent.state.db = getattr(sent.state, "db", None) or new()
+        return getattr(db, "sync_session", db)
+
+    async def commit(sent, call_next):
+        variable.set(new() if place == "variable" else object())
+        if place == "state":
+            session_of(sent)
+        elif place == "begun":
+            session_of(sent).begin()
+        response = await call_next(sent)
+        await greenlet_spawn(session_of(sent).commit)
+        return response
+
+    @site.app.post("/add")
+    async def add(sent: fastapi.Request) -> None:
+        session_of(sent).add(Note(name="a"))
+        if flushes:
+            await greenlet_spawn(session_of(sent).flush)
+
+    join_inside(site, commit, whole_app=whole_app)
+    if whole_app:
+        assert_joins(site, "/add", ["a"])
+    else:
+        assert_refused(site, site.raytx.send(request("/add")), "`whole_app=True`")
+
+
+@pytest.mark.parametrize("flushes", [False, True])
+def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flushes):
+    def work(_):
+        site.execute(note("a"))
+        db = Session(site.engine)
+        db.query(Note).all()
+        db.add(Note(name="draft"))
+        if flushes:
+            db.flush()
+
+    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    site.run(work)
+    assert site.commit() == ["a"]
+
+
+def test_an_outer_middleware_may_write_on_its_own_behalf(site_of):
+    async def audit(sent, call_next):
+        with Session(site.engine) as sent.state.db, sent.state.db.begin():
+            sent.state.db.add(Note(name="audit"))
+            return await call_next(sent)
+
+    join_inside(site := site_of("fastapi psycopg"), audit)
+    site.run(lambda _: site.execute(note("a")))
+    assert site.commit() == ["a", "audit"]
+
+
 @pytest.mark.parametrize("is_wrapped", [False, True])
 def test_a_mounted_app_joins_but_not_with_a_session_of_its_parent(site_of, is_wrapped):
     site, parent = site_of("fastapi psycopg"), fastapi.FastAPI()
     add_sessions(parent, site.engine)
     site.app.post("/add")(add_note)
     if not is_wrapped:
-        site.app.add_middleware(Join, engine=site.engine, secret=SECRET)
+        site.app.add_middleware(Join, engine=site.engine, secret=SECRET, whole_app=True)
     parent.mount("/shop", site.join if is_wrapped else site.app)
     with TestClient(site.app), TestClient(parent, base_url="http://any/shop") as site.raytx.http:
         site.run(lambda _: site.execute(note("a")))

@@ -20,6 +20,7 @@ from .lending.app_tasks import lineage, plain_task, task_with_threads
 from .lending.greenlets import is_on
 from .lending.loan import LOAN, Loan
 from .lending.sqlalchemy_connection import turns_of
+from .outer_middlewares import SKIPPED, OuterSessions
 from .own_threads import fulfil, hook_into_executor, use_own_threads
 from .participant import Emit, Participant, Server
 from .reception import Reception
@@ -39,18 +40,21 @@ class AsgiEndpoint:
         database: Database,
         *,
         is_django: bool,
+        whole_app: bool | None,
+        outer_names: Callable[[Any], list[str]],
     ) -> None:
         self._app, self._reception, self._participant = app, reception, participant
         self._database, self._is_django = database, is_django
         # Its attribute `shared` has the loop of this thread, once that has served an envelope.
         self._thread = threading.local()
+        self._whole_app, self._outer_names = whole_app, outer_names
+        self._is_placed = self._skips_middlewares = False
         self._front: _Front | None = None
 
     async def handle(self, scope: Message, receive: Receive, send: Send) -> None:
         """Take any call that reaches Join."""
-        if self._front is None and _is_middleware(scope):
-            whole = scope["app"]
-            whole.middleware_stack = self._front = _Front(whole.middleware_stack, self._route)
+        if not self._is_placed and _is_middleware(scope):
+            self._place_in(scope["app"])
         if scope["type"] == "lifespan":
             await self._lifespan(scope, receive, send)
         elif self._front is None:
@@ -60,6 +64,15 @@ class AsgiEndpoint:
             await self._serve(self._front.app, scope, receive, send)
         else:
             await self._app(scope, receive, send)
+
+    def _place_in(self, whole: Any) -> None:
+        self._is_placed = True
+        if self._whole_app:
+            whole.middleware_stack = self._front = _Front(whole.middleware_stack, self._route)
+        elif names := self._outer_names(whole):
+            self._skips_middlewares = True
+            if self._whole_app is None:
+                self._participant.warn(SKIPPED.format(", ".join(names)))
 
     async def _route(self, app: AsgiApp, scope: Message, receive: Receive, send: Send) -> None:
         if _is_envelope(scope):
@@ -112,7 +125,7 @@ class AsgiEndpoint:
         self, app: AsgiApp, scope: Message, envelope: Envelope, emit: Emit
     ) -> Response:
         shared = self._shared_loop()
-        loop, run = shared.loop, partial(_run, app, scope)
+        loop, run = shared.loop, partial(self._run, app, scope)
         if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory or plain_task))
         answer = partial(self._participant.answer, envelope)
@@ -134,6 +147,25 @@ class AsgiEndpoint:
             copy_context().run, answer, Server(call, emit, loop, pause.begin)
         )
         return await pause.result_of(answered)
+
+    async def _run(
+        self, app: AsgiApp, scope: Message, request: Request, budget: Budget, loan: Loan
+    ) -> Response:
+        inherited = [*scope.get("state", {}).values(), *copy_context().values()]
+        outer = OuterSessions(inherited, skips_middlewares=self._skips_middlewares)
+        loan.line, scopes = lineage(), []
+
+        def keeping_scope(inner: Message, receive: Receive, send: Send) -> Awaitable[None]:
+            # A session that the request puts in its state must still be there for the check.
+            scopes.append(inner)
+            return app(inner, receive, send)
+
+        use_own_threads()
+        response = await call_asgi(keeping_scope, scope, request, budget)
+        if response.is_success:
+            await turns_of(loan).await_stragglers()
+            refuse_outer_sessions(loan, outer)
+        return response
 
     def _shared_loop(self) -> SharedLoop:
         loop, shared = asyncio.get_running_loop(), getattr(self._thread, "shared", None)
@@ -211,18 +243,6 @@ def _is_middleware(scope: Message) -> bool:
 def _is_envelope(scope: Message) -> bool:
     paths = PATH, scope.get("root_path", "").rstrip("/") + PATH
     return scope["type"] == "http" and scope["path"] in paths and LOAN.get() is None
-
-
-async def _run(
-    app: AsgiApp, scope: Message, request: Request, budget: Budget, loan: Loan
-) -> Response:
-    loan.line, inherited = lineage(), [*scope.get("state", {}).values(), *copy_context().values()]
-    use_own_threads()
-    response = await call_asgi(app, scope, request, budget)
-    if response.is_success:
-        await turns_of(loan).await_stragglers()
-        refuse_outer_sessions(loan, inherited)
-    return response
 
 
 async def _read(receive: Receive, bytes_max: int) -> bytes:

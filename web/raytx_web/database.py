@@ -3,7 +3,7 @@
 import os
 import time
 from asyncio import AbstractEventLoop
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from typing import Any, Final, Protocol, TypeVar
 
@@ -17,6 +17,7 @@ from .lending.link import Link
 from .lending.loan import Loan
 from .lending.psycopg_names import Error, TransactionStatus
 from .lending.session import LentSession
+from .outer_middlewares import OuterSessions
 from .reports import Warnings, app_line
 
 T = TypeVar("T")
@@ -141,12 +142,11 @@ class Connections:
         return None
 
 
-def refuse_outer_sessions(loan: Loan, inherited: Iterable[object]) -> None:
-    """`inherited` has the values that code around Join has passed to a finished request."""
-    if loan.orm and any(map(loan.orm.has_uncommitted, inherited)):
+def refuse_outer_sessions(loan: Loan, outer: OuterSessions) -> None:
+    if outer.take_uncommitted(loan):
         raise CannotJoinError(
-            "a middleware around Join has opened the request's session, and would commit it too "
-            "late: put Join around that middleware, or add it to the outermost app"
+            "a middleware around Join would commit the request's session too late: put Join around "
+            "that middleware, or add it to the outermost FastAPI app with `whole_app=True`"
         )
 
 

@@ -3,6 +3,7 @@
 # ruff: noqa: PLC0415 - an app has only one of the ORMs
 
 import inspect
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from .asgi import AsgiEndpoint
@@ -11,6 +12,7 @@ from .database import Database, as_list
 from .envelope import BYTES_MAX, DURATION_MS_MAX, PATH, Secrets
 from .lending.escapes import watch_engines
 from .lending.watched_threads import watch_threads
+from .outer_middlewares import names_around
 from .participant import Participant
 from .reception import Reception
 from .wsgi import serve_wsgi
@@ -23,7 +25,7 @@ class Join:
 
     The middleware answers `POST /_raytx/v1`, and passes every other request to the app. Reading
     or assigning an attribute reaches the app. With FastAPI or Starlette, write
-    `app.add_middleware(Join, ...)`, in any position.
+    `app.add_middleware(Join, ..., whole_app=True)`, in any position.
 
     Args:
         app: the WSGI or ASGI app.
@@ -34,6 +36,8 @@ class Join:
             a list that begins with the primary.
         alias: for Django, the key in `DATABASES`, or such a list of keys. Give either this or
             `engine`.
+        whole_app: with `add_middleware`, True sends a flow's requests through all middlewares.
+            With False, outer ones see only `/_raytx/v1`. None is False with a warning.
         bytes_max: the largest size of a call's encoded requests, and also of its responses.
         duration_ms_max: the longest time that a call may take, whatever raytx asks for.
 
@@ -53,17 +57,26 @@ class Join:
         secret: str | list[str] | tuple[str, ...],
         engine: Any = None,
         alias: str | list[str] | tuple[str, ...] | None = None,
+        whole_app: bool | None = None,
         bytes_max: int = BYTES_MAX,
         duration_ms_max: int = DURATION_MS_MAX,
     ) -> None:
         for name, value in (("bytes_max", bytes_max), ("duration_ms_max", duration_ms_max)):
             if type(value) is not int or value < 1:
                 raise ValueError(f"Join: `{name}` must be a positive integer, not {value!r}")
+        if not isinstance(whole_app, bool | None):
+            raise TypeError(f"Join: `whole_app` must be True or False, not {whole_app!r}")
         self._app, self._reception = app, Reception(Secrets(secret), bytes_max)
         database = _database(app, engine, alias)
         self._participant = Participant(database, self._reception, duration_ms_max)
         self._asgi = AsgiEndpoint(
-            app, self._reception, self._participant, database, is_django=engine is None
+            app,
+            self._reception,
+            self._participant,
+            database,
+            is_django=engine is None,
+            whole_app=whole_app,
+            outer_names=partial(names_around, Join),
         )
         watch_threads()
         watch_engines()

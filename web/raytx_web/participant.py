@@ -70,7 +70,7 @@ class Participant:
         try:
             answer = self._answer(envelope, server)
         except BlockedLoopError as error:
-            self._connections.warnings.add(str(error))
+            self.warn(str(error))
             answer = Answer(Outcome.CONFLICT, str(error))
         except ExpiredError:
             answer = Answer(Outcome.ERROR, _EXPIRED, reason=Reason.EXPIRED)
@@ -79,6 +79,10 @@ class Participant:
         if server.claim is None:
             return self._reported(answer).as_response(envelope.claim)
         return self._reported(answer).as_event(server.claim)
+
+    def warn(self, text: str) -> None:
+        """Log a warning, and repeat it in every answer. This is safe on the event loop."""
+        self._connections.warnings.add(text)
 
     def close(self) -> None:
         self._decisions.wait()

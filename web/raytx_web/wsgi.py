@@ -9,6 +9,7 @@ from .database import refuse_outer_sessions
 from .envelope import CannotJoinError, Envelope, Request, Response
 from .inner_requests import Budget, WsgiApp, call_wsgi
 from .lending.loan import Loan
+from .outer_middlewares import OuterSessions
 from .participant import Participant, Server
 from .reception import Reception
 
@@ -29,8 +30,9 @@ def serve_wsgi(
         return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
 
     def call(request: Request, budget: Budget, loan: Loan) -> Response:
+        outer = OuterSessions(environ.values())
         if (response := call_wsgi(app, environ, request, budget)).is_success:
-            refuse_outer_sessions(loan, environ.values())
+            refuse_outer_sessions(loan, outer)
         return response
 
     def start(response: Response) -> Any:
