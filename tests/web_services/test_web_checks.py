@@ -303,6 +303,11 @@ def test_two_addresses_stop_a_test_and_make_a_deployment_warn(site, monkeypatch,
     assert words in warning
 
 
+def test_a_test_may_pass_its_own_addresses(site):
+    service = Notes("postgresql://127.0.0.1:2/test", base_url="http://127.0.0.1:2")
+    assert not Shared(service, "store", {}).warnings
+
+
 def is_always_claimed(envelope, connection, begin=participant._begin):
     return begin(envelope, connection) or True
 

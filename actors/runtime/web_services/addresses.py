@@ -15,6 +15,9 @@ def ignored_variables(service: Any) -> Iterator[str]:
     if not service.raytx_prepares_early:
         return
     for name, compared in (("base_url", _sites), ("url", _databases)):
+        # An address that was given to this instance overrides the variable on purpose.
+        if name in vars(service):
+            continue
         variable = f"RAYTX_{service.name}_{name}".upper()
         # Other checks report an address that is invalid.
         with suppress(DefiniteError):
