@@ -20,6 +20,7 @@ from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp
 
+from raytx.actors.runtime.queries.query import NoRequest
 from raytx.admin.deployed import open_log
 from raytx.client import json_forms
 from raytx.client.client import Client
@@ -409,7 +410,7 @@ class HttpApi:
 
     async def _query(self, request: Request, caller: Caller) -> Response:
         service, name = request.path_params["service"], request.path_params["query"]
-        caller.require("queries", f"{service}.{name}")
+        self._require_query(caller, service, name)
         app, document = self._client.deployment.app, await requests.document_of(request)
         try:
             data = json_forms.exact_request(app, service, name, document)
@@ -428,7 +429,7 @@ class HttpApi:
             requests.queries_of(await requests.document_of(request)),
         )
         for service, name, _ in given.values():
-            caller.require("queries", f"{service}.{name}")
+            self._require_query(caller, service, name)
         try:
             queries = json_forms.exact_requests(app, given)
             found = await self._client.snapshot(queries, timeout_s=ANSWER_S_MAX)
@@ -438,6 +439,14 @@ class HttpApi:
             status = HTTPStatus.UNPROCESSABLE_ENTITY
             raise RequestError(status, error.message, "queries", error.code) from None
         return _data_response(json_forms.json_snapshot(app, queries, found))
+
+    def _require_query(self, caller: Caller, service: str, name: str) -> None:
+        caller.require("queries", full_name := f"{service}.{name}")
+        if caller.token is not None and full_name not in caller.token.queries:
+            query = json_forms.query_of(self._client.deployment.app, service, name)
+            if query is not None and query.request is NoRequest:
+                why = "`*` does not cover a query without a request, so list it by name"
+                raise caller.forbidden("queries", f"{full_name!r}: {why}")
 
     async def _require_for_transaction(
         self, request: Request, caller: Caller, right: Right

@@ -51,7 +51,7 @@ class Token:
         cancel: the flows whose transactions callers may cancel.
         events: the events that callers may send, to any flow that has such an event.
         queries: the queries that callers may run, also in snapshots, as "service.query" or
-            "service.*".
+            "service.*". A query without a request must be named.
         changes: the flows whose commits callers get from the change feed, with all their content.
 
     Raises:

@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pytest
 from pydantic import BaseModel
+from starlette.testclient import TestClient
 from typer.testing import CliRunner
 
 from manual import write_examples
@@ -27,6 +28,7 @@ from raytx import (
     Tx,
 )
 from raytx.cli.main import cli
+from raytx.serve import Token, create_app
 from raytx.testing import ServiceBench, check_app, check_service, given, provider_books
 
 RAISED = {
@@ -155,6 +157,28 @@ def test_a_query_needs_no_request(raytx_client):
     assert ServiceBench(shelf).query("all") == {}
     with pytest.raises(DefiniteError, match="sku"):
         raytx_client.query("shelf", "all", {"sku": "lamp"}).answer()
+
+
+@pytest.mark.parametrize(("right", "status"), [("*", 403), ("shelf.*", 403), ("shelf.all", 200)])
+def test_a_token_must_name_a_query_that_may_be_a_helper(raytx_client, right, status):
+    token = Token(name="desk", secret="s" * 32, queries=[right])
+    headers = {"Authorization": f"Bearer {'s' * 32}"}
+    http = TestClient(create_app(raytx_client, tokens=[token]), "http://localhost", headers=headers)
+    snapshot = {"queries": {"all": {"service": "shelf", "query": "all"}}}
+    assert http.post("/v1/services/shelf/queries/all", json={}).status_code == status
+    assert http.post("/v1/snapshots", json=snapshot).status_code == status
+
+
+def test_a_query_that_may_be_a_helper_is_checked_only_if_it_is_listed():
+    class Counting(SerializableService):
+        name, transact_put = "counting", Shelf.transact_put
+
+        def query_next(self, state: State) -> int:
+            state["last"] = state.get("last", 0) + 1
+            return state["last"]
+
+    assert check_service(Counting(), {"put": [""]}).ok
+    assert not check_service(Counting(), {"put": [""], "query_next": [{}]}).ok
 
 
 def test_an_app_lists_its_flows():

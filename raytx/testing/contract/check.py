@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 from pydantic import BaseModel
 
+from raytx.actors.runtime.queries.query import NoRequest
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import Participant, refuse_in_memory
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
@@ -253,6 +254,7 @@ def _check(
     queries = {
         name: queries.get(name) or sample_queries(model, samples)
         for name, model in service.models_of_queries().items()
+        if model is not NoRequest or name in queries
     }
     for name, requests in queries.items():
         check_query(harness, name, requests, samples)

@@ -23,6 +23,7 @@ from raytx.actors.runtime.databases.connector import has_engine, has_url, usable
 from raytx.actors.runtime.databases.core import DatabaseCore
 from raytx.actors.runtime.databases.lane import Shared
 from raytx.actors.runtime.databases.requirements import check_database
+from raytx.actors.runtime.queries.query import NoRequest
 from raytx.actors.runtime.service_kinds import queries_of
 from raytx.actors.runtime.sql.dropped_writes import dropped_writes
 from raytx.actors.runtime.under_test.blocked_connections import blocked_in_process
@@ -97,6 +98,8 @@ class DatabaseHarness(LaneHarness):
 
     def report(self) -> ContractReport:
         for name, query in queries_of(self._service, self).items():
+            if query.request is NoRequest:
+                continue
             for request in sample_queries(query.request, list(self._samples)):
                 problem = _problem_of(query, request)
                 self._verdicts.expect(Rule.QUERIES, not problem, f"query_{name}", problem)

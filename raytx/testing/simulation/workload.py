@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from raytx.actors.runtime.queries.query import Query, bind_queries
+from raytx.actors.runtime.queries.query import NoRequest, Query, bind_queries
 from raytx.checkers.serial_replay import TakenSnapshot
 from raytx.client.query_sender import SnapshotQuery
 from raytx.orchestrator.application.app import App
@@ -196,6 +196,7 @@ def queries_for_snapshots(app: App) -> list[tuple[str, Query]]:
         for service in app.services
         if takes_snapshots(service)
         for query in bind_queries(service).values()
+        if query.request is not NoRequest
     ]
 
 
