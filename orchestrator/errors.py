@@ -222,8 +222,7 @@ CATALOGUE: dict[ErrorCode, CatalogueEntry] = {
         "taking too long, or is in a deadlock with this one",
         "wait until that flow has ended. If the value is a count, avoid the conflict with "
         "`state.take` and `state.add`",
-        parked_remedy="it has lost a deadlock, and is retried automatically. If its message says "
-        "that it cannot give up a hold, cancel it or the transaction that it names",
+        parked_remedy="it has lost a deadlock, and is retried automatically",
     ),
     ErrorCode.UNKNOWN_SAGA: CatalogueEntry(
         "the deployed app has no flow with this name or version",

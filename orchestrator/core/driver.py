@@ -105,6 +105,10 @@ class Driver(ABC, Generic[Txn]):
     def retry_pause_ms(self, txn: Txn) -> int:
         """Return the shortest pause before the shard retries a parked or blocked transaction."""
 
+    def victim_pause_ms(self, _txn: Txn) -> int:
+        """Return how long a wounded transaction pauses, so that it does not use up its calls."""
+        return 0
+
     def lost_calls(self, _txn: Txn, _service: str) -> int:
         """Return how often a serialization failure at a service has made a rerun replace calls."""
         return 0

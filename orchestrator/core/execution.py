@@ -186,6 +186,10 @@ class Execution(msgspec.Struct, eq=False):
             self.carried_bytes += (len(carried) or CARRIED_BYTES_MAX + 1) - len(vote.carried or b"")
             vote.carried = carried
 
+    def take_back_refusal(self, progress: StepProgress) -> None:
+        progress.note_locking_vote(None, has_locks=False)
+        self.unvoted += 1
+
     def meets_condition(self, behind: Execution, progress: StepProgress, ticket: int) -> bool:
         """Whether this execution has passed a ticket. If not, the step watches for that."""
         if self.passed.get(progress.step.service) != ticket:

@@ -56,7 +56,8 @@ class _Queue:
     heap: list[tuple[tuple[bool, bool, str, int], Transaction, HoldWait]] = field(
         default_factory=list
     )
-    is_parked: bool = False
+    # Whether a holder was parked, or might take long, when all waiters were last ruled on.
+    trouble: tuple[bool, bool] = (False, False)
     # The size and the time of the next group. The time is 0 while the key is held.
     group: int = 1
     turn_ms: int = 0
@@ -108,7 +109,9 @@ class HeldKeys:
         return None
 
     def go_on_waiting(self, txn: Transaction, wait: HoldWait) -> None:
-        """Take back the offer of a fallback, after the flow's function has failed on it."""
+        """Take back a refusal, after the flow's function has failed on it."""
+        if wait.is_victim:
+            wait.terms = replace(wait.terms, is_stuck=True)
         wait.ruling, wait.limits = None, wait.limits._replace(fallback_ms=NEVER_MS)
         execution, progress = execution_of(txn), txn.steps.get(wait.refusal.step)
         if (timeout_ms := wait.limits.timeout_ms) < NEVER_MS:
@@ -118,14 +121,21 @@ class HeldKeys:
         if not (progress and progress.has_voted):
             self._executions.restart(txn)
             return
-        progress.note_locking_vote(None, has_locks=False)
+        execution.take_back_refusal(progress)
         if timeout_ms < NEVER_MS:
             progress.set_timeout(timeout_ms)
-            # The function must await the step again, so that it can be given the timeout.
+        keeps_locks = execution.has_called and not txn.outlasts_trouble
+        if keeps_locks or timeout_ms < NEVER_MS:
+            # The function must await the step again, so that it can be given another answer.
             txn.driver.replay(txn)
-        if txn.execution is execution and txn.is_undecided:
+        if txn.execution is not execution or not txn.is_undecided:
+            return
+        if keeps_locks:
+            self._executions.on_wait(txn, progress, wait.lock)
+            wait.execution, self._kept[wait] = execution, txn
+        else:
             self._enqueue(txn, wait)
-            self._review_at(self._call.now_ms)
+        self._review_at(self._call.now_ms)
 
     def on_lock_wait(self, txn: Transaction, progress: StepProgress) -> None:
         """Keep the time limit of a waiter that now finds its key locked; see `Votes.resend`."""
@@ -138,10 +148,6 @@ class HeldKeys:
             wait.execution = None
             left_ms = min(wait.limits.left_ms(now_ms), progress.due_ms - now_ms)
             self._delivery.retry_at(txn, progress, left_ms)
-
-    def note_stuck(self, wait: HoldWait) -> None:
-        """Keep a parked victim in its cycle, so that the other members get to be the victim too."""
-        wait.is_stuck = True
 
     def tick(self) -> None:
         """Look at the holders if that is due, and ask for news of those that are not in memory."""
@@ -210,7 +216,8 @@ class HeldKeys:
     def _keep(self, txn: Transaction, progress: StepProgress, reply: Reply, lock: LockWait) -> None:
         before, now_ms = txn.hold_wait_of(reply.step), self._call.now_ms
         cost = not txn.has_no_caller, *txn.driver.rewind_terms(txn)
-        terms = HolderWait(lock.holder, reply.held, progress.step.service, *cost)
+        is_stuck = before is not None and before.lock == lock and before.terms.is_stuck
+        terms = HolderWait(lock.holder, reply.held, progress.step.service, *cost, is_stuck)
         limits = before.limits if before else _limits(txn, progress, now_ms)
         wait = HoldWait(progress, reply, lock, terms, limits, now_ms, txn.execution)
         if before is not None:
@@ -229,8 +236,6 @@ class HeldKeys:
 
     def _wait_of(self, txn: Transaction) -> HolderWait | None:
         for wait in txn.hold_waits.values() if txn.hold_waits else ():
-            if wait.is_stuck:
-                return replace(wait.terms, is_stuck=True)
             if self._is_open(txn, wait):
                 latest = wait.terms if wait in self._kept else self._queues[wait.place].latest
                 return replace(wait.terms, holder=latest.holder, held=latest.held)
@@ -267,12 +272,12 @@ class HeldKeys:
             victim, ruling = victim_of([*path[:place], replace(path[place], wait=wait.terms)])
             if victim == txn.id:
                 return ruling
-        if wait.ruling_if_parked and any(holder.is_parked for holder in path):
-            return wait.ruling_if_parked
+        if at_once := wait.ruling_behind(path, is_patient=txn.outlasts_trouble):
+            return at_once
         is_costly = path and txn.has_no_caller and execution_of(txn).has_called
         if is_costly and not self._may_keep_locks(txn, wait, path):
             # A later offer would need a rerun of its own, which might replace a call.
-            return wait.ruling_if_parked
+            return wait.offer
         return wait.limits.ruling(self._call.now_ms)
 
     def _ask_again(self, txn: Transaction, progress: StepProgress, wait: HoldWait) -> None:
@@ -294,7 +299,8 @@ class HeldKeys:
         self._suspend(txn, wait, max(retry_ms, waited_ms))
         queue = self._queues.setdefault(wait.place, _Queue(wait.terms))
         queue.latest, queue.group, queue.turn_ms = wait.terms, 1, 0
-        queue.is_parked &= wait.ruling_if_parked is None
+        if wait.terms.has_caller or wait.offer:
+            queue.trouble = False, False
         rank = not txn.held.execution, txn.has_no_caller, begin_order(txn.id), next(self._arrivals)
         heappush(queue.heap, (rank, txn, wait))
 
@@ -315,10 +321,12 @@ class HeldKeys:
         last, first = path[-1].wait, path[0]
         if last is not None and (last.holder, last.held) == (first.transaction, first.held):
             self._break_cycle(path)
-        was_parked, queue.is_parked = queue.is_parked, any(holder.is_parked for holder in path)
-        for _, txn, wait in queue.heap if queue.is_parked and not was_parked else ():
-            if wait.ruling_if_parked and self._is_open(txn, wait):
-                self._wake(txn, wait, wait.ruling_if_parked)
+        trouble = any(one.is_parked for one in path), any(one.may_take_long for one in path)
+        has_changed, queue.trouble = trouble != queue.trouble, trouble
+        for _, txn, wait in queue.heap if has_changed and any(trouble) else ():
+            ruling = wait.ruling_behind(path, is_patient=txn.outlasts_trouble)
+            if ruling and self._is_open(txn, wait):
+                self._wake(txn, wait, ruling)
 
     def _break_cycle(self, cycle: list[Holder]) -> None:
         victim, ruling = victim_of(cycle)

@@ -64,8 +64,6 @@ class HoldWait(msgspec.Struct, eq=False):
     is_looked_up: bool = False
     # How often in a row the hold had already ended, although its service did not know that yet.
     misses: int = 0
-    # Whether the transaction is parked, because it can neither give way nor abort.
-    is_stuck: bool = False
 
     @property
     def place(self) -> tuple[str, str]:
@@ -77,11 +75,15 @@ class HoldWait(msgspec.Struct, eq=False):
         return self.ruling in (Ruling.REWIND, Ruling.DEADLOCK)
 
     @property
-    def ruling_if_parked(self) -> Ruling | None:
-        """The ruling that applies at once behind a parked holder."""
-        if self.terms.has_caller:
-            return Ruling.FINAL
+    def offer(self) -> Ruling | None:
+        """The offer of a fallback, unless the transaction is known to have none."""
         return Ruling.FALLBACK if self.limits.fallback_ms < NEVER_MS else None
+
+    def ruling_behind(self, path: list[Holder], *, is_patient: bool) -> Ruling | None:
+        """Return the ruling that applies at once behind these holders."""
+        if any(holder.is_parked for holder in path):
+            return Ruling.FINAL if self.terms.has_caller else self.offer
+        return self.offer if not is_patient and any(one.may_take_long for one in path) else None
 
     def runs_out(self, execution: Execution | None, now_ms: int) -> bool:
         """Rule on a step that has run again and waits for a lock; return False if it has time."""
@@ -105,14 +107,15 @@ def victim_of(cycle: list[Holder]) -> tuple[str, Ruling]:
     """Choose the member that loses the least. Each waits for the next, and the last for the first.
 
     The best victim can rewind, and has been charged least often. After that comes one whose caller
-    can submit it again, and then the youngest. Every shard makes the same choice.
+    can submit it again, and then the youngest. A member that could not give way is chosen again
+    only after all others. Every shard makes the same choice.
     """
     waits = [holder.wait for holder in cycle if holder.wait]
     helps = [waits[place - 1].service in wait.frees for place, wait in enumerate(waits)]
 
     def rank(place: int) -> tuple[bool, bool, int, bool, str]:
         wait, age = waits[place], begin_order(cycle[place].transaction)
-        return not wait.is_stuck, helps[place], -wait.reruns * helps[place], wait.has_caller, age
+        return helps[place], not wait.is_stuck, -wait.reruns * helps[place], wait.has_caller, age
 
     place = max(range(len(cycle)), key=rank)
     return cycle[place].transaction, Ruling.REWIND if helps[place] else Ruling.DEADLOCK

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from raytx.orchestrator.core.failing_steps import failing_prepares
 from raytx.orchestrator.core.open_transactions import OpenTransactions
 from raytx.orchestrator.core.parking import parked_code
 from raytx.orchestrator.core.transaction import Transaction
@@ -31,7 +32,9 @@ class Holders:
             return Holder(transaction)
         is_parked = txn.fault is not None or txn.is_parked
         wait, waiters = self._wait_of(txn), txn.execution.waiters if txn.execution else ()
-        return Holder(transaction, txn.held.execution, is_parked, wait, len(waiters) > bool(wait))
+        is_blocked = len(waiters) > bool(wait)
+        may_take_long = txn.wakes > 0 or any(failing_prepares(txn))
+        return Holder(transaction, txn.held.execution, is_parked, wait, is_blocked, may_take_long)
 
     def path(self, wait: HolderWait | None) -> list[Holder]:
         """Return the awaited holder, the one that it waits for, and so on, while the holds last."""
@@ -60,7 +63,8 @@ class Holders:
         transaction = stored.begun.transaction
         held = stored.flow.held_part.execution if stored.flow and not stored.decided else 0
         if self.find(transaction).held != held:
-            self.note([Holder(transaction, held, bool(parked_code(stored)))])
+            is_parked, wakes = bool(parked_code(stored)), stored.flow and stored.flow.wakes
+            self.note([Holder(transaction, held, is_parked, may_take_long=bool(wakes))])
 
     def take_needed(self) -> list[str]:
         """Return the foreign holders that were needed since the last call, and forget the rest."""

@@ -206,7 +206,7 @@ class Executions:
                 del self._wounded[txn]
             elif self.chains.leads_to_waiter(txn, known):
                 del self._wounded[txn]
-                self.restart(txn)
+                self._yield_to_older(txn)
 
     def give_way_if_stalled(self, txn: Transaction) -> bool:
         """Release the locks of a stalled transaction if others need them; return True if so."""
@@ -293,6 +293,15 @@ class Executions:
             self._call.effects.commands[service].append(
                 release_command(txn.id, seal_name(service), txn.epoch, ended.number, txn.held)
             )
+
+    def _yield_to_older(self, txn: Transaction) -> None:
+        execution = execution_of(txn)
+        waiter = txn.steps.get(next(iter(execution.waiters), "")) if execution.has_called else None
+        if waiter and not waiter.has_voted and (pause_ms := txn.driver.victim_pause_ms(txn)):
+            self._delivery.retry_at(txn, waiter, pause_ms)
+            self.suspend(txn, waiter)
+        else:
+            self.restart(txn)
 
     def _may_give_way(self, txn: Transaction) -> bool:
         is_open = self._open.has(txn) and txn.run_state is not RunState.PARKED

@@ -199,7 +199,7 @@ class HolderWait(Wire, frozen=True):
     # The services at which a rewind would free the waiter's own holds, and its reruns so far.
     frees: tuple[str, ...] = ()
     reruns: int = 0
-    # Whether the waiter has already been the victim, and was parked with its holds.
+    # Whether the waiter has already been the victim, and could not give way.
     is_stuck: bool = False
 
 
@@ -213,6 +213,8 @@ class Holder(Wire, frozen=True):
     wait: HolderWait | None = None
     # Whether one of its steps waits for a lock, a row or a connection.
     is_blocked: bool = False
+    # Whether more than a conflict keeps it from ending: it has waited, or a step is failing.
+    may_take_long: bool = False
 
 
 class Reply(Wire, frozen=True):

@@ -43,11 +43,15 @@ class Script(BaseModel):
 
 
 class Counters(SerializableService):
+    broken_key = ""
+
     def __init__(self, name: str) -> None:
         self.name = name
         super().__init__()
 
     def transact_write(self, state: State, key: str) -> None:
+        if key == self.broken_key:
+            raise ValueError("broken")
         state[key] = state.get(key, 0) + 1
 
     def transact_add(self, state: State, key: str) -> None:
@@ -198,9 +202,8 @@ def test_waiters_are_refused_when_the_holder_falls_asleep(shop):
 @pytest.mark.parametrize(
     ("words", "flow", "after_ms", "end"),
     [
-        ("a or b", "follow", 5_000, "COMMITTED"),
         ("a or b", "start", 15_000, "COMMITTED"),
-        ("a! or b", "follow", 750, "COMMITTED"),
+        ("a!", "follow", 750, "E_HELD"),
         ("a", "follow", 27_000, "E_HELD"),
         ("a", "declared", 27_000, "E_HELD"),
         ("a! or b", "start", 750, "COMMITTED"),
@@ -218,7 +221,6 @@ def test_a_wait_ends_before_its_time_is_up(shop, words, flow, after_ms, end):
 @pytest.mark.parametrize(
     ("words", "flow", "after_ms", "end"),
     [
-        ("a or b", "follow", 5_000, "COMMITTED"),
         ("a or b", "start", 15_000, "COMMITTED"),
         ("a", "follow", 27_000, "E_HELD"),
         ("a", "declared", 27_000, "E_HELD"),
@@ -231,6 +233,29 @@ def test_it_also_ends_if_the_holder_has_locked_the_key_again(shop, words, flow, 
     assert shop.end(waiter) == "open"
     shop.run_for(200)
     assert shop.end(waiter) == end
+
+
+@pytest.mark.parametrize("words", ["a or b", "a! or b", "insert charge a or b"])
+def test_a_caller_falls_back_at_once_behind_a_holder_that_has_waited(shop, words):
+    shop.order("a 1 slow")
+    assert shop.end(shop.order(words, "sql", then_ms=1_200)) == "COMMITTED"
+
+
+def test_a_caller_falls_back_at_once_behind_a_holder_whose_step_is_failing(shop):
+    with patch.object(Counters, "broken_key", "Z"):
+        holder = shop.order("a charge Z", then_ms=3_000)
+        assert (shop.end(shop.order("a or b", then_ms=600)), shop.end(holder)) == (
+            "COMMITTED",
+            "open",
+        )
+
+
+@pytest.mark.parametrize(("wait_ms", "key"), [(2_000, "b"), (5_200, "c")])
+def test_a_mere_conflict_delays_a_fallback_as_a_lock_would(shop, wait_ms, key):
+    shop.order("a slow")
+    shop.order("b charge a")
+    shop.order("b or c", then_ms=wait_ms)
+    assert shop.finish() == Counter("aab" + key)
 
 
 def test_started_work_falls_back_at_once_behind_a_parked_holder(shop):
@@ -373,15 +398,18 @@ def test_a_victim_that_cannot_rewind_aborts_if_it_has_a_caller(shop):
     assert "deadlock" in shop.stored(victim).decided.message
 
 
-@pytest.mark.parametrize(("fallback", "end"), [("", "open"), (" or c", "COMMITTED")])
-def test_started_work_that_cannot_rewind_is_parked_unless_another_gives_way(shop, fallback, end):
-    keys = shop.order("a 1 slow b" + fallback, "start"), shop.order("b 1 slow a", "start")
+@pytest.mark.parametrize(("fallback", "end"), [("", "E_HELD"), (" or c", "COMMITTED")])
+@pytest.mark.parametrize("ring", ["ab", "aBd"])
+def test_started_work_that_cannot_rewind_aborts_unless_another_gives_way(shop, ring, fallback, end):
+    *older, youngest = [
+        shop.order(f"{key} 1 slow {ring[n - 1]}{fallback * (n == 0)}", "start")
+        for n, key in enumerate(ring)
+    ]
     Callee.is_slow = False
-    shop.run_for(15_000)
-    assert ({*map(shop.end, keys)}, {*shop.parkings()}) == ({end}, {"E_HELD"})
-    shop.cancel(keys[0])
-    shop.run_for(30_000)
-    assert shop.end(keys[1]) == "COMMITTED"
+    shop.run_for(4_000)
+    assert ({*map(shop.end, older)}, shop.end(youngest)) == ({"COMMITTED"}, end)
+    shop.finish()
+    assert not shop.parkings()
 
 
 @pytest.mark.parametrize(

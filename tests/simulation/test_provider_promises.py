@@ -18,6 +18,11 @@ BUGS = {
         7,
     ),
     "keep changing while it calls": (popular_rows, _NEVER_ALONE, 7),
+    "a sixth time": (
+        popular_rows,
+        patch.object(driver.FlowDriver, "victim_pause_ms", lambda *_: 0),
+        3_101_941,
+    ),
     "not at rest": (invoices, patch.object(SagaReplacements, "propose", lambda *_: False), 0),
     "booked with another request": (
         purchases,

@@ -47,7 +47,6 @@ from raytx.orchestrator.core.flows.replacements import (
     stale_databases,
 )
 from raytx.orchestrator.core.flows.rewinds import (
-    CANNOT_REWIND,
     freed_services,
     plan_rewind,
     rerun_count,
@@ -299,6 +298,12 @@ class FlowDriver(Driver[Transaction]):
 
     def retry_pause_ms(self, txn: Transaction) -> int:
         return retry_pause_ms(_flow_of(txn).records.stages)
+
+    def victim_pause_ms(self, txn: Transaction) -> int:
+        reruns = rerun_count(_flow_of(txn).records.stages) if _frees_rows(txn) else 0
+        # The older flows go first, and this flow's age is a measure of how long they take.
+        pause_ms = reruns**2 * (self._call.wall_ms - txn.begun.began_ms)
+        return max(min(pause_ms, (txn.deadline_ms - self._call.now_ms) // 4), 0)
 
     def lost_calls(self, txn: Transaction, service: str) -> int:
         stages = _flow_of(txn).records.stages
@@ -683,7 +688,7 @@ class FlowDriver(Driver[Transaction]):
         self._decisions.on_fault(txn, fail.code, fail.message)
 
     def _outlasts_hold(self, txn: Transaction, fail: Fail) -> bool:
-        """Wait, rewind or park instead of aborting with an uncaught E_HELD; return True if so."""
+        """Wait or rewind instead of aborting with an uncaught E_HELD; return True if so."""
         flow, wait = _flow_of(txn), txn.hold_wait_of(fail.step)
         if not fail.message.endswith(DEADLOCK):
             return self._go_on_waiting(txn, fail.step)
@@ -696,11 +701,9 @@ class FlowDriver(Driver[Transaction]):
             self._delivery.log(txn, "restarted", "INFO", code=fail.code, message=fail.message)
             self._executions.restart(txn, Caution.ALONE)
             return True
-        if not txn.outlasts_trouble:
-            return False
-        self._protocol.held_keys.note_stuck(wait)
-        self._protocol.parking.park(txn, fail.code, f"{CANNOT_REWIND}: {fail.message}")
-        return True
+        # Another member may have a fallback, so each is the victim once before any aborts.
+        may_wait = txn.outlasts_trouble and wait.is_victim and not wait.terms.is_stuck
+        return may_wait and self._go_on_waiting(txn, fail.step, wait.ruling)
 
     def _outlasts_fallback(self, txn: Transaction) -> bool:
         """Let work without a caller wait on, if its fallback would abort it; return True if so."""
@@ -713,10 +716,12 @@ class FlowDriver(Driver[Transaction]):
                 return True
         return False
 
-    def _go_on_waiting(self, txn: Transaction, step: str) -> bool:
-        """Take back a step's E_HELD; return False if it is final."""
+    def _go_on_waiting(
+        self, txn: Transaction, step: str, ruling: Ruling | None = Ruling.FALLBACK
+    ) -> bool:
+        """Take back a step's E_HELD; return False if it has another ruling."""
         run, wait = _flow_of(txn).run, txn.hold_wait_of(step)
-        if not (run and wait and wait.ruling is Ruling.FALLBACK):
+        if not (run and wait and wait.ruling is ruling):
             return False
         for identity in [identity for identity in run.left_out if identity[0] == step]:
             del run.left_out[identity]

@@ -13,8 +13,6 @@ from typing import NamedTuple
 
 from raytx.orchestrator.wire.records import FlowRecords, LoggedStep, Staged
 
-CANNOT_REWIND = "it cannot give up a hold from before its wait, so cancel one of the transactions"
-
 
 class Rewind(NamedTuple):
     first_stage: int

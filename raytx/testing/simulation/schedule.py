@@ -11,7 +11,6 @@ from functools import partial
 from itertools import chain, islice
 
 from raytx.orchestrator.core.flows.replacements import CURES
-from raytx.orchestrator.core.flows.rewinds import CANNOT_REWIND
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.rpc.batching import LONG_POLL_S
 from raytx.orchestrator.storage.memory.log_tables import LogContents
@@ -315,10 +314,6 @@ def _attend_parked(cluster: SimulatedCluster) -> None:
                     parked.code,
                 )
                 cluster.run_as(cluster.client, *act)
-            elif parked.message.startswith(CANNOT_REWIND):
-                act = cluster.client.act, ActKind.CANCEL, txn, "", "simulator", parked.code
-                cluster.run_as(cluster.client, *act)
-                return
             elif cluster.options.database_faults and CURES in parked.message:
                 act = cluster.client.act, ActKind.RETRY, txn, "", "simulator", parked.code
                 cluster.run_as(cluster.client, *act)
