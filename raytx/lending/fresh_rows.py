@@ -1,7 +1,7 @@
 """Gives a read that has missed the flow's writes the rows that a plain request could have read.
 
 The query is repeated on the lent connection if it means the same there. Otherwise, the app keeps
-the stale rows if a plain request might have missed the writes too, and is refused if not.
+its rows, unless they are known to differ and no plain request could have missed the writes.
 """
 
 # ruff: noqa: S608 - the statements contain only constants and quoted literals
@@ -53,7 +53,8 @@ def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: 
     own = vars(cursor)["_real"] if isinstance(cursor, _FreshCursor) else cursor
     if has_same_driver and not may_miss and (fresh := _repeat(read, own)):
         return _FreshCursor(own, result=fresh)
-    if not (may_miss or is_standby) and read.in_flow(partial(_is_uncommitted, read)) is False:
+    is_wrong = read.has_same_rows is False and not (may_miss or is_standby)
+    if is_wrong and read.in_flow(partial(_is_uncommitted, read)) is False:
         loan.refuse(advice)
     if loan.warn:
         loan.warn(advice)

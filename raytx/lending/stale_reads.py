@@ -66,18 +66,19 @@ class OutsideRead:
         words = self.rows(_IN_FUNCTIONS.format(calls)) if calls else []
         return sorted(one[1] for one in tables if one in read or [one[1].lower()] in words)
 
-    def has_same_rows(self) -> bool:
-        """Repeat the query there and on the loan's connection."""
+    @cached_property
+    def has_same_rows(self) -> bool | None:
+        """Whether the loan's connection gives the same rows; None if it cannot run the query."""
         # A write may change nothing but the order of the rows.
         seed = "row_number() OVER ()" if _ORDER_BY.search(self.text) else "0"
         digest, loan = _DIGEST.format(seed=seed, query=self.text.rstrip("; \n")), self.loan
         if loan.effects_of(self.text) & (Effect.WRITES | Effect.LOCKS):
-            return False
+            return None
         if self.in_flow(lambda: only_reads(loan.link, {self.text})) is False:
-            return False
+            return None
         repeat = partial(_rows, text=digest, parameters=self.parameters)
         ours = self.in_flow(lambda: self.try_on_lent(repeat) or [])
-        return ours in (None, self.rows(digest, self.parameters))
+        return None if ours == [] else ours in (None, self.rows(digest, self.parameters))
 
     def rows(self, text: str, parameters: Any = None) -> list[list[Any]]:
         return _rows(self.connection, text, parameters)

@@ -175,7 +175,7 @@ def test_a_read_is_refused_if_it_depends_on_another_role(url, site_of, stack):
 
 
 @pytest.mark.parametrize("stack", STACKS)
-def test_a_read_is_refused_if_it_cannot_be_repeated(site_of, stack):
+def test_a_read_causes_a_warning_if_it_cannot_be_compared(site_of, stack):
     def work(query, _):
         site.execute(note("a"))
         with suppress(Exception):
@@ -183,7 +183,9 @@ def test_a_read_is_refused_if_it_cannot_be_repeated(site_of, stack):
 
     site = site_of(stack)
     for query in ("SELECT 1 / (1 - count(*)) FROM notes", "TABLE notes FOR UPDATE"):
-        assert_refused(site, site.attempt(partial(work, query)), advice_for(site))
+        answer = site.attempt(partial(work, query))
+        assert (answer["outcome"], site.abort()) == ("prepared", [])
+        assert any(advice_for(site) in text for text in answer["warnings"])
 
 
 @pytest.mark.parametrize("stack", STACKS)
