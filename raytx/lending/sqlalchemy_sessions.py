@@ -3,7 +3,6 @@
 import threading
 from collections.abc import Callable
 from functools import cache, partial, wraps
-from inspect import getattr_static
 from typing import Any, Final
 from weakref import WeakSet
 
@@ -43,13 +42,13 @@ class JoinedSessions:
         for session in list(self._joined):
             self._objects.keep(session)
 
-    def has_uncommitted(self, candidate: object) -> bool:
-        """Whether a value is a session with changes that `finish` would discard."""
-        for session, borrower in list(self._busy.items()):
-            if session is candidate or session is getattr_static(candidate, "sync_session", None):
-                has_sent = borrower and borrower.queries is None
-                return bool(has_sent or session.new or session.dirty or session.deleted)
-        return False
+    def uncommitted(self) -> list[Session]:
+        """Return the sessions with changes that `finish` would discard."""
+        return [
+            one
+            for one, borrower in list(self._busy.items())
+            if (borrower and borrower.queries is None) or one.new or one.dirty or one.deleted
+        ]
 
     def finish(self, _result: object, /) -> None:
         loan = self._loan

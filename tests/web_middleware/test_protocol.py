@@ -110,7 +110,7 @@ def test_join_does_not_start_with_a_bad_argument(options, words):
 
 def test_join_as_a_middleware_of_fastapi_with_an_engine_that_is_made_later(site_of):
     site, app, state = site_of("fastapi psycopg"), fastapi.FastAPI(), {}
-    app.add_middleware(Join, engine=lambda: state["engine"], secret=SECRET, whole_app=True)
+    app.add_middleware(Join, engine=lambda: state["engine"], secret=SECRET)
     app.post("/add")(lambda: site.execute(note("a")))
     with TestClient(app, root_path="/shop") as site.raytx.http:
         state["engine"] = site.engine

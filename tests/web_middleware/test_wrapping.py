@@ -156,7 +156,7 @@ def test_a_write_that_an_outer_middleware_commits_is_never_lost(
 
 
 @pytest.mark.parametrize("flushes", [False, True])
-def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flushes):
+def test_a_session_that_the_endpoint_closes_is_rolled_back_as_usual(site_of, flushes):
     def work(_):
         site.execute(note("a"))
         db = Session(site.engine)
@@ -164,6 +164,7 @@ def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flus
         db.add(Note(name="draft"))
         if flushes:
             db.flush()
+        db.close()
 
     join_inside(site := site_of("fastapi psycopg"), pass_on)
     site.run(work)

@@ -153,15 +153,9 @@ class AsgiEndpoint:
     ) -> Response:
         inherited = [*scope.get("state", {}).values(), *copy_context().values()]
         outer = OuterSessions(inherited, skips_middlewares=self._skips_middlewares)
-        loan.line, scopes = lineage(), []
-
-        def keeping_scope(inner: Message, receive: Receive, send: Send) -> Awaitable[None]:
-            # A session that the request puts in its state must still be there for the check.
-            scopes.append(inner)
-            return app(inner, receive, send)
-
+        loan.line = lineage()
         use_own_threads()
-        response = await call_asgi(keeping_scope, scope, request, budget)
+        response = await call_asgi(app, scope, request, budget)
         if response.is_success:
             await turns_of(loan).await_stragglers()
             refuse_outer_sessions(loan, outer)

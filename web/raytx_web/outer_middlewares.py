@@ -1,6 +1,5 @@
 """Finds the middlewares that a flow's requests skip, and the writes that are left to them."""
 
-import gc
 import sys
 from collections.abc import Iterable
 from inspect import getattr_static
@@ -33,15 +32,16 @@ class OuterSessions:
 
     def take_uncommitted(self, loan: Loan) -> bool:
         """Withdraw changes that the request has left for outer code to commit; True if any."""
-        has_changes = False
+        left, has_changes = loan.orm.uncommitted() if loan.orm else [], False
         for session, before in self._changes_before.items():
-            has_changes |= bool(loan.orm and loan.orm.has_uncommitted(session))
+            has_changes |= session in left
             # The loan cannot close a session that began before it and has sent nothing since.
             for changed in _changes(session) - before:
                 has_changes = True
                 if changed in session:
                     session.expunge(changed)
-        return has_changes or bool(self._skips_middlewares and loan.orm and _any_is_kept(loan.orm))
+        # A skipped middleware may reach any open session, as through a `scoped_session`.
+        return has_changes or bool(self._skips_middlewares and left)
 
 
 def _name(entry: Any) -> str:
@@ -61,21 +61,3 @@ def _sessions_among(values: Iterable[object]) -> list[Any]:
 
 def _changes(session: Any) -> Any:
     return session.new | session.dirty | session.deleted
-
-
-def _any_is_kept(joined: Any) -> bool:
-    """Whether the app still refers to an uncommitted session, as a `scoped_session` does.
-
-    Nobody can commit a session that the endpoint has dropped, so that one loses nothing. The search
-    scans the heap, but only after a request that has neither committed nor closed its session.
-    """
-    busy = joined._busy  # noqa: SLF001 - its reference must be told from the app's
-    sessions = tuple(filter(joined.has_uncommitted, list(busy)))
-    holders = gc.get_referrers(*sessions) if sessions else []
-    return any(not (one is busy or one is sessions or _is_of_orm(one)) for one in holders)
-
-
-def _is_of_orm(holder: object) -> bool:
-    """Transactions and queries refer to their session, directly or through their `__dict__`."""
-    owners = gc.get_referrers(holder) if type(holder) is dict else [holder]
-    return any(str(type(one).__module__).startswith("sqlalchemy.orm.") for one in owners)
