@@ -21,14 +21,14 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.loss_rules import Evidence
 from raytx.orchestrator.definitions.saga import Saga
 from raytx.orchestrator.wire.messages import RECEIPT, Command, Kind, Reply, Status
-from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
+from raytx.orchestrator.wire.receipt_names import CommittedVote, LostPeriod, OrderName
 from raytx.orchestrator.wire.records import Begun, receipt_prefix
 
 # How the step name of each question begins.
 CHECK_STEP: Final = "(receipt "
 RESEND_MS: Final = 1_000
 ANSWER_MS_MAX: Final = 10_000
-_VOTE: Final = msgspec.msgpack.Decoder(tuple[str, int] | None)
+_VOTE: Final = msgspec.msgpack.Decoder(CommittedVote | None)
 
 
 @dataclass(eq=False)
@@ -118,10 +118,12 @@ class ReceiptChecks:
             return
         vote = _VOTE.decode(reply.result)
         lost = LostPeriod(self.lost_since_ms, self.loss_ms)
-        if vote and lost.proves(vote[0], check.transaction, self._watermark_ms()):
+        if vote and lost.proves(
+            vote.transaction, check.transaction, self._watermark_ms(), vote.sealed_ms
+        ):
             check.committed.append(service)
-            if vote[0] != check.transaction:
-                check.lost_as = vote[0]
+            if vote.transaction != check.transaction:
+                check.lost_as = vote.transaction
             if not question.request:
                 self._ask_all(check, proven=reply.result)
         self._close(reply.step)

@@ -47,18 +47,30 @@ class OrderName(NamedTuple):
         return identity.startswith(self.name) or identity == (self.former or self.name)
 
 
+class CommittedVote(NamedTuple):
+    """A service's answer to a receipt check. `sealed_ms` is on its database's clock, in Unix ms."""
+
+    transaction: str
+    execution: int
+    sealed_ms: int = 0
+
+
 class LostPeriod(NamedTuple):
     """Spans all losses of commits that no operator has closed, in Unix ms; both 0 without one."""
 
     since_ms: int = 0
     until_ms: int = 0
 
-    def proves(self, sealer: str, transaction: str, watermark_ms: int) -> bool:
+    def proves(self, sealer: str, transaction: str, watermark_ms: int, sealed_ms: int = 0) -> bool:
         """Whether the receipt that `sealer` left under a transaction's key is for the same order.
 
         A key below the watermark has expired, and may belong to a new order. But a key that the log
-        has lost does not expire while the loss is open.
+        has lost does not expire while the loss is open. An id can be much older than its Begun, for
+        example after an outage of the log, so the time of the seal counts too. The period has no
+        margin at its end, because the orders that survive a restore are sealed right after it.
         """
         began_ms = began_ms_of(sealer)
-        is_lost = self.since_ms - CLOCK_SKEW_MS <= began_ms < self.until_ms
+        # An order that began after the loss is not lost, even if the database's clock is behind.
+        times_ms = began_ms, max(began_ms, sealed_ms)
+        is_lost = any(self.since_ms - CLOCK_SKEW_MS <= ms < self.until_ms for ms in times_ms)
         return sealer == transaction or began_ms >= watermark_ms or is_lost

@@ -80,7 +80,10 @@ class ServiceDatabases(ExitStack):
         return [
             name
             for name, receipt in found.items()
-            if receipt and self._lost.proves(receipt.transaction, begun.transaction, watermark_ms)
+            if receipt
+            and self._lost.proves(
+                receipt.transaction, begun.transaction, watermark_ms, receipt.sealed_ms
+            )
         ]
 
     @cached_property

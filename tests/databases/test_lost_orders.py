@@ -18,7 +18,7 @@ from raytx.deploy import own_databases
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.transaction import Transaction
 from raytx.orchestrator.errors import config_error
-from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
 from raytx.orchestrator.wire.receipt_names import OrderName
 
 
@@ -208,6 +208,35 @@ def test_a_lost_receipt_lasts_until_the_loss_is_closed(rig, ops, monkeypatch):
     assert ops.operator.close_loss(who="me")
     assert ops.violations() == []
     until(lambda: sql(rig.urls[0], "SELECT min(txn) FROM raytx_receipts") != lost)
+
+
+@pytest.mark.parametrize(("sealed", "is_lost"), [("0", True), ("-1 h", False), ("1 h", False)])
+def test_a_key_with_an_old_id_is_kept_if_it_was_sealed_during_the_loss(rig, ops, sealed, is_lost):
+    def watermark():
+        rig.run(only_points)
+        with open_log(ops.place) as log:
+            return log.watermark_ms
+
+    async def only_points(tx):
+        await tx.step("points.earn", 5)
+
+    lose_order(rig, ops)
+    change = f"txn = '{oldest_id(1)}', sealed_at = sealed_at + interval '{sealed}'"
+    for url in rig.urls:
+        sql(url, f"UPDATE raytx_receipts SET {change}")
+    rig.settings = Settings(retention_ms=1_000)
+    until(lambda: watermark() > 1)
+    if is_lost:
+        handle = rig.submit(only_points, key="order")
+        until(lambda: (now := ops.stored()) and (now.decided or now.parked))
+        assert ops.stored().decided is None
+        assert ops.command("reconcile")["parked"][0]["committed_in"] == ["east", "west"]
+        rig.functions["only_points"] = lambda tx: transfer(tx, 10)
+        ops.operator.retry(["order"], who="me", served=[])
+    else:
+        handle = rig.submit(noted_transfer, 10, 1, key="order")
+    assert handle.applied().answer(PATIENCE_S).committed
+    assert rig.balances() == ([90, 110] if is_lost else [80, 120])
 
 
 def test_a_backup_leaves_the_votes_of_its_running_original_alone(rig, ops, tmp_path):

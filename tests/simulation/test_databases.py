@@ -14,8 +14,10 @@ from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.progress import FlowProgress
 from raytx.orchestrator.core.receipt_checks import ReceiptChecks
+from raytx.orchestrator.wire.receipt_names import LostPeriod
 from raytx.testing import Options
 from raytx.testing.simulation.client import SimulatedClient
+from raytx.testing.simulation.operations.restore import _RestoredCluster
 from raytx.testing.simulation.schedule import Run
 from raytx.testing.simulation.situations import Situation
 from simulation.databases.lanes import SimulatedDatabase
@@ -115,6 +117,22 @@ def test_every_purge_after_a_restore_spares_the_lost_period() -> None:
             one for one in runs(**LOG_RESTORED, retention_ms=1_000) if any(era for era, _ in purges)
         )
     assert purges - {(0, 0)} == {(1, 1)}
+
+
+def test_a_lost_key_does_not_expire_although_its_id_is_older_than_the_backup(monkeypatch) -> None:
+    # Without the margin, a slow disk is enough to put the backup between an id and its Begun.
+    monkeypatch.setattr("raytx.orchestrator.wire.receipt_names.CLOCK_SKEW_MS", 0)
+    # The caller repeats the order only after the watermark has passed its id.
+    late = instead(
+        _RestoredCluster,
+        "resubmit",
+        lambda real, begun: real.__self__.plan(10_000, lambda: real(begun)),
+    )
+    schedules = runs(**LOG_RESTORED, retention_ms=1_000, slow_disk_ms=1_500, spread_ms=400)
+    with late:
+        with instead(LostPeriod, "proves", lambda real, *given: real(*given[:3])):
+            run = next(one for one in schedules if one.violation)
+        assert simulator().run(run.seed, run.options).violation is None
 
 
 def test_the_operator_does_not_wait_for_a_caller_who_follows_a_resubmitted_order() -> None:

@@ -37,7 +37,7 @@ from raytx.orchestrator.wire.messages import (
     Kind,
     Status,
 )
-from raytx.orchestrator.wire.receipt_names import LostPeriod, OrderName
+from raytx.orchestrator.wire.receipt_names import CommittedVote, LostPeriod, OrderName
 
 # A permanent error refuses its step at this attempt. Earlier ones may only have lost a race.
 CONSTRAINT_ATTEMPTS: Final = 3
@@ -177,7 +177,7 @@ class DatabaseCore:
         command = work.command
         job: jobs.Job = jobs.FindReceipt(command.identity)
         if command.request:
-            proven = msgspec.msgpack.decode(command.request, type=Vote)
+            proven = msgspec.msgpack.decode(command.request, type=CommittedVote)
             job = jobs.Finish(proven.transaction, commit=proven.execution)
         if self.outage and (problem := self.problem()):
             self._reply(work, Status.NOT_SERVING, *problem)
@@ -192,7 +192,9 @@ class DatabaseCore:
             # The proven vote has now committed here too, so a retry must not bypass this database.
             self._reply(work, Status.YES, result=work.command.request)
             return
-        vote = Vote(found.transaction, found.execution) if isinstance(found, Receipt) else None
+        vote = None
+        if isinstance(found, Receipt):
+            vote = CommittedVote(found.transaction, found.execution, found.sealed_ms)
         self._reply(work, Status.YES, result=msgspec.msgpack.encode(vote))
 
     def _accept(self, work: Work) -> None:
@@ -311,7 +313,7 @@ class DatabaseCore:
         elif began.answer:
             self._on_ran(entry, began.answer)
         elif receipt and self.lost.proves(
-            receipt.transaction, entry.transaction, self.retention.watermark_ms
+            receipt.transaction, entry.transaction, self.retention.watermark_ms, receipt.sealed_ms
         ):
             entry.replay(receipt)
             command = entry.works[0].command

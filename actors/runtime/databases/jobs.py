@@ -45,6 +45,7 @@ class Receipt(NamedTuple):
         number: rises with every seal, so the highest one shows whether commits were lost.
         steps: the steps and their answers, as `entries` encodes them.
         former: another identity with which a new receipt must conflict; it is not stored.
+        sealed_ms: when the database stored the row, in Unix ms; 0 unless it was looked up.
     """
 
     identity: str
@@ -53,6 +54,7 @@ class Receipt(NamedTuple):
     number: int
     steps: bytes
     former: str = ""
+    sealed_ms: int = 0
 
 
 class FailureCause(Enum):

@@ -173,6 +173,7 @@ class Server:
             self.end(transaction)
 
     def prepare(self, transaction: OpenTransaction, receipt: Receipt, wall_ms: int) -> None:
+        receipt = receipt._replace(sealed_ms=wall_ms)
         prepared = Prepared(receipt, transaction.savepoints, wall_ms, self.era)
         self.open.remove(transaction)
         self.contents.votes[prepared.vote] = prepared
