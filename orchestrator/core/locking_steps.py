@@ -298,7 +298,8 @@ class Executions:
         execution = execution_of(txn)
         waiter = txn.steps.get(next(iter(execution.waiters), "")) if execution.has_called else None
         if waiter and not waiter.has_voted and (pause_ms := txn.driver.victim_pause_ms(txn)):
-            self._delivery.retry_at(txn, waiter, pause_ms)
+            left_ms = max(waiter.timeout_ms - self._call.now_ms, 0)
+            self._delivery.retry_at(txn, waiter, min(pause_ms, left_ms // 4))
             self.suspend(txn, waiter)
         else:
             self.restart(txn)

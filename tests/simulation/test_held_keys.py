@@ -391,6 +391,22 @@ def test_a_victim_that_tries_again_lets_the_other_flow_go_first(shop):
     assert [*map(shop.calls, keys)] == [["slow"], ["slow", "slow.2"]]
 
 
+def test_a_victim_whose_fallback_aborts_lets_another_member_try(shop):
+    keys = shop.order("a 1 slow b or c", "start"), shop.order("b 1 slow a or abort", "start")
+    shop.finish()
+    assert {*map(shop.end, keys)} == {"COMMITTED"}
+
+
+@pytest.mark.parametrize("flow", ["sql", "start"])
+def test_the_pause_of_a_wounded_flow_ends_before_its_timeout(shop, monkeypatch, flow):
+    monkeypatch.setattr(TABLES, "frees_rows_in_outages", True)
+    for words in ("z slow", "4000 A", "6000 A"):
+        shop.order(words)
+    wounded = shop.order("insert charge A z!5", flow, then_ms=6_300)
+    shop.finish()
+    assert shop.end(wounded) == "COMMITTED"
+
+
 def test_a_victim_that_cannot_rewind_aborts_if_it_has_a_caller(shop):
     victim, _ = shop.order("a 1 slow b"), shop.order("b 1 slow a", "start")
     assert shop.finish() == {"a": 1, "b": 1}

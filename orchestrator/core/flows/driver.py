@@ -701,9 +701,7 @@ class FlowDriver(Driver[Transaction]):
             self._delivery.log(txn, "restarted", "INFO", code=fail.code, message=fail.message)
             self._executions.restart(txn, Caution.ALONE)
             return True
-        # Another member may have a fallback, so each is the victim once before any aborts.
-        may_wait = txn.outlasts_trouble and wait.is_victim and not wait.terms.is_stuck
-        return may_wait and self._go_on_waiting(txn, fail.step, wait.ruling)
+        return self._go_on_waiting(txn, fail.step)
 
     def _outlasts_fallback(self, txn: Transaction) -> bool:
         """Let work without a caller wait on, if its fallback would abort it; return True if so."""
@@ -716,12 +714,14 @@ class FlowDriver(Driver[Transaction]):
                 return True
         return False
 
-    def _go_on_waiting(
-        self, txn: Transaction, step: str, ruling: Ruling | None = Ruling.FALLBACK
-    ) -> bool:
-        """Take back a step's E_HELD; return False if it has another ruling."""
+    def _go_on_waiting(self, txn: Transaction, step: str) -> bool:
+        """Take back a step's E_HELD; return False if it is final."""
         run, wait = _flow_of(txn).run, txn.hold_wait_of(step)
-        if not (run and wait and wait.ruling is ruling):
+        if not (run and wait):
+            return False
+        # Another member of a deadlock may have a fallback, so each is its victim before any aborts.
+        may_pass_on = txn.outlasts_trouble and wait.is_victim and not wait.terms.is_stuck
+        if not (may_pass_on or wait.ruling is Ruling.FALLBACK):
             return False
         for identity in [identity for identity in run.left_out if identity[0] == step]:
             del run.left_out[identity]
