@@ -89,7 +89,7 @@ def _read(loan: Loan, cursor: Any, execute: Any, sql: Any, *values: Any) -> Any:
     result, used, alias = execute(sql, *values), cursor.db.connection, cursor.db.alias
     text = sql.as_string(used) if hasattr(sql, "as_string") else text_of(sql)
     read = OutsideRead(loan, used, text, values[0])
-    if not read.written_tables or read.has_same_rows:
+    if not read.written_tables or (_is_lent(loan, alias) and read.has_same_rows):
         return result
     table = read.written_tables[0]
     if _is_lent(loan, alias):

@@ -95,7 +95,7 @@ def _after_statement(conn: Any, statement: str, parameters: Any, **details: Any)
     if getattr(details["context"], "no_parameters", False):
         parameters = parameters or None
     read = OutsideRead(loan, conn.connection, statement, parameters)
-    if conn.dialect.name == "postgresql" and read.written_tables and not read.has_same_rows:
+    if conn.dialect.name == "postgresql" and read.written_tables:
         _correct(read, conn.engine, details["context"])
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from .own_sql import literal
 from .proxies import SENDERS, CursorProxy
-from .session_state import Mentions, difference, only_reads, statement_for
+from .session_state import difference, only_reads, statement_for
 from .stale_reads import OutsideRead
 from .statements import Effect
 
@@ -21,11 +21,8 @@ _SERVER: Final = "SELECT extract(epoch FROM pg_postmaster_start_time())::text, c
 _CLUSTER: Final = "SELECT system_identifier::text, current_database() FROM pg_control_system()"
 _STATE: Final = "SELECT pg_is_in_recovery(), current_setting('transaction_isolation') !~ '^read'"
 _HAS_WRITTEN: Final = "SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL"
-_SETTINGS: Final = """SELECT name, current_setting(name, true) FROM unnest(ARRAY[{}]) name
-WHERE current_setting(name, true) <> ''"""
-_AFFECT_ROWS: Final = frozenset(
-    {"search_path", "TimeZone", "DateStyle", "IntervalStyle", "default_text_search_config"}
-)
+_SETTINGS: Final = """SELECT name, current_setting(name) FROM unnest(ARRAY[
+    'search_path', 'TimeZone', 'DateStyle', 'IntervalStyle', 'default_text_search_config']) name"""
 _OF_ROLE: Final = "current_user|current_role|session_user|pg_has_role|has_[a-z_]+_privilege"
 # A replica often has a read-only role of its own, which makes no difference to most queries.
 _CONTEXT: Final = f"""SELECT current_schemas(false)::text, ARRAY(SELECT oid FROM pg_class
@@ -44,8 +41,10 @@ _OF_RESULT: Final = ("fetch", "scroll", "description", "rowcount", "rownumber")
 
 
 def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: bool) -> Any:
-    """Return the cursor from which the app should fetch, in place of its own stale `cursor`."""
-    loan = read.loan
+    """Return the cursor from which the app should fetch, in place of its own `cursor`."""
+    loan, is_same = read.loan, None if read.may_read_settings else read.has_same_rows
+    if is_same:
+        return cursor
     ((is_standby, keeps_snapshot),) = read.rows(_STATE)
     place = _CLUSTER if is_standby else _SERVER
     is_same_database = read.in_flow(partial(loan.link.rows, place)) == read.rows(place)
@@ -53,7 +52,7 @@ def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: 
     own = vars(cursor)["_real"] if isinstance(cursor, _FreshCursor) else cursor
     if has_same_driver and not may_miss and (fresh := _repeat(read, own)):
         return _FreshCursor(own, result=fresh)
-    is_wrong = read.has_same_rows is False and not (may_miss or is_standby)
+    is_wrong = is_same is False and not (may_miss or is_standby)
     if is_wrong and read.in_flow(partial(_is_uncommitted, read)) is False:
         loan.refuse(advice)
     if loan.warn:
@@ -63,17 +62,14 @@ def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: 
 
 def _repeat(read: OutsideRead, own: Any) -> Any:
     """Return a cursor of the lent connection with the query's rows, or None."""
-    loan, link, mentioned = read.loan, read.loan.link, Mentions()
-    if loan.effects_of(read.text) & Effect.LOCKS_ADVISORY or read.rows(_HAS_WRITTEN):
+    link, is_locking = read.loan.link, read.loan.effects_of(read.text) & Effect.LOCKS_ADVISORY
+    if is_locking or read.may_read_settings or read.rows(_HAS_WRITTEN):
         return None
-    mentioned.note(read.text, read.parameters)
-    names = _AFFECT_ROWS | mentioned.names | loan.mentioned.names
-    settings = _SETTINGS.format(", ".join(map(literal, names)))
     context = _CONTEXT.format(bool(re.search(rf"(?i:{_OF_ROLE})|\bUSER\b", str(read.plan))))
-    their_settings, their_context = dict(read.rows(settings)), read.rows(context)
+    their_settings, their_context = dict(read.rows(_SETTINGS)), read.rows(context)
 
     def execute(lent: Any) -> Any:
-        if changes := difference(dict(link.rows(settings)), their_settings):
+        if changes := difference(dict(link.rows(_SETTINGS)), their_settings):
             link.rows(statement_for(changes, is_local=True))
         if link.rows(context) != their_context:
             return None

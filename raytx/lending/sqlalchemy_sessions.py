@@ -47,7 +47,10 @@ class JoinedSessions:
         return [
             one
             for one, borrower in list(self._busy.items())
-            if (borrower and borrower.queries is None) or one.new or one.dirty or one.deleted
+            if (borrower and borrower.queries is None)
+            or one.new
+            or one.deleted
+            or any(map(one.is_modified, one.dirty))
         ]
 
     def finish(self, _result: object, /) -> None:

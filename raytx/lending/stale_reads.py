@@ -35,6 +35,9 @@ SELECT regexp_split_to_table(lower(pg_get_functiondef(oid)), '[^[:alnum:]_]+')
 FROM pg_proc WHERE oid >= 16384 AND prokind = 'f' AND lower(proname) IN ({})"""
 _DIGEST: Final = """SELECT sum(hash)::text FROM (
     SELECT hashtextextended(raytx_row::text, {seed}) AS hash FROM ({query}\n) raytx_row) hashes"""
+_READS_SETTINGS: Final = """SELECT 1 FROM pg_proc WHERE CASE
+WHEN oid >= 16384 AND prokind = 'f' AND prorettype <> 'trigger'::regtype
+THEN pg_get_functiondef(oid) ~* 'current_setting' END LIMIT 1"""
 _READ_ONLY_TRANSACTION: Final = "25006"
 _ORDER_BY: Final = re.compile(r"\border\s+by\b", re.IGNORECASE)
 
@@ -65,6 +68,11 @@ class OutsideRead:
         calls = ", ".join(map(literal, calls_in(self.text)))
         words = self.rows(_IN_FUNCTIONS.format(calls)) if calls else []
         return sorted(one[1] for one in tables if one in read or [one[1].lower()] in words)
+
+    @cached_property
+    def may_read_settings(self) -> bool:
+        """Custom settings, such as a tenant's id, cannot be listed, and so cannot be copied."""
+        return "current_setting" in str(self.plan) or bool(self.rows(_READS_SETTINGS))
 
     @cached_property
     def has_same_rows(self) -> bool | None:

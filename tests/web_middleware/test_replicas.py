@@ -141,20 +141,37 @@ def test_an_unlisted_replica_keeps_its_snapshot(site_of, stack):
 
 
 @pytest.mark.parametrize("stack", STACKS)
-def test_an_unlisted_replica_keeps_its_settings(url, site_of, stack):
+def test_an_unlisted_replica_keeps_its_time_zone(site_of, stack):
     def work(_):
-        site.execute(note("a"), note("b"), "SET app.tenant = 'a'")
+        site.execute(note("a"))
         with transaction_on(site, "west") as execute:
-            execute("SET LOCAL app.tenant = 'b'")
             execute("SET LOCAL TimeZone = 'Asia/Tokyo'")
-            theirs = execute("SELECT name, to_timestamp(0)::text FROM mine").fetchone()
-        with transaction_on(site, "east") as execute:
-            return *theirs, *execute("TABLE mine").fetchone()
+            return tuple(execute("SELECT name, to_timestamp(0)::text FROM notes").fetchone())
 
-    mine = "SELECT name FROM notes WHERE name = current_setting('app.tenant')"
-    sql(url, f"SET ROLE shop; CREATE VIEW mine AS {mine}")
     site = site_of(stack)
-    assert site.run(work) == ("b", "1970-01-01 09:00:00+09", "a")
+    assert site.run(work) == ("a", "1970-01-01 09:00:00+09")
+
+
+@pytest.mark.parametrize("stack", ["flask psycopg2", "django wsgi", "fastapi asyncpg"])
+@pytest.mark.parametrize("tenant", ["a", "nobody"])
+@pytest.mark.parametrize("body", ["SELECT {}", "BEGIN RETURN {}; END"])
+def test_a_read_never_gets_the_rows_of_the_flows_tenant(url, site_of, stack, tenant, body):
+    def work(_):
+        site.execute(note("a"), note("b"), f"SELECT put('tenant', '{tenant}')")
+        with transaction_on(site, "west") as execute:
+            execute("SELECT put('tenant', 'b')")
+            return execute("TABLE mine").fetchall()
+
+    language = "plpgsql" if "BEGIN" in body else "sql"
+    schema = f"""SET ROLE shop; CREATE FUNCTION setting(k text) RETURNS text STABLE
+        LANGUAGE {language} AS $${body.format("current_setting('app.' || k, true)")}$$;
+        CREATE FUNCTION put(k text, v text) RETURNS text
+        LANGUAGE sql AS $$SELECT set_config('app.' || k, v, false)$$;
+        CREATE VIEW mine AS SELECT name FROM notes WHERE name = setting('tenant')"""
+    sql(url, schema)
+    answer = (site := site_of(stack)).attempt(work)
+    assert (answer["outcome"], site.found) == ("prepared", [])
+    assert any(advice_for(site) in text for text in answer["warnings"])
 
 
 @pytest.mark.parametrize("stack", STACKS)

@@ -171,6 +171,17 @@ def test_a_session_that_the_endpoint_closes_is_rolled_back_as_usual(site_of, flu
     assert site.commit() == ["a"]
 
 
+def test_an_assignment_that_changes_nothing_is_no_lost_write(site_of):
+    def work(_):
+        site.execute(note("a"))
+        found = Session(site.engine).query(Note).one()
+        found.name = "a"
+
+    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    site.run(work)
+    assert site.commit() == ["a"]
+
+
 def test_an_outer_middleware_may_write_on_its_own_behalf(site_of):
     async def audit(sent, call_next):
         with Session(site.engine) as sent.state.db, sent.state.db.begin():

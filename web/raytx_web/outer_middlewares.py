@@ -60,4 +60,4 @@ def _sessions_among(values: Iterable[object]) -> list[Any]:
 
 
 def _changes(session: Any) -> Any:
-    return session.new | session.dirty | session.deleted
+    return (session.new | session.deleted).union(filter(session.is_modified, session.dirty))
