@@ -337,6 +337,7 @@ class AsyncCalls:
         pending.running += 1
         pending.is_early = self._rejections.is_early(pending.key)
         began_s = asyncio.get_running_loop().time()
+        self._shared_limit.note_call(command, began_s)
         try:
             async with asyncio.timeout(operation.call_ms_max / 1_000) as limit:
                 found = await self._thread.run(call)

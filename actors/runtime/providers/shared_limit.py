@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import Counter, OrderedDict, defaultdict
+from bisect import bisect
+from collections import Counter, OrderedDict, defaultdict, deque
 from typing import Final, NamedTuple
 
 from raytx.actors.runtime.batches.ledger import Key
@@ -30,6 +31,8 @@ PERFORMS_MAX: Final = 128
 URGENT_WAIT_S_MAX, BACKGROUND_WAIT_S_MAX = 5.0, 60.0
 # Once the limits have proved to be separate, a pause needs at least this long without a success.
 SEPARATE_S_MIN: Final = 10.0
+# How many of each handler's latest calls are remembered.
+CALLS_MAX: Final = 4_096
 
 
 class PausedError(Exception):
@@ -54,6 +57,8 @@ class SharedLimit:
         # The steps that were rejected since the last success, up to `STEPS_MIN` of them.
         self._steps: set[Key] = set()
         self._handlers: set[tuple[str, Kind]] = set()
+        self._calls_s: defaultdict[tuple[str, Kind], deque[float]]
+        self._calls_s = defaultdict(lambda: deque(maxlen=CALLS_MAX))
         # When those rejections or their latest pause began, and the shortest delay since.
         self._since_s = self._delay_s = 0.0
         self._paused_until_s = self._separate_until_s = -math.inf
@@ -97,6 +102,9 @@ class SharedLimit:
             queue.pop(turn, None)
             self._performs[was_rejected] -= is_perform
 
+    def note_call(self, command: Command, began_s: float) -> None:
+        self._calls_s[command.operation, command.kind].append(began_s)
+
     def note_rejection(self, command: Command, delay_ms: int) -> None:
         now_s, delay_s = _now_s(), delay_ms / 1_000
         self._handlers.add((command.operation, command.kind))
@@ -127,12 +135,19 @@ class SharedLimit:
         now_s = _now_s()
         # Providers round their delays up, so a late success may only mean that the limit is over.
         is_early = began_s < self._since_s + self._delay_s / 2
-        if is_early or (self._steps and now_s < self._separate_until_s):
+        # A sliding window may also have room again, because older calls have left it.
+        is_separate = is_early and self._load_at(began_s) >= self._load_at(self._since_s)
+        if is_separate or (self._steps and now_s < self._separate_until_s):
             self._separate_until_s = now_s + max(self._delay_s, SEPARATE_S_MIN)
             self._paused_until_s = -math.inf
         self._paused_until_s = min(self._paused_until_s, now_s)
         self._steps.clear()
         self._release()
+
+    def _load_at(self, at_s: float) -> int:
+        """Count the calls in a window that is as long as the provider's delay."""
+        found = (self._calls_s[handler] for handler in self._handlers)
+        return sum(bisect(calls, at_s) - bisect(calls, at_s - self._delay_s) for calls in found)
 
     def _admits_newcomer(self) -> bool:
         before_s, self._arrived_s = self._arrived_s, _now_s()

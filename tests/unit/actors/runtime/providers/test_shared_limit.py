@@ -52,6 +52,17 @@ def test_a_provider_that_counts_rejected_requests_recovers(kind, call_s, window_
     assert len(requests) < 300
 
 
+@pytest.mark.parametrize("burst_s", [0.02, 0.1, 0.5, 1, 2, 4, 6])
+@pytest.mark.parametrize("call_s", [0.001, 0.2])
+def test_a_sliding_window_is_not_taken_for_separate_limits(burst_s, call_s) -> None:
+    desk, requests = strict_provider(3, call_s)
+    for number in range(150):
+        desk.send(str(number), min(number / 70, 1) * burst_s + max(number - 70, 0) / 5)
+    desk.run(40)
+    assert len(desk.answers) == 150
+    assert len(requests) < 250
+
+
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("retry_after_s", [1, 60, 3_600])
 @pytest.mark.parametrize("gap_s", [0, 0.1], ids=["burst", "stream"])
