@@ -412,8 +412,8 @@ class DatabaseCore:
         else:
             status = Status.NOT_SERVING if cause is FailureCause.UNREACHABLE else Status.ERROR
             self._reply(work, status, code, message, retry_after_ms=retry_after_ms)
-        is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT) and not is_seal
-        if not (is_usable and entry.works):
+        is_usable = cause in (FailureCause.RAISED, *_PERMANENT, FailureCause.MISFIT)
+        if not (is_usable and entry.works) or command.operation in BUILT_IN:
             self.drop(entry)
 
     def _after_expiry(self, entry: SqlEntry, failure: Failure) -> Failure:

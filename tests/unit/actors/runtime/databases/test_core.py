@@ -1,9 +1,10 @@
 """Repeated, late and stale messages change nothing in a service's own database."""
 
+import msgspec
 import pytest
 
 from raytx.actors.runtime.databases import jobs
-from raytx.orchestrator.wire.messages import SEAL, Kind, Status
+from raytx.orchestrator.wire.messages import SEAL, UNDO, Kind, Status
 from unit.actors.runtime.databases.core_rig import OLD, TICKET, YOUNG, DatabaseCoreRig
 
 
@@ -12,6 +13,16 @@ def test_a_repeated_step_gets_its_first_answer():
     rig.step(OLD)
     rig.send(OLD)
     assert ([one.result for one in rig.replies], rig.jobs) == ([b"first"] * 2, [])
+
+
+@pytest.mark.parametrize("cause", [jobs.FailureCause.MISFIT, jobs.FailureCause.RAISED])
+def test_a_flow_runs_again_if_its_undo_has_failed(cause):
+    rig, names = DatabaseCoreRig(), msgspec.msgpack.encode(["s0"])
+    rig.step(OLD)
+    rig.send(OLD, operation=UNDO, position=1, ticket=TICKET, request=names)
+    rig.answer(jobs.Undo, jobs.Failure(cause, "E_TIMEOUT", ""))
+    rig.send(OLD, operation=UNDO, position=1, ticket=TICKET, request=names)
+    assert rig.replies[-1].status is Status.DOUBTED
 
 
 def test_a_seal_for_another_open_transaction_prepares_nothing():
