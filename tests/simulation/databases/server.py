@@ -9,10 +9,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import NamedTuple
 
 from raytx.actors.runtime.databases.jobs import Blocker, Receipt, Vote, Waits
 from raytx.orchestrator.wire.messages import Command
+
+# In PostgreSQL, a newcomer gets a free row ahead of its waiters only by winning a race.
+OVERTAKES_MAX = 8
 
 
 class Blocked(BaseException):
@@ -100,6 +104,7 @@ class OpenTransaction:
     is_detached: bool = False
     # At SERIALIZABLE, the server's `version` when the transaction began.
     snapshot: float = math.inf
+    overtaken: int = 0
 
     def lock(self, row: str) -> int:
         """Return a row's value, as SELECT FOR UPDATE does. Every row exists, and begins as 0."""
@@ -107,6 +112,7 @@ class OpenTransaction:
         if holder is None and self.server.versions.get(row, 0) > self.snapshot:
             raise Outdated
         if holder is None:
+            self._overtake_waiters(row)
             self.savepoints[-1].locked[row] = value
         elif holder is not self:
             raise Blocked(row)
@@ -126,6 +132,13 @@ class OpenTransaction:
             one for one in self.savepoints if one.command and one.command.position < position
         ]
         self.server.wake_waiters()
+
+    def _overtake_waiters(self, row: str) -> None:
+        for older in takewhile(lambda one: one is not self, self.server.open):
+            if older.wait and older.wait.row == row:
+                older.overtaken += 1
+                if older.overtaken > OVERTAKES_MAX and isinstance(self.name, int):
+                    raise Blocked(row)
 
 
 class Server:
