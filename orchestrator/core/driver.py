@@ -102,6 +102,10 @@ class Driver(ABC, Generic[Txn]):
         return NEVER_MS
 
     @abstractmethod
+    def stages_of(self, txn: Txn) -> list[Staged]:
+        """Return the logged stages. A declared saga logs one only to replace steps."""
+
+    @abstractmethod
     def retry_pause_ms(self, txn: Txn) -> int:
         """Return the shortest pause before the shard retries a parked or blocked transaction."""
 

@@ -235,7 +235,9 @@ class Parking:
         if progress is not None:
             fault.attempts[progress.step.name] = progress.attempt
         pause_ms = FAULT_RETRY.backoff_ms + FAULT_RETRY.delay_ms(fault.retries, txn.id)
-        pause_ms = max(pause_ms, txn.driver.retry_pause_ms(txn))
+        # Each replacement needs one long pause. A retry that has replaced nothing adds none.
+        passed_ms = _since_replacement_ms(txn, self._call.wall_ms)
+        pause_ms = max(pause_ms, txn.driver.retry_pause_ms(txn) - passed_ms)
         fault.retry_ms = self._call.now_ms + pause_ms
         self._delivery.arm(txn, fault.retry_ms)
 
@@ -244,6 +246,11 @@ class Parking:
         self._call.append(
             Parked.park(txn.id, step, at_ms, code=code, message=message, service=service)
         )
+
+
+def _since_replacement_ms(txn: Transaction, wall_ms: int) -> int:
+    times_ms = [stage.at_ms for stage in txn.driver.stages_of(txn) if stage.replaces]
+    return max(wall_ms - times_ms[-1], 0) if times_ms else 0
 
 
 def restore_parking(txn: Transaction, stored: StoredTransaction) -> None:

@@ -162,8 +162,11 @@ class SagaDriver(Driver[Transaction]):
         if self._replacements.note_reply(txn, progress, code) and txn.may_prepare:
             self.start(txn)
 
+    def stages_of(self, txn: Transaction) -> list[Staged]:
+        return txn.replaced.stages if txn.replaced else []
+
     def retry_pause_ms(self, txn: Transaction) -> int:
-        return retry_pause_ms(txn.replaced.stages) if txn.replaced else 0
+        return retry_pause_ms(self.stages_of(txn))
 
     def will_freeze(self, txn: Transaction) -> bool:
         return bool(self._plan_of(_saga_of(txn)).gated)

@@ -4,6 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
+from raytx.orchestrator.core import parking
 from raytx.orchestrator.core.flows import driver
 from raytx.orchestrator.core.saga_replacements import SagaReplacements
 from simulation import invoices, popular_rows, purchases
@@ -18,6 +19,11 @@ BUGS = {
         7,
     ),
     "keep changing while it calls": (popular_rows, _NEVER_ALONE, 7),
+    "a simulated transient failure": (
+        invoices,
+        patch.object(parking, "_since_replacement_ms", lambda *_: 0),
+        4_202_873,
+    ),
     "a sixth time": (
         popular_rows,
         patch.object(driver.FlowDriver, "victim_pause_ms", lambda *_: 0),

@@ -296,8 +296,11 @@ class FlowDriver(Driver[Transaction]):
     def due_ms(self, txn: Transaction) -> int:
         return _flow_of(txn).due_ms or NEVER_MS
 
+    def stages_of(self, txn: Transaction) -> list[Staged]:
+        return _flow_of(txn).records.stages
+
     def retry_pause_ms(self, txn: Transaction) -> int:
-        return retry_pause_ms(_flow_of(txn).records.stages)
+        return retry_pause_ms(self.stages_of(txn))
 
     def victim_pause_ms(self, txn: Transaction) -> int:
         reruns = rerun_count(_flow_of(txn).records.stages) if _frees_rows(txn) else 0
