@@ -1,7 +1,7 @@
 """Gives a read that has missed the flow's writes the rows that a plain request could have read.
 
 The query is repeated on the lent connection if it means the same there. Otherwise, the app keeps
-its rows, unless they are known to differ and no plain request could have missed the writes.
+its rows and gets a warning, because it may well tolerate stale rows.
 """
 
 # ruff: noqa: S608 - the statements contain only constants and quoted literals
@@ -42,8 +42,8 @@ _OF_RESULT: Final = ("fetch", "scroll", "description", "rowcount", "rownumber")
 
 def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: bool) -> Any:
     """Return the cursor from which the app should fetch, in place of its own `cursor`."""
-    loan, is_same = read.loan, None if read.may_read_settings else read.has_same_rows
-    if is_same:
+    loan = read.loan
+    if not read.may_read_settings and read.has_same_rows:
         return cursor
     ((is_standby, keeps_snapshot),) = read.rows(_STATE)
     place = _CLUSTER if is_standby else _SERVER
@@ -52,9 +52,6 @@ def cursor_for(read: OutsideRead, cursor: Any, advice: str, *, has_same_driver: 
     own = vars(cursor)["_real"] if isinstance(cursor, _FreshCursor) else cursor
     if has_same_driver and not may_miss and (fresh := _repeat(read, own)):
         return _FreshCursor(own, result=fresh)
-    is_wrong = is_same is False and not (may_miss or is_standby)
-    if is_wrong and read.in_flow(partial(_is_uncommitted, read)) is False:
-        loan.refuse(advice)
     if loan.warn:
         loan.warn(advice)
     return cursor

@@ -175,7 +175,7 @@ def test_a_read_never_gets_the_rows_of_the_flows_tenant(url, site_of, stack, ten
 
 
 @pytest.mark.parametrize("stack", STACKS)
-def test_a_read_is_refused_if_it_depends_on_another_role(url, site_of, stack):
+def test_a_read_causes_a_warning_if_it_depends_on_another_role(url, site_of, stack):
     def work(query, _):
         site.execute(note("a"))
         with suppress(Exception), transaction_on(site, "west") as execute:
@@ -187,7 +187,10 @@ def test_a_read_is_refused_if_it_depends_on_another_role(url, site_of, stack):
     site = site_of(stack)
     assert (site.run(partial(work, COUNT)), site.abort()) == (1, [])
     for query in ("SELECT current_user FROM notes", COUNT):
-        assert_refused(site, site.attempt(partial(work, query)), advice_for(site))
+        answer = site.attempt(partial(work, query))
+        assert (answer["outcome"], site.commit()) == ("prepared", ["a"])
+        assert not site.found
+        assert any(advice_for(site) in text for text in answer["warnings"])
         sql(url, "ALTER TABLE notes ENABLE ROW LEVEL SECURITY")
 
 
