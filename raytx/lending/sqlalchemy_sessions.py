@@ -13,6 +13,7 @@ from .app_savepoints import Borrower
 from .callback_objects import CallbackObjects, let_sessions_take_over
 from .engine_links import EngineLink
 from .loan import LOAN, Loan
+from .statements import Effect
 
 _INSTALLING: Final = threading.Lock()
 _Kind = Callable[[Loan], "JoinedSessions"]
@@ -47,11 +48,18 @@ class JoinedSessions:
         return [
             one
             for one, borrower in list(self._busy.items())
-            if (borrower and borrower.queries is None)
-            or one.new
-            or one.deleted
-            or any(map(one.is_modified, one.dirty))
+            if unflushed(one) or (borrower and self._has_written(borrower))
         ]
+
+    def _has_written(self, borrower: Borrower) -> bool:
+        """Whether it has done more than to read and lock rows."""
+        loan, texts = self._loan, borrower.statements
+        with loan.link.turn():
+            return loan.savepoints.has_written(borrower) and (
+                texts is None
+                or any(Effect.WRITES in loan.effects_of(text) for text in texts)
+                or not loan.savepoints.only_reads(texts)
+            )
 
     def finish(self, _result: object, /) -> None:
         loan = self._loan
@@ -87,6 +95,17 @@ class JoinedSessions:
         return list(self._joined)
 
 
+def unflushed(session: Session) -> Any:
+    """Return the set of the objects that the session would write with its next flush."""
+    return (session.new | session.deleted).union(filter(session.is_modified, session.dirty))
+
+
+def uses_loan(session: Session, loan: Loan) -> bool:
+    link = loan.link
+    binds = filter(None, (session.bind, *getattr(session, "binds", {}).values()))
+    return isinstance(link, EngineLink) and any(link.pool_for(bind.engine.pool) for bind in binds)
+
+
 def hook_into_sqlalchemy(kind: _Kind) -> None:
     """Hook into all pools and sessions, and give each loan that uses them an instance of `kind`."""
     with _INSTALLING:
@@ -114,11 +133,7 @@ def _install_hooks(kind: _Kind) -> None:
 
 
 def _on_transaction(kind: _Kind, session: Session, _transaction: SessionTransaction) -> None:
-    if (loan := LOAN.get()) is None:
-        return
-    link = loan.link
-    binds = filter(None, (session.bind, *getattr(session, "binds", {}).values()))
-    if isinstance(link, EngineLink) and any(link.pool_for(bind.engine.pool) for bind in binds):
+    if (loan := LOAN.get()) and uses_loan(session, loan):
         _sessions_of(loan, kind).join(session)
 
 

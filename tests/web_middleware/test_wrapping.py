@@ -1,6 +1,6 @@
 """However Join is added, the app behaves as before, and no write of a flow is lost."""
 
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from unittest.mock import patch
 
@@ -16,11 +16,12 @@ from sqlalchemy.ext.asyncio import AsyncEngine, async_scoped_session, async_sess
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.util import greenlet_spawn
 
+from databases.banks import sql
 from databases.stacks import Note, new_engine
 from raytx_web import Join
 from raytx_web.reports import warn_once
 from web_middleware.coordinator import SECRET, request, statuses
-from web_middleware.sites import OnLoop, assert_joins, assert_refused, note
+from web_middleware.sites import OnLoop, assert_joins, assert_refused, assert_work_joins, note
 
 
 def add_note(sent: fastapi.Request) -> None:
@@ -70,13 +71,25 @@ async def pass_on(sent, call_next):
 
 def join_inside(site, outer, **options):
     site.app.add_middleware(Join, engine=site.engine, secret=SECRET, **options)
-    site.app.middleware("http")(outer)
+    if isinstance(outer, type):
+        site.app.add_middleware(outer)
+    else:
+        site.app.middleware("http")(outer)
     layer = site.app.middleware_stack = site.app.build_middleware_stack()
     while not isinstance(layer, Join):
         layer = layer.app
     site.callback(layer.close)
     transport = OnLoop(site.app, site.loop)
     site.http = site.raytx.http = httpx2.Client(transport=transport, base_url="http://shop")
+
+
+def assert_commit_is_noticed(site, path):
+    """The first envelope fails, so raytx rolls it back and sends another one."""
+    with pytest.raises(KeyError, match="raytx-claim"):
+        site.raytx.send(request(path))
+    for name in site.raytx.prepared():
+        site.raytx.finish("ROLLBACK", name)
+    assert_refused(site, site.raytx.send(request(path)), "a middleware around Join")
 
 
 @pytest.mark.parametrize("options", [{}, {"whole_app": False}])
@@ -152,11 +165,90 @@ def test_a_write_that_an_outer_middleware_commits_is_never_lost(
     if whole_app:
         assert_joins(site, "/add", ["a"])
     else:
-        assert_refused(site, site.raytx.send(request("/add")), "`whole_app=True`")
+        assert_commit_is_noticed(site, "/add")
+
+
+def session_middleware(site, end):
+    """Return a middleware that calls `end` with its session after the response has been sent."""
+
+    class WithSession:
+        def __init__(self, app):
+            self.app = app
+
+        async def __call__(self, scope, receive, send):
+            with Session(site.engine) as site.db:
+                await self.app({**scope, "state": {"db": site.db}}, receive, send)
+                with suppress(Exception):
+                    end(site.db)
+
+    return WithSession
+
+
+@pytest.mark.parametrize("write", [note("a"), "SELECT add_a()"])
+def test_a_commit_after_the_response_is_noticed_even_if_it_hides_errors(url, site_of, write):
+    sql(url, f"CREATE FUNCTION add_a() RETURNS void LANGUAGE sql AS $${note('a')}$$")
+    site = site_of("fastapi psycopg")
+    join_inside(site, session_middleware(site, Session.commit))
+    site.works = [lambda _: site.db.execute(sa.text(write))]
+    assert site.http.post("/jobs/0").is_success
+    assert site.take_notes() == ["a"]
+    assert_commit_is_noticed(site, "/jobs/0")
+
+
+def test_the_commit_of_a_wsgi_middleware_is_noticed(site_of):
+    def outer(environ, start):
+        with Session(site.engine) as environ["db"]:
+            body = site.join(environ, lambda *head: heads.append(head))
+            try:
+                environ["db"].commit()
+            except Exception:  # noqa: BLE001 - as a server would
+                heads.append(("500 Error", []))
+        start(*heads[-1])
+        return body
+
+    site, heads = site_of("flask psycopg"), []
+    site.raytx.http = httpx2.Client(transport=httpx2.WSGITransport(outer), base_url="http://shop")
+    site.works = [lambda _: flask.request.environ["db"].add(Note(name="a"))]
+    assert_commit_is_noticed(site, "/jobs/0")
+
+
+@pytest.mark.parametrize("write", [lambda db: None, Session.flush])
+def test_a_write_in_an_outer_block_is_refused_at_once(site_of, write):
+    async def in_block(sent, call_next):
+        with Session(site.engine) as site.db, site.db.begin():
+            sent.state.db = site.db
+            return await call_next(sent)
+
+    join_inside(site := site_of("fastapi psycopg"), in_block)
+    answer = site.attempt(lambda _: (site.db.add(Note(name="a")), write(site.db)))
+    assert_refused(site, answer, "`whole_app=True`")
+
+
+@pytest.mark.parametrize("end", [Session.close, lambda db: (db.rollback(), db.commit())])
+def test_an_outer_middleware_may_discard_a_write(site_of, end):
+    site = site_of("fastapi psycopg")
+    join_inside(site, session_middleware(site, end))
+    assert_work_joins(
+        site, lambda _: (site.execute(note("a")), site.db.execute(sa.text(note("draft")))), ["a"]
+    )
+
+
+@pytest.mark.parametrize(
+    "reads", [["TABLE notes FOR UPDATE"], [f"SELECT {n}" for n in range(1100)]]
+)
+def test_an_outer_middleware_may_commit_a_session_that_has_only_read(site_of, reads):
+    def work(_):
+        site.execute(note("a"))
+        for read in reads:
+            site.db.execute(sa.text(read))
+
+    site = site_of("fastapi psycopg")
+    join_inside(site, session_middleware(site, Session.commit))
+    assert_work_joins(site, work, ["a"])
 
 
 @pytest.mark.parametrize("flushes", [False, True])
-def test_a_session_that_the_endpoint_closes_is_rolled_back_as_usual(site_of, flushes):
+def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flushes):
     def work(_):
         site.execute(note("a"))
         db = Session(site.engine)
@@ -164,10 +256,9 @@ def test_a_session_that_the_endpoint_closes_is_rolled_back_as_usual(site_of, flu
         db.add(Note(name="draft"))
         if flushes:
             db.flush()
-        db.close()
 
     join_inside(site := site_of("fastapi psycopg"), pass_on)
-    site.run(work)
+    assert site.attempt(work)["outcome"] == "prepared"
     assert site.commit() == ["a"]
 
 
@@ -201,10 +292,11 @@ def test_a_mounted_app_joins_but_not_with_a_session_of_its_parent(site_of, is_wr
     if not is_wrapped:
         site.app.add_middleware(Join, engine=site.engine, secret=SECRET, whole_app=True)
     parent.mount("/shop", site.join if is_wrapped else site.app)
-    with TestClient(site.app), TestClient(parent, base_url="http://any/shop") as site.raytx.http:
+    site.raytx.http = TestClient(parent, base_url="http://any/shop", raise_server_exceptions=False)
+    with TestClient(site.app), site.raytx.http:
         site.run(lambda _: site.execute(note("a")))
         assert site.commit() == ["a"]
-        assert_refused(site, site.raytx.send(request("/add")), "a middleware around Join")
+        assert_commit_is_noticed(site, "/add")
 
 
 @pytest.mark.parametrize("app", [fastapi.FastAPI(), flask.Flask("shop")])

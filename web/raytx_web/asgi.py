@@ -13,20 +13,18 @@ from functools import partial
 from typing import Any, Final
 
 from .blocked_loop import BLOCKED, LoopPause, SharedLoop
-from .database import Database, refuse_outer_sessions
+from .database import Database
 from .envelope import PATH, Answer, Envelope, Outcome, Request, Response
-from .inner_requests import AsgiApp, Budget, Message, call_asgi
+from .inner_requests import AsgiApp, Budget, Message, Receive, Send, call_asgi
+from .late_commits import LeftSessions, OuterCode, hold_response
 from .lending.app_tasks import lineage, plain_task, task_with_threads
 from .lending.greenlets import is_on
 from .lending.loan import LOAN, Loan
 from .lending.sqlalchemy_connection import turns_of
-from .outer_middlewares import SKIPPED, OuterSessions
+from .outer_middlewares import SKIPPED
 from .own_threads import fulfil, hook_into_executor, use_own_threads
 from .participant import Emit, Participant, Server
 from .reception import Reception
-
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
 
 _LOCK_TIMEOUT: Final = "55P03"
 
@@ -48,7 +46,7 @@ class AsgiEndpoint:
         # Its attribute `shared` has the loop of this thread, once that has served an envelope.
         self._thread = threading.local()
         self._whole_app, self._outer_names = whole_app, outer_names
-        self._is_placed = self._skips_middlewares = False
+        self._is_placed, self._outer = False, OuterCode()
         self._front: _Front | None = None
 
     async def handle(self, scope: Message, receive: Receive, send: Send) -> None:
@@ -70,7 +68,8 @@ class AsgiEndpoint:
         if self._whole_app:
             whole.middleware_stack = self._front = _Front(whole.middleware_stack, self._route)
         elif names := self._outer_names(whole):
-            self._skips_middlewares = True
+            self._outer.has_skipped_middlewares = True
+            whole.middleware_stack = _Front(whole.middleware_stack, _hold_envelopes)
             if self._whole_app is None:
                 self._participant.warn(SKIPPED.format(", ".join(names)))
 
@@ -124,8 +123,12 @@ class AsgiEndpoint:
     async def _answer(
         self, app: AsgiApp, scope: Message, envelope: Envelope, emit: Emit
     ) -> Response:
-        shared = self._shared_loop()
-        loop, run = shared.loop, partial(self._run, app, scope)
+        def enter(inner: Message, receive: Receive, send: Send) -> Awaitable[None]:
+            inner_scopes.append(inner)
+            return app(inner, receive, send)
+
+        shared, inner_scopes = self._shared_loop(), list[Message]()
+        loop, run = shared.loop, partial(self._run, enter, scope)
         if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
             loop.set_task_factory(_TaskFactory(factory or plain_task))
         answer = partial(self._participant.answer, envelope)
@@ -142,23 +145,24 @@ class AsgiEndpoint:
             shared.wait_for(work, loan.link, loan)
             return work.result()
 
-        pause = LoopPause(shared)
+        inherited = [*scope.get("state", {}).values(), *copy_context().values()]
+        left, pause = LeftSessions(self._outer, envelope, inherited), LoopPause(shared)
         answered = _NewThread().submit(
-            copy_context().run, answer, Server(call, emit, loop, pause.begin)
+            copy_context().run, answer, Server(partial(left.checked, call), emit, loop, pause.begin)
         )
-        return await pause.result_of(answered)
+        response = await pause.result_of(answered)
+        left.watch()
+        left.hand_over(inner_scopes, scope)
+        return response
 
     async def _run(
         self, app: AsgiApp, scope: Message, request: Request, budget: Budget, loan: Loan
     ) -> Response:
-        inherited = [*scope.get("state", {}).values(), *copy_context().values()]
-        outer = OuterSessions(inherited, skips_middlewares=self._skips_middlewares)
         loan.line = lineage()
         use_own_threads()
         response = await call_asgi(app, scope, request, budget)
         if response.is_success:
             await turns_of(loan).await_stragglers()
-            refuse_outer_sessions(loan, outer)
         return response
 
     def _shared_loop(self) -> SharedLoop:
@@ -191,7 +195,7 @@ class _Reply:
 
 
 class _Front:
-    """Precedes all middlewares of a Starlette app, so that they see requests and no envelopes."""
+    """Precedes all middlewares of a Starlette app, so that `route` gets each call first."""
 
     def __init__(self, app: AsgiApp, route: Callable[..., Awaitable[None]]) -> None:
         self.app, self._route = app, route
@@ -226,6 +230,10 @@ class _NewThread(Executor):
         run = partial(fulfil, outcome, partial(job, *values, **options))
         threading.Thread(target=run, name="raytx-envelope", daemon=True).start()
         return outcome
+
+
+def _hold_envelopes(app: AsgiApp, scope: Message, receive: Receive, send: Send) -> Awaitable[None]:
+    return (partial(hold_response, app) if _is_envelope(scope) else app)(scope, receive, send)
 
 
 def _is_middleware(scope: Message) -> bool:

@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, suppress
 from typing import Any, Final, Protocol, TypeVar
 
 from .blocked_loop import gevent_warning
-from .envelope import CannotJoinError
 from .lending.app_errors import UnsupportedCodeError
 from .lending.constraints import Deferrables
 from .lending.driver_errors import RERUN_STATES
@@ -17,7 +16,6 @@ from .lending.link import Link
 from .lending.loan import Loan
 from .lending.psycopg_names import Error, TransactionStatus
 from .lending.session import LentSession
-from .outer_middlewares import OuterSessions
 from .reports import Warnings, app_line
 
 T = TypeVar("T")
@@ -140,14 +138,6 @@ class Connections:
                     return found
                 found.close()
         return None
-
-
-def refuse_outer_sessions(loan: Loan, outer: OuterSessions) -> None:
-    if outer.take_uncommitted(loan):
-        raise CannotJoinError(
-            "a middleware around Join would commit the request's session too late: put Join around "
-            "that middleware, or add it to the outermost FastAPI app with `whole_app=True`"
-        )
 
 
 def as_list(given: Any) -> list[Any]:

@@ -10,6 +10,7 @@ from .asgi import AsgiEndpoint
 from .callbacks import hold_background_tasks
 from .database import Database, as_list
 from .envelope import BYTES_MAX, DURATION_MS_MAX, PATH, Secrets
+from .late_commits import OuterCode
 from .lending.escapes import watch_engines
 from .lending.watched_threads import watch_threads
 from .outer_middlewares import names_around
@@ -69,6 +70,7 @@ class Join:
         self._app, self._reception = app, Reception(Secrets(secret), bytes_max)
         database = _database(app, engine, alias)
         self._participant = Participant(database, self._reception, duration_ms_max)
+        self._wsgi = partial(serve_wsgi, app, self._reception, self._participant, outer=OuterCode())
         self._asgi = AsgiEndpoint(
             app,
             self._reception,
@@ -122,7 +124,7 @@ class _WsgiJoin(Join):
     def __call__(self, environ: Any, start_response: Any) -> Any:
         if environ.get("PATH_INFO") != PATH:
             return self._app(environ, start_response)
-        return serve_wsgi(self._app, self._reception, self._participant, environ, start_response)
+        return self._wsgi(environ, start_response)
 
 
 class _AsgiJoin(Join):

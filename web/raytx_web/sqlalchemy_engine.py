@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 from .callbacks import USED_SESSIONS, running_loop
 from .database import Loop, as_list
 from .envelope import CannotJoinError
+from .late_commits import refuse_late_commit
 from .lending.engine_links import open_engine_link
 from .lending.greenlets import call_on
 from .lending.link import Link
@@ -45,6 +46,7 @@ class SqlAlchemyEngine:
         hook_into_sqlalchemy(JoinedSessions)
         if not event.contains(Session, "after_transaction_create", _note_session):
             event.listen(Session, "after_transaction_create", _note_session)
+            event.listen(Session, "before_commit", refuse_late_commit)
 
     def open(self, loop: Loop) -> Link:
         with self._finding:

@@ -2,14 +2,14 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final
 
-from .database import refuse_outer_sessions
 from .envelope import CannotJoinError, Envelope, Request, Response
 from .inner_requests import Budget, WsgiApp, call_wsgi
+from .late_commits import LeftSessions, OuterCode
 from .lending.loan import Loan
-from .outer_middlewares import OuterSessions
 from .participant import Participant, Server
 from .reception import Reception
 
@@ -25,15 +25,20 @@ def serve_wsgi(
     participant: Participant,
     environ: dict[str, Any],
     start_response: Callable[..., Any],
+    *,
+    outer: OuterCode,
 ) -> list[bytes]:
     def header(name: str) -> str:
         return str(environ.get(f"HTTP_{name.upper().replace('-', '_')}", ""))
 
-    def call(request: Request, budget: Budget, loan: Loan) -> Response:
-        outer = OuterSessions(environ.values())
-        if (response := call_wsgi(app, environ, request, budget)).is_success:
-            refuse_outer_sessions(loan, outer)
+    def answer(envelope: Envelope) -> Response:
+        left = LeftSessions(outer, envelope, environ.values())
+        response = participant.answer(envelope, Server(partial(left.checked, call), emit))
+        left.watch()
         return response
+
+    def call(request: Request, budget: Budget, _loan: Loan) -> Response:
+        return call_wsgi(app, environ, request, budget)
 
     def start(response: Response) -> Any:
         if not writers:
@@ -51,9 +56,7 @@ def serve_wsgi(
     writers: list[Any] = []
     body = _read(environ, reception.bytes_max + 1)
     found = reception.admit(environ["REQUEST_METHOD"], header, body)
-    response = (
-        participant.answer(found, Server(call, emit)) if isinstance(found, Envelope) else found
-    )
+    response = answer(found) if isinstance(found, Envelope) else found
     start(response)
     return [response.body]
 
