@@ -48,6 +48,7 @@ class Borrower:
         is_overtaken: whether it has given up its turn, although it has writes or a snapshot.
         queries: the transaction's statements, or None if any of them is more than a query.
         statements: all of its statements, or None if they are unknown or too many.
+        statements_before: the value of `statements` when each savepoint in `nested` was set.
     """
 
     nested: dict[str, int] = field(default_factory=dict)
@@ -61,6 +62,7 @@ class Borrower:
     is_overtaken: bool = False
     queries: set[str] | None = field(default_factory=set)
     statements: set[str] | None = field(default_factory=set)
+    statements_before: dict[str, set[str]] = field(default_factory=dict)
 
     def remember(self, statement: object) -> None:
         known = self.statements
@@ -185,6 +187,7 @@ class SharedSavepoints:
         self._check_borrower(borrower)
         self._check_usable()
         borrower.nested[name] = next(_numbers)
+        borrower.statements_before[name] = set(borrower.statements or ())
 
     def commit(self, borrower: Borrower, name: str | None = None) -> None:
         """End a borrower's transaction, or the nested one with this name, and keep its writes."""
@@ -201,6 +204,8 @@ class SharedSavepoints:
 
     def rollback(self, borrower: Borrower, name: str | None = None) -> None:
         """End a borrower's transaction, or the nested one with this name, and undo its writes."""
+        if name is not None and borrower.statements is not None:
+            borrower.statements = borrower.statements_before[name]
         since, borrower.has_failed = _end_nested(borrower, name), False
         queries = borrower.queries
         if borrower.is_overtaken and queries is None:
@@ -339,4 +344,5 @@ def _end_nested(borrower: Borrower, name: str | None) -> int:
     borrower.nested = {
         savepoint: number for savepoint, number in borrower.nested.items() if number < since
     }
+    borrower.statements_before = {one: borrower.statements_before[one] for one in borrower.nested}
     return since

@@ -1,5 +1,7 @@
 """However Join is added, the app behaves as before, and no write of a flow is lost."""
 
+import gc
+import weakref
 from contextlib import nullcontext, suppress
 from contextvars import ContextVar
 from unittest.mock import patch
@@ -260,6 +262,99 @@ def test_a_session_that_the_endpoint_drops_is_rolled_back_as_usual(site_of, flus
     join_inside(site := site_of("fastapi psycopg"), pass_on)
     assert site.attempt(work)["outcome"] == "prepared"
     assert site.commit() == ["a"]
+
+
+def test_a_session_that_the_endpoint_drops_is_freed(site_of):
+    def work(_):
+        site.execute(note("a"))
+        sessions.add(db := Session(site.engine))
+        db.add(Note(name="draft"))
+
+    sessions = weakref.WeakSet()
+    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    for one in (work, lambda _: site.execute(note("a"))):
+        site.attempt(one)
+        site.commit()
+    gc.collect()
+    assert not sessions
+
+
+def undo_a_write(db):
+    with suppress(ZeroDivisionError), db.begin_nested():
+        db.execute(sa.text(note("draft")))
+        raise ZeroDivisionError
+
+
+@pytest.mark.parametrize("locks", ["", "FOR UPDATE"])
+def test_a_write_that_a_savepoint_has_undone_is_not_lost(site_of, locks):
+    def work(_):
+        site.execute(note("a"))
+        site.db.execute(sa.text("TABLE notes"))
+        undo_a_write(site.db)
+        site.db.execute(sa.text(f"TABLE notes {locks}"))
+
+    site = site_of("fastapi psycopg")
+    join_inside(site, session_middleware(site, Session.commit))
+    assert_work_joins(site, work, ["a"])
+
+
+def test_a_write_before_an_undone_savepoint_is_noticed(site_of):
+    site = site_of("fastapi psycopg")
+    join_inside(site, session_middleware(site, Session.commit))
+    site.plainly(lambda _: None)
+    site.works = [lambda _: (site.db.execute(sa.text(note("b"))), undo_a_write(site.db))]
+    assert_commit_is_noticed(site, "/jobs/0")
+
+
+@pytest.mark.parametrize("block", [nullcontext, Session.begin])
+def test_a_later_request_may_commit_a_session_that_a_flow_has_left(site_of, block):
+    def work(_):
+        with block(db):
+            db.add(Note(name="a"))
+        db.commit()
+
+    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    with Session(site.engine) as db:
+        site.plainly(lambda _: None)
+        site.attempt(lambda _: (site.execute(note("b")), db.add(Note(name="draft"))))
+        assert site.commit() == ["b"]
+        assert site.plainly(work) == ["a"]
+
+
+@pytest.mark.parametrize("is_first_call", [False, True])
+def test_a_session_that_outlives_its_failed_commit_stays_in_the_flow(site_of, is_first_call):
+    async def commit(sent, call_next):
+        response = await call_next(sent)
+        db.commit()
+        return response
+
+    join_inside(site := site_of("fastapi psycopg"), commit)
+    with Session(site.engine) as db:
+        if not is_first_call:
+            site.plainly(lambda _: None)
+        site.works = [lambda _: db.add(Note(name="a"))]
+        assert_commit_is_noticed(site, "/jobs/0")
+
+
+def test_the_answer_is_sent_although_a_middleware_fails_afterwards(site_of):
+    class Failing:
+        def __init__(self, app):
+            self.app = app
+
+        async def __call__(self, scope, receive, send):
+            await self.app(scope, receive, send)
+            raise ZeroDivisionError
+
+    join_inside(site := site_of("fastapi psycopg"), Failing)
+    site.plainly(lambda _: None)
+    site.attempt(lambda _: (site.execute(note("a")), Session(site.engine).add(Note(name="draft"))))
+    assert site.commit() == ["a"]
+
+
+def test_the_middleware_stack_keeps_its_attributes(site_of):
+    join_inside(site := site_of("fastapi psycopg"), pass_on)
+    site.plainly(lambda _: None)
+    assert site.app.middleware_stack.debug is False
 
 
 def test_an_assignment_that_changes_nothing_is_no_lost_write(site_of):

@@ -203,6 +203,9 @@ class _Front:
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         await self._route(self.app, scope, receive, send)
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("app"), name)
+
 
 class _TaskFactory:
     """Notes which task of a flow's request has started which, so that they can take turns."""

@@ -5,13 +5,14 @@ middleware's next move tells which. Its first such commit therefore fails the en
 rolls back and repeats. From then on, Join refuses the requests that leave writes.
 """
 
+import asyncio
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from inspect import getattr_static
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from .callbacks import USED_SESSIONS
 from .envelope import CannotJoinError, Envelope, Request, Response
@@ -43,10 +44,11 @@ class LeftSessions:
     """
 
     def __init__(self, outer: OuterCode, envelope: Envelope, inherited: Iterable[object]) -> None:
-        self.outer, self.is_committed = outer, False
+        self.outer, self.is_committed, self.is_held = outer, False, False
         self._is_streamed = envelope.open is not None
-        self._inherited = set(map(_session_of, inherited)) - {None}
-        self._left: set[Any] = set()
+        # `_WATCHED` refers to this object, which must not keep its keys alive.
+        self._inherited = WeakSet(set(map(_session_of, inherited)) - {None})
+        self._left, self._begun = WeakSet[Any](), WeakSet[Any]()
 
     def checked(
         self, call: Callable[..., Response], request: Request, budget: Budget, loan: Loan
@@ -64,7 +66,7 @@ class LeftSessions:
         left = set(loan.orm.uncommitted() if loan.orm else ())
         # A skipped middleware may reach any session, as through a `scoped_session`.
         if not self.outer.has_skipped_middlewares:
-            left &= self._inherited
+            left.intersection_update(self._inherited)
         # The loan cannot close a session that began before it and has sent nothing since.
         for session, earlier in before.items():
             for changed in unflushed(session) - earlier:
@@ -82,7 +84,19 @@ class LeftSessions:
         for session in self._left:
             # A session that may not be used after `close` refuses to commit by itself.
             with suppress(sys.modules["sqlalchemy.exc"].InvalidRequestError):
-                _WATCHED[session.get_transaction() or session.begin()] = self
+                if not session.in_transaction():
+                    self._begun.add(session.begin())
+                _WATCHED[session.get_transaction()] = self
+
+    def release(self) -> None:
+        """End the watch, because a session may go on to serve other requests."""
+        for session in self._left:
+            if (transaction := session.get_transaction()) is None:
+                continue
+            _WATCHED.pop(transaction, None)
+            is_used = transaction._connections or session.new or session.dirty or session.deleted  # noqa: SLF001 - nothing public tells
+            if transaction in self._begun and not is_used:
+                transaction.close()
 
     def hand_over(self, inner_scopes: Iterable[Message], scope: Message) -> None:
         """Let ASGI middlewares find the sessions where a plain request would have left them."""
@@ -91,6 +105,7 @@ class LeftSessions:
                 if _session_of(value) in self._left:
                     scope.setdefault("state", {})[name] = value
         if self._left and _HELD in scope:
+            self.is_held = True
             scope[_HELD].append(self)
 
 
@@ -102,6 +117,10 @@ def refuse_late_commit(session: Any) -> None:
         left := _WATCHED.pop(session.get_transaction(), None)
     ):
         left.is_committed = left.outer.commits_late = True
+        if not left.is_held:
+            # No loan would notice a session that is still in this transaction at the next envelope.
+            with suppress(RuntimeError):
+                asyncio.get_running_loop().call_soon(left.release)
         raise CannotJoinError(_TOO_LATE)
 
 
@@ -116,11 +135,17 @@ async def hold_response(app: AsgiApp, scope: Message, receive: Receive, send: Se
         else:
             await send(message)
 
-    await app(scope, receive, send_or_hold)
-    if any(left.is_committed for left in watched):
+    try:
+        await app(scope, receive, send_or_hold)
+    finally:
+        for left in watched:
+            left.release()
+        # A plain request keeps its response too if a middleware fails after sending it.
+        if not (is_lost := any(left.is_committed for left in watched)):
+            for message in held:
+                await send(message)
+    if is_lost:
         raise CannotJoinError(_TOO_LATE)
-    for message in held:
-        await send(message)
 
 
 def _session_of(value: object) -> Any:
