@@ -81,9 +81,9 @@ class _Guard:
             self._abort(step, ErrorCode.SERVICE_DEFINITION, message)
 
     def _abort(self, step: FlowStep, code: str, message: str) -> NoReturn:
-        message = f"{message} ({step.site})"
         if self._asked.parks_on_fault and code != NEEDS_FAKE:
             # The real service's refusal would park this transaction too.
             self._asked.refuse(f"{code}: {message}")
+        message = f"{message} ({step.site})"
         self._asked.fatal = self._asked.fatal or StepError(code, message, step.service, step.name)
         self._asked.refuse(message)

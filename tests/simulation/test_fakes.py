@@ -167,8 +167,9 @@ def test_a_fake_keeps_the_limits_of_its_service(text, code):
     ("text", "says"), [("shop.buy wait", "cannot wait after"), ("shop.buy shop.buy", "stays_open")]
 )
 def test_a_broken_limit_fails_a_child_and_the_contract_check(text, says):
-    with pytest.raises(AssertionError, match=says):
+    with pytest.raises(AssertionError, match=says) as raised:
         scenario(f">{text}").lasting(DAY).run()
+    assert str(raised.value).splitlines()[0].count("test_fakes.py, line") == 1
     app = with_fakes(App(services, [flow_of("one", text)]), Fake())
     assert says in str(check_app(app, examples=1, cases=1)[-1].findings[0])
 
