@@ -7,6 +7,7 @@ debuggers and long calls into raytx do not count either.
 from __future__ import annotations
 
 import inspect
+import operator
 import os
 import sys
 import threading
@@ -135,8 +136,17 @@ class CpuLimit(TimeLimit):
         if usage.armed_checks % _ARMED_CHECKS == 0:
             if not usage.is_deep and len(stack.frames) > sys.getrecursionlimit() // 3:
                 usage.is_deep = True
-                sys.setrecursionlimit(sys.getrecursionlimit() + _SPARE_FRAMES)
-            self._call_soon(self._tighten)
+                self._press_with_spare_frames()
+            else:
+                self._call_soon(self._tighten)
+
+    def _press_with_spare_frames(self) -> None:
+        depth = sys.getrecursionlimit() + _SPARE_FRAMES
+        sys.setrecursionlimit(depth - _SPARE_FRAMES // 2)
+        # The call may use up that half if it gets a turn now. On Python 3.11, the next two steps
+        # are written in C, so no other thread can run between them.
+        steps = partial(self._call_soon, self._tighten), partial(sys.setrecursionlimit, depth)
+        list(map(operator.call, steps))
 
     def _tighten(self) -> None:
         """Begin the interruption, or use more force. This runs in the call's thread."""

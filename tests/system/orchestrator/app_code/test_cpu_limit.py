@@ -111,6 +111,25 @@ def test_every_form_of_endless_loop_is_interrupted(limit, monkeypatch, body) -> 
     assert sys.getrecursionlimit() == depth
 
 
+def test_a_recursion_cannot_use_up_the_frames_that_its_interruption_needs(limit, monkeypatch):
+    def work() -> None:
+        try:
+            work()
+        except RecursionError:
+            work()
+        work()
+
+    def set_and_lose_turn(depth: int, own=sys.setrecursionlimit) -> None:
+        own(depth)
+        sys.setrecursionlimit = own
+        time.sleep(0.05)
+
+    for _ in range(10):
+        monkeypatch.setattr(sys, "setrecursionlimit", set_and_lose_turn)
+        with pytest.raises(TookTooLongError):
+            limit.call(SECONDS, work)
+
+
 def test_a_finalizer_that_the_garbage_collector_runs_is_not_interrupted() -> None:
     finalized, callbacks = [], gc.callbacks.copy()
 
