@@ -20,6 +20,8 @@ def problems(report: str, excuses: str) -> list[str]:
             name = f"{case.get('classname')}.{case.get('name')}".partition("@tests")[0].strip(".")
             has_failed[name] = has_failed.get(name, False) or any(part.tag in ("failure", "error") for part in case)
     found = [] if has_failed else ["no test has run"]
+    if "crashed while running" in report:
+        found.append("a worker has crashed or timed out, so the remaining tests have not run")
     unexcused = {name for name, failed in has_failed.items() if failed}
     for excuse in tomllib.loads(excuses).get("excuse", []):
         if excuse.get("reason") not in REASONS or not excuse.get("detail"):

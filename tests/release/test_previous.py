@@ -6,6 +6,7 @@ from release.previous import problems
 
 PASSED = '<testcase classname="tests.test_a" name="test_b[1]"/>'
 FAILED = '<testcase classname="tests.test_a" name="test_b[2]@tests/test_a.py"><failure/></testcase>'
+CRASHED = FAILED.replace("<failure/>", """<error message="worker 'gw3' crashed while running 'test_b'"/>""")
 NOT_IMPORTED = '<testcase classname="" name="tests.test_a"><error/></testcase>'
 
 
@@ -22,7 +23,8 @@ def test_an_excused_failure_is_accepted(cases, excuses):
 @pytest.mark.parametrize(("cases", "excuses", "expected"), [
     (FAILED, "", "shows a break"), (NOT_IMPORTED, "", "shows a break"), (FAILED, excuse("test_a"), "shows a break"),
     (FAILED, excuse("test_a.test_b[3]"), "shows a break"), (FAILED, excuse("test_a.test_b", "flaky"), "as its `reason`"),
-    (PASSED, excuse("test_a.test_b"), "remove its excuse"), ("", "", "no test has run")])
+    (PASSED, excuse("test_a.test_b"), "remove its excuse"), ("", "", "no test has run"),
+    (CRASHED, excuse("test_a.test_b"), "have not run")])
 def test_anything_else_is_reported(cases, excuses, expected):
     (found,) = problems(f"<testsuite>{cases}</testsuite>", excuses)
     assert expected in found
