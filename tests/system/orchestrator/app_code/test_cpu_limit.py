@@ -30,6 +30,8 @@ SECONDS = 0.01
 def limit(monkeypatch):
     """A limit that a thread checks continuously, and that grants no extra time to a first call."""
     monkeypatch.setattr(cpu_limit, "FIRST_S_MIN", 0)
+    # The finalizers of earlier tests' garbage would fail if they ran at the limit of a recursion.
+    gc.collect()
     made, over = CpuLimit(), threading.Event()
 
     def check() -> None:
