@@ -12,7 +12,7 @@ are covered only if an `async def` handler has started them, and an `audit` meth
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from importlib import import_module
 from threading import get_ident
 from typing import Any
@@ -91,15 +91,28 @@ def _refusal(what: str) -> OutsideCall:
 
 @cache
 def _install() -> None:
-    sys.addaudithook(_audit)
+    _add_audit_hooks()
     # Import and guard the drivers now, since a handler may not import its driver until it runs.
     for guard in (_guard_psycopg, _guard_psycopg2):
         with suppress(ImportError):
             guard()
 
 
-def _audit(event: str, arguments: tuple[Any, ...]) -> None:
-    if event in _OUTSIDE and _is_blocked():
+def _add_audit_hooks() -> None:
+    """Call `_audit` for the events in `_OUTSIDE`, and run no Python code for any others.
+
+    A hook written in Python would let threads switch inside `sys.settrace`. On Python 3.11, that
+    kills any thread that starts at the same moment under a debugger or a coverage tool.
+    """
+    setters = {event: property(fset=partial(_audit, event)) for event in _OUTSIDE}
+    events = type("Events", (), setters)()
+    # The first hook assigns the arguments to the event's attribute, and the second discards them.
+    sys.addaudithook(partial(setattr, events))
+    sys.addaudithook(vars(events).pop)
+
+
+def _audit(event: str, _events: object, arguments: tuple[Any, ...]) -> None:
+    if _is_blocked():
         raise outside_call(arguments[0] if event.startswith("socket.get") else arguments[1])
 
 

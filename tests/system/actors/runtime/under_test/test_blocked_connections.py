@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import sys
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
@@ -57,3 +58,26 @@ def test_psycopg2_cannot_connect(monkeypatch) -> None:
     with blocked_in_thread(), pytest.raises(OutsideCall, match="psycopg2") as raised:
         driver._connect("password=secret")
     assert "secret" not in str(raised.value)
+
+
+def test_several_threads_can_install_trace_functions_at_once() -> None:
+    def install(_):
+        for _ in range(20_000):
+            sys.settrace(None)
+
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    try:
+        with blocked_in_thread(), ThreadPoolExecutor(4) as pool:
+            errors = [done.exception() for done in [pool.submit(install, at) for at in range(4)]]
+    finally:
+        sys.setswitchinterval(interval_s)
+    assert errors == [None] * 4
+
+
+def test_the_arguments_of_other_events_are_not_kept() -> None:
+    with blocked_in_thread():
+        sys.audit("example.event", argument := set())
+    reference = weakref.ref(argument)
+    del argument
+    assert reference() is None
