@@ -303,6 +303,12 @@ def test_two_addresses_stop_a_test_and_make_a_deployment_warn(site, monkeypatch,
     assert words in warning
 
 
+@pytest.mark.parametrize(("suffix", "count"), [("/shop", 0), ("0", 1)])
+def test_a_class_may_add_a_path_to_its_variable(site, monkeypatch, suffix, count):
+    monkeypatch.setattr(Notes, "base_url", os.environ["RAYTX_NOTES_BASE_URL"] + suffix)
+    assert len(Shared(Notes(), "store", {}).warnings) == count
+
+
 def test_a_test_may_pass_its_own_addresses(site):
     service = Notes("postgresql://127.0.0.1:2/test", base_url="http://127.0.0.1:2")
     assert not Shared(service, "store", {}).warnings

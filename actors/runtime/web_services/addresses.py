@@ -31,7 +31,9 @@ def ignored_variables(service: Any) -> Iterator[str]:
 
 
 def _sites(service: Any, given: str) -> tuple[str, str]:
-    return base_url_of(service).rstrip("/"), given.rstrip("/")
+    used, wanted = base_url_of(service).rstrip("/"), given.rstrip("/")
+    # The class may have appended a path to the variable's value.
+    return used, used if used.startswith(f"{wanted}/") else wanted
 
 
 def _databases(service: Any, given: str) -> tuple[str, str]:
