@@ -48,7 +48,8 @@ class Borrower:
         is_overtaken: whether it has given up its turn, although it has writes or a snapshot.
         queries: the transaction's statements, or None if any of them is more than a query.
         statements: all of its statements, or None if they are unknown or too many.
-        statements_before: the value of `statements` when each savepoint in `nested` was set.
+        first_write: when an observer saw it write a row, numbered like `nested`; otherwise 0.
+        is_unobserved: whether it has sent a statement whose writes could not be counted.
     """
 
     nested: dict[str, int] = field(default_factory=dict)
@@ -62,7 +63,12 @@ class Borrower:
     is_overtaken: bool = False
     queries: set[str] | None = field(default_factory=set)
     statements: set[str] | None = field(default_factory=set)
-    statements_before: dict[str, set[str]] = field(default_factory=dict)
+    first_write: int = 0
+    is_unobserved: bool = False
+    has_locked: bool = False
+
+    def note_write(self) -> None:
+        self.first_write = next(_numbers)
 
     def remember(self, statement: object) -> None:
         known = self.statements
@@ -74,7 +80,8 @@ class Borrower:
     def end(self) -> None:
         self.is_open = self.is_read_only = self.has_snapshot = self.has_sound_keys = False
         self.queries, self.only_inserts, self.is_overtaken = set(), True, False
-        self.statements = set()
+        self.statements, self.first_write = set(), 0
+        self.is_unobserved = self.has_locked = False
 
 
 @dataclass(slots=True)
@@ -187,7 +194,6 @@ class SharedSavepoints:
         self._check_borrower(borrower)
         self._check_usable()
         borrower.nested[name] = next(_numbers)
-        borrower.statements_before[name] = set(borrower.statements or ())
 
     def commit(self, borrower: Borrower, name: str | None = None) -> None:
         """End a borrower's transaction, or the nested one with this name, and keep its writes."""
@@ -204,9 +210,9 @@ class SharedSavepoints:
 
     def rollback(self, borrower: Borrower, name: str | None = None) -> None:
         """End a borrower's transaction, or the nested one with this name, and undo its writes."""
-        if name is not None and borrower.statements is not None:
-            borrower.statements = borrower.statements_before[name]
         since, borrower.has_failed = _end_nested(borrower, name), False
+        if borrower.first_write > since:
+            borrower.first_write = 0
         queries = borrower.queries
         if borrower.is_overtaken and queries is None:
             # Others may have read its rows.
@@ -344,5 +350,4 @@ def _end_nested(borrower: Borrower, name: str | None) -> int:
     borrower.nested = {
         savepoint: number for savepoint, number in borrower.nested.items() if number < since
     }
-    borrower.statements_before = {one: borrower.statements_before[one] for one in borrower.nested}
     return since

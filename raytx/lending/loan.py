@@ -60,6 +60,17 @@ _LATE_LOCK: Final = (
 )
 
 
+@dataclass(frozen=True, slots=True)
+class Statement:
+    """One of the app's statements. `cursor` is None if it goes straight to an asyncio driver."""
+
+    sender: Borrower
+    text: str
+    parameters: tuple[Any, ...]
+    effects: Effect
+    cursor: Any
+
+
 @dataclass(eq=False)
 class Loan:
     """What the adapters of the drivers and ORMs share while a handler runs.
@@ -80,6 +91,7 @@ class Loan:
         line: the task of a request to an ASGI app, whose threads all work for some task.
         closed: the borrowers that have been closed since the last statement.
         last_error: the error of the latest statement that has failed, and its stack.
+        observers: each gets the loan, a `Statement`, and the function with which it must send it.
     """
 
     lender: Lender
@@ -108,6 +120,7 @@ class Loan:
     unmanaged: Borrower | None = None
     closed: list[Borrower] = field(default_factory=list)
     last_error: tuple[Error, traceback.StackSummary] | None = None
+    observers: list[Callable[..., Any]] = field(default_factory=list)
     thread: threading.Thread = field(default_factory=threading.current_thread)
 
     def __post_init__(self) -> None:
@@ -225,11 +238,15 @@ class Loan:
             sender.remember(statement)
         self.postponed = borrower if getattr(method, "__name__", "") in ("copy", "stream") else None
         is_read_only = sender.is_read_only and values and not self.postponed
+        send: Callable[[], T] = partial(self._call, partial(method, *values, **options))
+        for observe in self.observers:
+            sent = Statement(sender, text, parameters, effects, getattr(method, "__self__", None))
+            send = partial(observe, self, sent, send)
         with (
             self.early_check() if Effect.FIRES_TRIGGERS in effects else nullcontext(),
             self._read_only() if is_read_only and Effect.NESTS not in effects else nullcontext(),
         ):
-            result = self._call(partial(method, *values, **options))
+            result = send()
         if self.lender.keeps_locks and Effect.LOCKS_ADVISORY in effects and not self.postponed:
             self.link.rows(KEEP_LOCKS)
         if self.settings and (borrower or self.unmanaged) and not self.postponed:
@@ -295,6 +312,7 @@ class Loan:
             self._warn(message)
         borrower.is_open = True
         borrower.has_snapshot |= Effect.QUERIES in effects
+        borrower.has_locked |= Effect.LOCKS in effects
         borrower.is_read_only |= Effect.SETS_READ_ONLY in effects
         is_first_write = Effect.WRITES in effects and borrower.queries is not None
         checks_keys = self.lender.key_checks is not KeyChecks.NONE

@@ -157,6 +157,7 @@ class LentConnection(Proxy):
     def bypass(self) -> None:
         """Prepare for statements that do not pass through `send`, without waiting."""
         loan, self.borrower.queries, self.borrower.statements = self.loan, None, None
+        self.borrower.is_unobserved = True
         can_send = loan.link.driver is not None and not loan.is_sending
         (loan.use if can_send else loan.current().bypass)(self.borrower)
 

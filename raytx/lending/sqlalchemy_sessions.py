@@ -13,7 +13,6 @@ from .app_savepoints import Borrower
 from .callback_objects import CallbackObjects, let_sessions_take_over
 from .engine_links import EngineLink
 from .loan import LOAN, Loan
-from .statements import Effect
 
 _INSTALLING: Final = threading.Lock()
 _Kind = Callable[[Loan], "JoinedSessions"]
@@ -44,7 +43,7 @@ class JoinedSessions:
             self._objects.keep(session)
 
     def uncommitted(self) -> list[Session]:
-        """Return the sessions with changes that `finish` would discard."""
+        """Return the sessions with changes that `finish` would discard. This needs an observer."""
         return [
             one
             for one, borrower in list(self._busy.items())
@@ -52,14 +51,11 @@ class JoinedSessions:
         ]
 
     def _has_written(self, borrower: Borrower) -> bool:
-        """Whether it has done more than to read and lock rows."""
-        loan, texts = self._loan, borrower.statements
-        with loan.link.turn():
-            return loan.savepoints.has_written(borrower) and (
-                texts is None
-                or any(Effect.WRITES in loan.effects_of(text) for text in texts)
-                or not loan.savepoints.only_reads(texts)
-            )
+        """Whether it has changed rows. The savepoints alone cannot tell that from a lock."""
+        if not (borrower.first_write or (borrower.is_unobserved and not borrower.has_locked)):
+            return False
+        with self._loan.link.turn():
+            return self._loan.savepoints.has_written(borrower)
 
     def finish(self, _result: object, /) -> None:
         loan = self._loan

@@ -235,15 +235,43 @@ def test_an_outer_middleware_may_discard_a_write(site_of, end):
     )
 
 
+def copy_a_note(driver):
+    with driver.cursor().copy("COPY notes (name) FROM STDIN") as rows:
+        rows.write_row(["a"])
+
+
+def add_in_pipeline(driver):
+    with driver.pipeline():
+        driver.execute(note("a"))
+
+
+@pytest.mark.parametrize("write", [copy_a_note, add_in_pipeline])
+def test_a_late_commit_of_rows_that_cannot_be_counted_is_noticed(site_of, write):
+    site = site_of("fastapi psycopg")
+    join_inside(site, session_middleware(site, Session.commit))
+    site.plainly(lambda _: None)
+    site.works = [lambda _: write(site.db.connection().connection)]
+    assert_commit_is_noticed(site, "/jobs/0")
+
+
+@pytest.mark.parametrize("locks", ["", "FOR UPDATE"])
 @pytest.mark.parametrize(
-    "reads", [["TABLE notes FOR UPDATE"], [f"SELECT {n}" for n in range(1100)]]
+    "reads",
+    [
+        [],
+        [f"SELECT {n}" for n in range(1100)],
+        ["SELECT one()"],
+        ["DELETE FROM notes WHERE name = 'b'"],
+        ["WITH gone AS (DELETE FROM notes WHERE false) SELECT 1"],
+    ],
 )
-def test_an_outer_middleware_may_commit_a_session_that_has_only_read(site_of, reads):
+def test_an_outer_middleware_may_commit_a_session_that_has_only_read(url, site_of, reads, locks):
     def work(_):
         site.execute(note("a"))
-        for read in reads:
+        for read in (f"TABLE notes {locks}", *reads):
             site.db.execute(sa.text(read))
 
+    sql(url, "CREATE FUNCTION one() RETURNS int VOLATILE LANGUAGE sql AS 'SELECT 1'")
     site = site_of("fastapi psycopg")
     join_inside(site, session_middleware(site, Session.commit))
     assert_work_joins(site, work, ["a"])

@@ -3,23 +3,24 @@
 A write under an `Idempotency-Key` leaves a row in the table of receipts. The row commits on its own
 connection, so it survives the rollback, a lost answer and a restart. It names the write's
 transaction, whose outcome PostgreSQL can report. raytx purges it with that flow's receipt.
+
+A repeat may also write nothing because somebody else has done the work meanwhile. The row therefore
+has the first run's `Findings`, and a repeat that finds something else only causes a warning.
 """
 
 # ruff: noqa: S608 - the statements contain only numbers, quoted literals and quoted names
 
-import hashlib
 from collections.abc import Callable
 from typing import Final
 
 from .envelope import CannotJoinError, ConflictError, Prepare, Reason, Request, Response
+from .footprint import rows_written
 from .lending.link import Link
+from .lending.loan import Loan
 from .lending.own_sql import literal
+from .observations import Findings, digest
 from .receipts import assume_role, table
 
-_ROWS_WRITTEN: Final = """
-SELECT sum(pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid)
-    + pg_stat_get_xact_tuples_deleted(oid))
-FROM pg_class WHERE relkind = 'r' AND relname <> 'raytx_marks'"""
 # After a restore from a dump, a row may name a transaction that this server has not reached.
 _STATUS: Final = """
 CASE WHEN steps LIKE '% undone' THEN 'aborted' WHEN id < txid_current() THEN txid_status(id) END"""
@@ -27,6 +28,10 @@ _REPLAYED: Final = (
     "{} has succeeded without writing, but an earlier write under its Idempotency-Key was rolled "
     "back, so the app seems to have answered from a cache: let the app keep its keys in the same "
     "database, or send no key, because raytx commits a flow's request only once"
+)
+_MAYBE_REPLAYED: Final = (
+    "a request has found changed data and written nothing, after a write under its Idempotency-Key "
+    "was rolled back: if the app keeps its keys in a cache, that write is lost, so send no key"
 )
 
 
@@ -40,20 +45,23 @@ class KeyedWrites:
         # The position of each key's write, and the identity of its row.
         self._own: dict[str, tuple[int, str]] = {}
 
-    def checked(self, position: int, request: Request, run: Callable[[], Response]) -> Response:
+    def checked(
+        self, position: int, request: Request, loan: Loan, run: Callable[[], Response]
+    ) -> Response:
         """Run a request. `request` still has its placeholders, which a rerun does not change."""
         keys = [value for name, value in request.headers if name.endswith("idempotency-key")]
         if not keys or request.is_read:
             return run()
-        before, response = self._link.rows(_ROWS_WRITTEN), run()
-        name = _digest(f"{request} {keys}".encode())
+        loan.observers.append((findings := Findings()).observe)
+        before, response = rows_written(self._link), run()
+        name = digest(f"{request} {keys}".encode())
         if response.is_success and name not in self._own:
             # Some clients send one key with different requests, which are then no repeats.
-            bodies = _digest(request.target.encode() + request.body), _digest(response.body)
-            if self._link.rows(_ROWS_WRITTEN) == before:
-                self._check(request, name, bodies)
+            bodies = digest(request.target.encode() + request.body), digest(response.body)
+            if rows_written(self._link) == before:
+                _check(request, loan, self._earlier(name, bodies), findings)
             else:
-                self._own[name] = position, self._note(name, bodies)
+                self._own[name] = position, self._note(name, " ".join([*bodies, str(findings)]))
         return response
 
     def undo(self, position: int) -> None:
@@ -65,11 +73,11 @@ class KeyedWrites:
                 f"AND identity = {literal(self._own.pop(name)[1])}"
             )
 
-    def _note(self, name: str, bodies: tuple[str, str]) -> str:
+    def _note(self, name: str, digests: str) -> str:
         store, _, transaction, *_ = self._prepare.receipt
         ((xid,),) = self._link.rows("SELECT txid_current()")
         names = store, f"(key) {name} {xid}", f"{transaction}:{name}:{xid}"
-        row = *names, "0", "0", " ".join(bodies)
+        row = *names, "0", "0", digests
         self._outside(
             f"{assume_role(self._prepare)}; INSERT INTO {table(self._prepare)} "
             f"VALUES ({', '.join(map(literal, row))}) "
@@ -77,21 +85,24 @@ class KeyedWrites:
         )
         return names[1]
 
-    def _check(self, request: Request, name: str, bodies: tuple[str, str]) -> None:
+    def _earlier(self, name: str, bodies: tuple[str, str]) -> list[list[str]]:
+        """Return the status and the digests of the request's earlier runs, unless one committed."""
         rows = self._outside(
             f"{assume_role(self._prepare)}; SELECT {_STATUS}, encode(steps, 'escape') "
-            f"FROM {table(self._prepare)}, CAST(split_part(txn, ':', 3) AS bigint) id "
+            f"FROM {table(self._prepare)}, CAST(split_part(identity, ' ', 3) AS bigint) id "
             f"WHERE store = {literal(self._prepare.receipt[0])} "
             f"AND identity > '(key) {name}' AND identity < '(key) {name}~'"
         )
         if any(status == "committed" for status, _ in rows):
-            return
-        repeated = {status for status, digests in rows if set(bodies) & set(digests.split())}
-        if "in progress" in repeated:
-            raise ConflictError(f"{request} repeats the Idempotency-Key of an undecided flow")
-        if "aborted" in repeated:
-            raise CannotJoinError(_REPLAYED.format(request), Reason.REPLAYED)
+            return []
+        return [row for row in rows if row[0] and set(bodies) & set(row[1].split())]
 
 
-def _digest(data: bytes) -> str:
-    return hashlib.sha256(data).hexdigest()[:32]
+def _check(request: Request, loan: Loan, earlier: list[list[str]], findings: Findings) -> None:
+    unexplained = {status for status, digests in earlier if not findings.differ_from(digests)}
+    if "in progress" in unexplained:
+        raise ConflictError(f"{request} repeats the Idempotency-Key of an undecided flow")
+    if "aborted" in unexplained:
+        raise CannotJoinError(_REPLAYED.format(request), Reason.REPLAYED)
+    if earlier and loan.warn:
+        loan.warn(_MAYBE_REPLAYED)

@@ -88,7 +88,8 @@ class Transaction:
             request = cookies.added_to(resolved(given, responses, documents))
             loan = connection.new_loan()
             run = partial(self._run, loan, partial(self._call, request, budget))
-            responses.append(response := keys.checked(position, given, run) if keys else run())
+            response = keys.checked(position, given, loan, run) if keys else run()
+            responses.append(response)
             self._is_used |= loan.is_used
             if not response.is_success:
                 return
