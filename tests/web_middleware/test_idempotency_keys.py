@@ -5,18 +5,21 @@ from datetime import UTC, datetime
 from itertools import count
 from uuid import uuid4
 
+import asyncpg
 import pytest
 import sqlalchemy as sa
 from django.db import connections, transaction
+from sqlalchemy.util import await_only
 
 from databases.banks import sql
 from web_middleware.coordinator import request
-from web_middleware.sites import STACKS, assert_refused, note
+from web_middleware.sites import ENGINE_STACKS, STACKS, assert_refused, note
 
-SCHEMA = """SET ROLE shop; CREATE TABLE members (is_due bool, photo bytea);
-INSERT INTO members VALUES (true, 'x');
+SCHEMA = """SET ROLE shop; CREATE TABLE members (is_due bool, photo bytea, owed int);
+INSERT INTO members VALUES (true, 'x', 2);
 CREATE FUNCTION settle() RETURNS void LANGUAGE sql
-AS 'UPDATE members SET is_due = false WHERE is_due'"""
+AS 'UPDATE members SET is_due = false, owed = 1 WHERE is_due'"""
+COUNT = "SELECT count(*) FROM members WHERE is_due AND :value <> ''"
 
 
 @contextmanager
@@ -45,11 +48,12 @@ def repeat(site, url, endpoint, meanwhile):
             endpoint(run)
 
     sql(url, SCHEMA)
-    site.works, keyed = [work], request("/jobs/0", headers=[["idempotency-key", uuid4().hex]])
-    site.raytx.prepare(keyed, checks_keys=True)
+    site.works = [lambda _: site.execute(note(f"1{uuid4().hex[:9]}")), work]
+    sent = request("/jobs/0"), request("/jobs/1", headers=[["idempotency-key", uuid4().hex]])
+    site.raytx.prepare(*sent, checks_keys=True)
     site.raytx.finish("ROLLBACK")
     sql(url, meanwhile)
-    return site.raytx.send(keyed, checks_keys=True)
+    return site.raytx.send(*sent, checks_keys=True)
 
 
 def remind(run):
@@ -65,6 +69,8 @@ def remind(run):
         remind,
         lambda run: run("DELETE FROM members WHERE is_due AND :value <> ''", uuid4().hex),
         lambda run: run("SELECT settle()"),
+        lambda run: run(COUNT, uuid4().hex)[0][0] and run(note("reminder")),
+        lambda run: run("SELECT owed FROM members")[0][0] > 1 and run(note("reminder")),
     ],
 )
 def test_a_repeat_may_find_that_nothing_is_left_to_do(site_of, url, stack, endpoint):
@@ -78,8 +84,9 @@ def test_a_cache_is_noticed_behind_reads_of_the_same_table(site_of, url, stack):
     def endpoint(run):
         attempt = next(attempts)
         assert len(run("SELECT * FROM members WHERE is_due")) == 1
-        # This stands for a row that the flow has created, and whose id differs in each attempt.
-        run("SELECT CAST(:value AS int)", attempt)
+        # The flow's own rows, generated values and the time differ in each attempt.
+        run("SELECT name FROM notes")
+        run("SELECT now(), gen_random_uuid()")
         if not attempt:
             run("SELECT settle()")
         run("SELECT * FROM members WHERE is_due")
@@ -87,3 +94,62 @@ def test_a_cache_is_noticed_behind_reads_of_the_same_table(site_of, url, stack):
     site, attempts = site_of(stack), count()
     answer = repeat(site, url, endpoint, "INSERT INTO members VALUES (false)")
     assert_refused(site, answer, "answered from a cache")
+
+
+def delete_many(db):
+    db.execute(sa.text("DELETE FROM members WHERE owed = :owed"), [{"owed": 2}, {"owed": 3}])
+
+
+def remind_from_stream(db):
+    if db.scalars(sa.text("TABLE members"), execution_options={"yield_per": 5}).all() == [True]:
+        db.exec_driver_sql(note("reminder"))
+
+
+class DottedRecord(asyncpg.Record):
+    def __getattr__(self, name):
+        return self[name]
+
+
+def remind_from_record(db):
+    row = db.connection.driver_connection.fetchrow("TABLE members", record_class=DottedRecord)
+    if await_only(row).is_due:
+        db.exec_driver_sql(note("reminder"))
+
+
+@pytest.mark.parametrize(
+    ("stack", "work"),
+    [
+        *((stack, work) for stack in ENGINE_STACKS for work in (delete_many, remind_from_stream)),
+        ("fastapi asyncpg", remind_from_record),
+    ],
+)
+def test_a_repeat_is_accepted_if_the_driver_hides_its_results(site_of, url, stack, work):
+    def endpoint(_):
+        with site.engine.begin() as db:
+            work(db)
+
+    answer = repeat(site := site_of(stack), url, endpoint, "SELECT settle()")
+    assert answer["outcome"] == "prepared", answer
+
+
+@pytest.mark.parametrize(
+    ("runs", "outcome"),
+    [
+        # A deploy has changed the query.
+        ([("id 1", "ROLLBACK"), ("nothing to do", "SELECT 2")], "prepared"),
+        ([("id 1", "ROLLBACK"), ("id 1, replayed", "SELECT 1")], "refused"),
+        ([("id 1", "ROLLBACK"), ("id 2", "COMMIT"), ("id 2", "SELECT 1")], "prepared"),
+        # The key has expired from the cache, and was then used again.
+        ([("id 1", "COMMIT"), ("id 2", "ROLLBACK"), ("id 2", "SELECT 1")], "refused"),
+    ],
+)
+def test_the_answer_shows_which_run_is_replayed(site_of, runs, outcome):
+    site, answers = site_of("flask psycopg"), (answer for answer, _ in runs)
+    site.app.post("/pay")(lambda: site.execute(*statements) or next(answers))
+    keyed = request("/pay", headers=[["idempotency-key", uuid4().hex]])
+    for answer, end in runs[:-1]:
+        statements = "SELECT 1", note(answer)
+        site.raytx.prepare(keyed, checks_keys=True)
+        site.raytx.finish(end)
+    statements = runs[-1][1:]
+    assert site.raytx.send(keyed, checks_keys=True)["outcome"] == outcome

@@ -240,17 +240,32 @@ def copy_a_note(driver):
         rows.write_row(["a"])
 
 
+def delete_softly(driver):
+    driver.execute("DELETE FROM members")
+
+
 def add_in_pipeline(driver):
     with driver.pipeline():
         driver.execute(note("a"))
 
 
-@pytest.mark.parametrize("write", [copy_a_note, add_in_pipeline])
-def test_a_late_commit_of_rows_that_cannot_be_counted_is_noticed(site_of, write):
+@pytest.mark.parametrize("write", [copy_a_note, add_in_pipeline, delete_softly])
+def test_a_late_commit_of_rows_that_the_driver_does_not_report_is_noticed(url, site_of, write):
+    def work(_):
+        (driver := site.db.connection().connection).execute("TABLE members FOR UPDATE")
+        write(driver)
+
+    sql(
+        url,
+        f"""SET ROLE shop; CREATE TABLE members AS SELECT 1 id;
+        CREATE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql
+        AS $$BEGIN {note("a")}; RETURN NULL; END$$;
+        CREATE TRIGGER keep BEFORE DELETE ON members FOR EACH ROW EXECUTE FUNCTION keep()""",
+    )
     site = site_of("fastapi psycopg")
     join_inside(site, session_middleware(site, Session.commit))
     site.plainly(lambda _: None)
-    site.works = [lambda _: write(site.db.connection().connection)]
+    site.works = [work]
     assert_commit_is_noticed(site, "/jobs/0")
 
 
@@ -260,7 +275,7 @@ def test_a_late_commit_of_rows_that_cannot_be_counted_is_noticed(site_of, write)
     [
         [],
         [f"SELECT {n}" for n in range(1100)],
-        ["SELECT one()"],
+        ["SELECT one()"] * 60,
         ["DELETE FROM notes WHERE name = 'b'"],
         ["WITH gone AS (DELETE FROM notes WHERE false) SELECT 1"],
     ],

@@ -8,6 +8,9 @@ from .lending.link import Link
 _OWN_LOCKS: Final = """
 SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype IN ('advisory', 'relation')
 AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'RowExclusiveLock', 'SIReadLock')"""
+_TABLES_WRITTEN: Final = """
+SELECT lower(relname) FROM pg_locks JOIN pg_class ON oid = relation
+WHERE pid = pg_backend_pid() AND mode = 'RowExclusiveLock'"""
 _ROWS_WRITTEN: Final = """
 SELECT sum(pg_stat_get_xact_tuples_inserted(oid) + pg_stat_get_xact_tuples_updated(oid)
     + pg_stat_get_xact_tuples_deleted(oid))
@@ -22,6 +25,10 @@ def has_written(link: Link) -> bool:
 def rows_written(link: Link) -> str:
     """Return a counter that changes with every written row, but not with locks."""
     return link.rows(_ROWS_WRITTEN)[0][0]
+
+
+def tables_written(link: Link) -> set[str]:
+    return {name for (name,) in link.rows(_TABLES_WRITTEN)}
 
 
 def has_locks(link: Link) -> bool:

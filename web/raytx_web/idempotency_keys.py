@@ -14,11 +14,11 @@ from collections.abc import Callable
 from typing import Final
 
 from .envelope import CannotJoinError, ConflictError, Prepare, Reason, Request, Response
-from .footprint import rows_written
+from .findings import Findings, digest
+from .footprint import rows_written, tables_written
 from .lending.link import Link
 from .lending.loan import Loan
 from .lending.own_sql import literal
-from .observations import Findings, digest
 from .receipts import assume_role, table
 
 # After a restore from a dump, a row may name a transaction that this server has not reached.
@@ -30,8 +30,8 @@ _REPLAYED: Final = (
     "database, or send no key, because raytx commits a flow's request only once"
 )
 _MAYBE_REPLAYED: Final = (
-    "a request has found changed data and written nothing, after a write under its Idempotency-Key "
-    "was rolled back: if the app keeps its keys in a cache, that write is lost, so send no key"
+    "{} has succeeded without writing, and an earlier write under its Idempotency-Key may not have "
+    "committed: if the app has answered from a cache, that write is lost, so send no key"
 )
 
 
@@ -52,16 +52,16 @@ class KeyedWrites:
         keys = [value for name, value in request.headers if name.endswith("idempotency-key")]
         if not keys or request.is_read:
             return run()
-        loan.observers.append((findings := Findings()).observe)
+        loan.observers.append((findings := Findings(tables_written(self._link))).observe)
         before, response = rows_written(self._link), run()
         name = digest(f"{request} {keys}".encode())
         if response.is_success and name not in self._own:
             # Some clients send one key with different requests, which are then no repeats.
             bodies = digest(request.target.encode() + request.body), digest(response.body)
-            if rows_written(self._link) == before:
-                _check(request, loan, self._earlier(name, bodies), findings)
-            else:
+            if rows_written(self._link) != before:
                 self._own[name] = position, self._note(name, " ".join([*bodies, str(findings)]))
+            elif self._check(request, name, bodies, findings) and loan.warn:
+                loan.warn(_MAYBE_REPLAYED.format(request))
         return response
 
     def undo(self, position: int) -> None:
@@ -86,23 +86,32 @@ class KeyedWrites:
         return names[1]
 
     def _earlier(self, name: str, bodies: tuple[str, str]) -> list[list[str]]:
-        """Return the status and the digests of the request's earlier runs, unless one committed."""
+        """Return the status and the digests of the uncommitted runs that may be replayed."""
         rows = self._outside(
             f"{assume_role(self._prepare)}; SELECT {_STATUS}, encode(steps, 'escape') "
             f"FROM {table(self._prepare)}, CAST(split_part(identity, ' ', 3) AS bigint) id "
             f"WHERE store = {literal(self._prepare.receipt[0])} "
             f"AND identity > '(key) {name}' AND identity < '(key) {name}~'"
         )
-        if any(status == "committed" for status, _ in rows):
+        committed = [digests for status, digests in rows if status == "committed"]
+        if any(bodies[1] in digests for digests in committed):
             return []
-        return [row for row in rows if row[0] and set(bodies) & set(row[1].split())]
+        # Once a run has committed, only the answer can show that another one is being replayed.
+        signs = bodies[1:] if committed else bodies
+        return [row for row in rows if any(sign in row[1] for sign in signs)]
 
-
-def _check(request: Request, loan: Loan, earlier: list[list[str]], findings: Findings) -> None:
-    unexplained = {status for status, digests in earlier if not findings.differ_from(digests)}
-    if "in progress" in unexplained:
-        raise ConflictError(f"{request} repeats the Idempotency-Key of an undecided flow")
-    if "aborted" in unexplained:
-        raise CannotJoinError(_REPLAYED.format(request), Reason.REPLAYED)
-    if earlier and loan.warn:
-        loan.warn(_MAYBE_REPLAYED)
+    def _check(
+        self, request: Request, name: str, bodies: tuple[str, str], findings: Findings
+    ) -> bool:
+        """Refuse a replay, and return whether a doubt remains."""
+        earlier = self._earlier(name, bodies)
+        replayed = {
+            status
+            for status, digests in earlier
+            if findings.agree_with(digests) and (bodies[1] in digests or findings.are_in(digests))
+        }
+        if "in progress" in replayed:
+            raise ConflictError(f"{request} repeats the Idempotency-Key of an undecided flow")
+        if "aborted" in replayed:
+            raise CannotJoinError(_REPLAYED.format(request), Reason.REPLAYED)
+        return bool(earlier)

@@ -18,7 +18,7 @@ from .callbacks import USED_SESSIONS
 from .envelope import CannotJoinError, Envelope, Request, Response
 from .inner_requests import AsgiApp, Budget, Message, Receive, Send
 from .lending.loan import LOAN, Loan
-from .observations import note_first_write
+from .write_counter import WriteCounter
 
 _TOO_LATE: Final = (
     "a middleware around Join would commit the request's session too late: put Join around that "
@@ -60,7 +60,7 @@ class LeftSessions:
             return call(request, budget, loan)
         from .lending.sqlalchemy_sessions import unflushed, uses_loan  # noqa: PLC0415 - an extra
 
-        loan.observers.append(note_first_write)
+        loan.observers.append(WriteCounter().note_first_write)
         before = {one: unflushed(one) for one in self._inherited if uses_loan(one, loan)}
         in_blocks = {one for one in self._inherited if getattr(one, "_trans_context_manager", None)}
         if not (response := call(request, budget, loan)).is_success:
