@@ -134,8 +134,11 @@ class CpuLimit(TimeLimit):
         # On Python 3.11, this uses up the thread's next trace event, and a slow loop has few of
         # them. An armed interruption is therefore renewed only now and then.
         if usage.armed_checks % _ARMED_CHECKS == 0:
-            if not usage.is_deep and len(stack.frames) > sys.getrecursionlimit() // 3:
-                usage.is_deep = True
+            # From Python 3.12 on, an interruption can fail before its spare frames arrive.
+            limit = sys.getrecursionlimit()
+            deep = limit - _SPARE_FRAMES // 4 if usage.spare_frames else limit // 3
+            if len(stack.frames) > deep:
+                usage.spare_frames += _SPARE_FRAMES
                 self._press_with_spare_frames()
             else:
                 self._call_soon(self._tighten)
@@ -152,7 +155,7 @@ class CpuLimit(TimeLimit):
         """Begin the interruption, or use more force. This runs in the call's thread."""
         if not self._is_running:
             sys.settrace(self._tracer)
-        elif self._usage is not None and self._usage.is_deep:
+        elif self._usage is not None and self._usage.spare_frames:
             with suppress(TookTooLongError):
                 self.interrupt()
         elif self._interruption is None:
@@ -164,8 +167,8 @@ class CpuLimit(TimeLimit):
     def _end_observed_call(self) -> None:
         while self._is_checking:
             time.sleep(0)
-        if self._usage is not None and self._usage.is_deep:
-            sys.setrecursionlimit(sys.getrecursionlimit() - _SPARE_FRAMES)
+        if self._usage is not None and self._usage.spare_frames:
+            sys.setrecursionlimit(sys.getrecursionlimit() - self._usage.spare_frames)
         interruption = self._interruption
         self._usage, self._interruption, self.is_overdue = None, None, False
         if interruption is None:
@@ -185,7 +188,7 @@ class _Usage:
 
     def __init__(self, cpu_s: float) -> None:
         self.total_s = self.app_s = 0.0
-        self.is_deep, self.armed_checks = False, 0
+        self.spare_frames = self.armed_checks = 0
         self.checks, self.app_checks, self._cpu_s = 0, 0, cpu_s
         self._own_call: FrameType | None = None
 

@@ -132,6 +132,16 @@ def test_a_recursion_cannot_use_up_the_frames_that_its_interruption_needs(limit,
             limit.call(SECONDS, work)
 
 
+@pytest.mark.skipif(sys.version_info < (3, 12), reason="threads cannot switch there on Python 3.11")
+def test_a_recursion_is_stopped_although_its_first_interruption_had_no_frames(limit, monkeypatch):
+    def call_and_lose_turn(function, own=limit._call_soon) -> None:
+        own(function)
+        time.sleep(0.05)
+
+    monkeypatch.setattr(limit, "_call_soon", call_and_lose_turn)
+    test_a_recursion_cannot_use_up_the_frames_that_its_interruption_needs(limit, monkeypatch)
+
+
 def test_a_finalizer_that_the_garbage_collector_runs_is_not_interrupted() -> None:
     finalized, callbacks = [], gc.callbacks.copy()
 
