@@ -61,7 +61,7 @@ _LATE_LOCK: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Statement:
+class SentStatement:
     """One of the app's statements. `cursor` is None if it goes straight to an asyncio driver."""
 
     sender: Borrower
@@ -91,7 +91,7 @@ class Loan:
         line: the task of a request to an ASGI app, whose threads all work for some task.
         closed: the borrowers that have been closed since the last statement.
         last_error: the error of the latest statement that has failed, and its stack.
-        observers: each gets the loan, a `Statement`, and the function with which it must send it.
+        observers: each gets the loan, a `SentStatement`, and the function that sends it.
     """
 
     lender: Lender
@@ -240,7 +240,9 @@ class Loan:
         is_read_only = sender.is_read_only and values and not self.postponed
         send: Callable[[], T] = partial(self._call, partial(method, *values, **options))
         for observe in self.observers:
-            sent = Statement(sender, text, parameters, effects, getattr(method, "__self__", None))
+            sent = SentStatement(
+                sender, text, parameters, effects, getattr(method, "__self__", None)
+            )
             send = partial(observe, self, sent, send)
         with (
             self.early_check() if Effect.FIRES_TRIGGERS in effects else nullcontext(),

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any, Final
 
-from .lending.loan import Loan, Statement
+from .lending.loan import Loan, SentStatement
 from .write_counter import WriteCounter
 
 _ADDRESS: Final = re.compile(r" at 0x[0-9a-f]+")
@@ -44,7 +44,7 @@ class Findings:
         """Whether this run has found nothing that the stored run did not find."""
         return set(str(self).split()) <= set(stored.split())
 
-    def observe(self, loan: Loan, statement: Statement, send: Callable[[], Any]) -> Any:
+    def observe(self, loan: Loan, statement: SentStatement, send: Callable[[], Any]) -> Any:
         if not self._is_complete:
             return send()
         try:
@@ -64,7 +64,7 @@ class Findings:
             self._is_complete = False
         return result
 
-    def _add_rows(self, statement: Statement, rows: str) -> None:
+    def _add_rows(self, statement: SentStatement, rows: str) -> None:
         self._add(statement.text, _NUMBER.sub("#", _VARYING.sub("", rows)))
         words = set(re.findall(r"\w+", statement.text.lower()))
         if words & {"from", "table"} and not words & self._own_tables:

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from .footprint import rows_written
-from .lending.loan import Loan, Statement
+from .lending.loan import Loan, SentStatement
 from .lending.psycopg_names import TransactionStatus
 from .lending.statements import Effect
 
@@ -19,7 +19,9 @@ class WriteCounter:
     def __init__(self) -> None:
         self._counts = 0
 
-    def note_first_write(self, loan: Loan, statement: Statement, send: Callable[[], Any]) -> Any:
+    def note_first_write(
+        self, loan: Loan, statement: SentStatement, send: Callable[[], Any]
+    ) -> Any:
         """An observer that tells a borrower's writes from its locks."""
         if (borrower := statement.sender).first_write:
             return send()
@@ -30,7 +32,7 @@ class WriteCounter:
         return result
 
     def send(
-        self, loan: Loan, statement: Statement, send: Callable[[], Any]
+        self, loan: Loan, statement: SentStatement, send: Callable[[], Any]
     ) -> tuple[Any, bool | None]:
         """Return the result, and whether any row was written; None if that is unknown."""
         link, text, may_write = loan.link, statement.text, Effect.WRITES in statement.effects
