@@ -8,6 +8,7 @@ From the folder `tests`, with a Python that has a release installed, this stores
 import json
 import sys
 import tempfile
+from collections.abc import Callable, Iterable
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -40,15 +41,22 @@ def banks_server():
 
 
 def result_of(rig: WebBanksRig, name: str) -> list:
-    outcome = rig.call(CALLS[name])
+    return summary(rig, rig.call(CALLS[name]))
+
+
+def summary(rig: WebBanksRig, outcome) -> list:
     return [outcome.code, outcome.value if outcome.committed else None, rig.balances(1)[0]]
+
+
+def signature_headers(environ: dict) -> dict[str, str]:
+    return {f"webhook-{part}": environ[f"HTTP_WEBHOOK_{part.upper()}"] for part in ("id", "timestamp", "signature")}
 
 
 def recorded(rig: WebBanksRig, name: str) -> dict:
     found = {}
 
     def listening(environ, start_response):
-        found["headers"] = {f"webhook-{part}": environ[f"HTTP_WEBHOOK_{part.upper()}"] for part in ("id", "timestamp", "signature")}
+        found["headers"] = signature_headers(environ)
         found["envelope"] = environ["wsgi.input"].getvalue().decode()
         found["answer"] = b"".join(rig.site.joined(environ, start_response)).decode()
         return [found["answer"].encode()]
@@ -58,14 +66,18 @@ def recorded(rig: WebBanksRig, name: str) -> dict:
     return found
 
 
-def stored(release: str) -> Path:
-    return Path(__file__).parent / release / "envelopes.json"
+def stored(release: str, name: str = "envelopes") -> Path:
+    return Path(__file__).parent / release / f"{name}.json"
+
+
+def store(path: Path, names: Iterable[str], record: Callable[[WebBanksRig, str], dict]) -> None:
+    exchanges = {}
+    with banks_server() as server, tempfile.TemporaryDirectory() as scratch:
+        for name in names:
+            with WebBanksRig(server, Path(scratch, name)) as rig:
+                exchanges[name] = record(rig, name)
+    path.write_text(json.dumps(exchanges, indent=1) + "\n")
 
 
 if __name__ == "__main__":
-    exchanges = {}
-    with banks_server() as running, tempfile.TemporaryDirectory() as scratch:
-        for call in CALLS:
-            with WebBanksRig(running, Path(scratch, call)) as banks:
-                exchanges[call] = recorded(banks, call)
-    stored(sys.argv[1]).write_text(json.dumps(exchanges, indent=1) + "\n")
+    store(stored(sys.argv[1]), CALLS, recorded)
