@@ -3,32 +3,17 @@
 from __future__ import annotations
 
 import ctypes
-import gc
-import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterable
 from functools import partial
 from types import FrameType
 from typing import Any, Final
 
+from raytx.lending.thread_stacks import stack_of
+
 DEBUGGERS: Final = ("bdb", "pydevd", "_pydevd")
 Function = Callable[[], None]
-
-
-def stack_of(thread: int) -> list[FrameType]:
-    """Return the frames of the thread with this ident, innermost first."""
-    with _collector_paused():
-        return frames_from(sys._current_frames().get(thread))  # noqa: SLF001 - the only way to its stack
-
-
-def frames_from(frame: FrameType | None) -> list[FrameType]:
-    found = []
-    while frame is not None:
-        found.append(frame)
-        frame = frame.f_back
-    return found
 
 
 def module_of(frame: FrameType) -> str:
@@ -49,7 +34,6 @@ def interrupt_thread(thread: int, error: type[BaseException]) -> None:
 
 
 if sys.version_info >= (3, 12):
-    _collector_paused = nullcontext
 
     def caller_in_this_thread() -> Callable[[Function], None]:
         """Return a function with which other threads can make this one call a function soon."""
@@ -82,28 +66,6 @@ else:
     _set_trace = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_void_p, _Tracer, ctypes.py_object)(
         ("_PyEval_SetTrace", ctypes.pythonapi)
     )
-
-    # This lock keeps another thread from ending a pause, and a fork from inheriting one.
-    _PAUSE = threading.RLock()
-    os.register_at_fork(
-        before=_PAUSE.acquire, after_in_parent=_PAUSE.release, after_in_child=_PAUSE.release
-    )
-
-    @contextmanager
-    def _collector_paused() -> Iterator[None]:
-        """Keep the garbage collector from running whenever Python 3.11 creates a frame object.
-
-        A finalizer could deadlock the interpreter there (CPython's gh-106883), or let the other
-        thread leave the frame that is being read.
-        """
-        with _PAUSE:
-            was_enabled = gc.isenabled()
-            gc.disable()
-            try:
-                yield
-            finally:
-                if was_enabled:
-                    gc.enable()
 
     def caller_in_this_thread() -> Callable[[Function], None]:
         """Return a function with which other threads can make this one call a function soon.

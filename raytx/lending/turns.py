@@ -10,14 +10,12 @@ for a writer that then only commits, or that has only inserted rows. Any other f
 """
 
 import asyncio
-import sys
 import threading
 import time
-import traceback
 from dataclasses import dataclass, field
-from itertools import islice
 from typing import Any, Final
 
+from . import thread_stacks
 from .app_errors import UnsupportedCodeError
 from .app_savepoints import Borrower
 from .app_tasks import Lineage, is_awaiting, lineage, stack_of, unfinished_tasks
@@ -240,8 +238,7 @@ class TransactionTurns:
 
 def _is_waiting(thread: threading.Thread) -> bool:
     """Whether a thread may be waiting for another one to finish, rather than to start."""
-    frame = sys._current_frames().get(thread.ident or 0)  # noqa: SLF001 - documented
-    calls = [one for one, _ in islice(traceback.walk_stack(frame), 4)] if frame else []
+    calls = thread_stacks.stack_of(thread.ident or 0)[:4]
     return not calls or (
         calls[0].f_globals.get("__name__") in _WAITING_MODULES
         and calls[0].f_code.co_name in _WAITS

@@ -6,7 +6,6 @@ import bdb
 import copy
 import gc
 import logging
-import subprocess
 import sys
 import threading
 import time
@@ -298,26 +297,6 @@ def test_an_installed_app_is_told_from_the_library_that_decorates_it(limit) -> N
     with pytest.raises(TookTooLongError) as caught:
         limit.call(SECONDS, names["endless"])
     assert "installed_shop" in caught.value.where
-
-
-COLLECTS_WHILE_LOOKING = """
-import gc, threading
-from raytx.orchestrator.app_code.threads import stack_of
-
-for allocations in range(1, 30):
-    gc.collect(0)
-    garbage = [threading.local()]
-    garbage.append(garbage)
-    del garbage
-    gc.set_threshold(allocations)
-    stack_of(threading.get_ident())
-    gc.set_threshold(700)
-assert gc.isenabled()
-"""
-
-
-def test_a_garbage_collection_cannot_deadlock_a_look_at_a_stack() -> None:
-    subprocess.run([sys.executable, "-c", COLLECTS_WHILE_LOOKING], check=True, timeout=60)
 
 
 def catches_everything() -> None:
