@@ -16,7 +16,7 @@ from raytx.actors.runtime.batches.ledger import EXPIRED_TABLE, TABLE, RowState
 from raytx.actors.runtime.queries import query_server
 from raytx.cli.main import cli
 from raytx.client import query_sender
-from raytx.orchestrator.core.states import (
+from raytx.orchestrator.core.state.states import (
     RUN_TRANSITIONS,
     STEP_TRANSITIONS,
     TRANSITIONS,

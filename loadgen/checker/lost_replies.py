@@ -10,7 +10,7 @@ from collections.abc import Container, Mapping
 
 from raytx.actors.runtime.under_test.fault_injection import Draws
 from raytx.loadgen.checker.stores import LedgerView, Logged
-from raytx.orchestrator.core.service_limits import SLOW_MS_MAX
+from raytx.orchestrator.core.load.service_limits import SLOW_MS_MAX
 from raytx.orchestrator.definitions.settings import FaultSettings
 from raytx.orchestrator.retry import FINISH_RETRY
 from raytx.orchestrator.wire.messages import Kind, Reply, Status

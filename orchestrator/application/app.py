@@ -31,8 +31,8 @@ from raytx.orchestrator.application.app_names import module_variables, portable_
 from raytx.orchestrator.application.input_shape import note_import_of
 from raytx.orchestrator.application.participant import Participant
 from raytx.orchestrator.application.schedule import Schedule
-from raytx.orchestrator.core.admission import newest
-from raytx.orchestrator.core.locking_steps import lock_plan
+from raytx.orchestrator.core.load.admission import newest
+from raytx.orchestrator.core.locks.locking_steps import lock_plan
 from raytx.orchestrator.definitions.copying import Copyable
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import Saga, Step, named

@@ -19,12 +19,11 @@ from functools import partial
 from msgspec.structs import replace
 
 from raytx.orchestrator.app_code.time_limit import NO_LIMIT, TimeLimit
-from raytx.orchestrator.core import admission, inquiries
-from raytx.orchestrator.core.capacity import Capacity
+from raytx.orchestrator.core.commit import inquiries
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.commit.prepares import is_sealed
+from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
 from raytx.orchestrator.core.counters import Counts
-from raytx.orchestrator.core.deferrals import Deferrals
-from raytx.orchestrator.core.delivery import Delivery
-from raytx.orchestrator.core.driver import Drivers
 from raytx.orchestrator.core.effects import (
     CoreCall,
     Effects,
@@ -37,24 +36,26 @@ from raytx.orchestrator.core.effects import (
     rejection,
     retry_message,
 )
-from raytx.orchestrator.core.failing_steps import FailingStep, failing_steps
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.signals import Signals
 from raytx.orchestrator.core.flows.sleepers import ABOUT_TO_WAKE, Sleepers
-from raytx.orchestrator.core.locking_steps import Executions, LockWaitReport, lock_waits
-from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.operator_actions import OperatorActions
-from raytx.orchestrator.core.outlets import Outlets
-from raytx.orchestrator.core.prepares import is_sealed
-from raytx.orchestrator.core.receipt_checks import ReceiptCheck, ReceiptChecks
-from raytx.orchestrator.core.recovery import INTERVAL_MS, Recovery
-from raytx.orchestrator.core.sagas import SagaDriver
-from raytx.orchestrator.core.service_limits import BreakerReport, Overload, ServiceLimits
-from raytx.orchestrator.core.states import RunState, Trust
-from raytx.orchestrator.core.step_progress import NEVER_MS
-from raytx.orchestrator.core.timers import Timers
-from raytx.orchestrator.core.transaction import Transaction
-from raytx.orchestrator.core.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.core.load import admission
+from raytx.orchestrator.core.load.capacity import Capacity
+from raytx.orchestrator.core.load.deferrals import Deferrals
+from raytx.orchestrator.core.load.outlets import Outlets
+from raytx.orchestrator.core.load.service_limits import BreakerReport, Overload, ServiceLimits
+from raytx.orchestrator.core.locks.locking_steps import Executions, LockWaitReport, lock_waits
+from raytx.orchestrator.core.recovery.operator_actions import OperatorActions
+from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck, ReceiptChecks
+from raytx.orchestrator.core.recovery.recovery import INTERVAL_MS, Recovery
+from raytx.orchestrator.core.sagas.driver import SagaDriver
+from raytx.orchestrator.core.state.driver import Drivers
+from raytx.orchestrator.core.state.failing_steps import FailingStep, failing_steps
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.states import RunState, Trust
+from raytx.orchestrator.core.state.step_progress import NEVER_MS
+from raytx.orchestrator.core.state.timers import Timers
+from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS, ServiceLimitsPolicy
 from raytx.orchestrator.definitions.saga import Saga, check_key
 from raytx.orchestrator.definitions.settings import APPLY_WAIT_MS

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from raytx.orchestrator.core import admission
+from raytx.orchestrator.core.commit.inquiries import is_asleep
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import (
     Effects,
@@ -29,9 +29,9 @@ from raytx.orchestrator.core.effects import (
     database_away,
     retry_message,
 )
-from raytx.orchestrator.core.fencing import Ownership, UnknownTransactions, ownership_of
 from raytx.orchestrator.core.flows.sleepers import POLL_MS, POLL_WITHOUT_FLOWS_MS
-from raytx.orchestrator.core.inquiries import is_asleep
+from raytx.orchestrator.core.load import admission
+from raytx.orchestrator.core.recovery.fencing import Ownership, UnknownTransactions, ownership_of
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.errors import ErrorCode, IndefiniteError
 from raytx.orchestrator.rpc.batching import BatchingClient, BatchingServer, Channel

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, Protocol
 
-from raytx.orchestrator.core.circuit_breaker import BreakerState
 from raytx.orchestrator.core.counters import OTHER, Histogram
+from raytx.orchestrator.core.load.circuit_breaker import BreakerState
 from raytx.orchestrator.shard.scheduler import Scheduler
 from raytx.orchestrator.telemetry.metrics import MetricsSnapshot
 

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from raytx.orchestrator.core.loss_rules import with_act
+from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.tables import Sql, StoreSnapshot
 from raytx.orchestrator.wire.log_messages import Pause, Pauses, Pin

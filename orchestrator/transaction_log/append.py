@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.loss_rules import with_act
+from raytx.orchestrator.core.policy.loss_rules import with_act
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.limits import FLOW_BYTES_MAX
 from raytx.orchestrator.storage.log_rows import (

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.loss_rules import KEYS_KEPT_MS
+from raytx.orchestrator.core.policy.loss_rules import KEYS_KEPT_MS
 from raytx.orchestrator.storage.log_rows import decode_record
 from raytx.orchestrator.storage.place import Loss, Place, lost_period
 from raytx.orchestrator.storage.restores import BACKUP_NOTE

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from raytx.orchestrator.core.failing_steps import FailingStep
+from raytx.orchestrator.core.state.failing_steps import FailingStep
 from raytx.orchestrator.values.redaction import redact
 
 

@@ -12,8 +12,8 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from raytx.orchestrator.core.loss_rules import KEYS_KEPT_MS
-from raytx.orchestrator.core.served_requests import with_confirmation
+from raytx.orchestrator.core.policy.loss_rules import KEYS_KEPT_MS
+from raytx.orchestrator.core.recovery.served_requests import with_confirmation
 from raytx.orchestrator.wire.records import WHOLE_TRANSACTION, StoredTransaction
 
 RESOLVE_OTHER_STEPS: Final = (

@@ -19,7 +19,7 @@ from raytx.client.array_values import plain
 from raytx.client.client import Client
 from raytx.client.handle import Handle, OutcomeKind
 from raytx.client.series import POLL_S, successors
-from raytx.orchestrator.core.operator_actions import check_act, check_served
+from raytx.orchestrator.core.recovery.operator_actions import check_act, check_served
 from raytx.orchestrator.errors import (
     DefiniteError,
     ErrorCode,

@@ -14,7 +14,7 @@ from raytx.admin.loss_advice import AdvisedCommand, Exposure, OpenCall
 from raytx.admin.number_text import plural
 from raytx.deploy.own_databases import ServiceDatabases
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.core.locking_steps import lock_plan
+from raytx.orchestrator.core.locks.locking_steps import lock_plan
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.place import Loss, Place, lost_period

@@ -8,7 +8,7 @@ import msgspec
 
 from raytx.client.array_values import as_python, plain
 from raytx.orchestrator.app_code.user_code import fresh_context
-from raytx.orchestrator.core.admission import check_deadline
+from raytx.orchestrator.core.load.admission import check_deadline
 from raytx.orchestrator.definitions.asked import EPOCH, MS
 from raytx.orchestrator.definitions.event import Event, check_item
 from raytx.orchestrator.definitions.saga import NAME, check_key, in_ms

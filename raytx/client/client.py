@@ -49,7 +49,7 @@ from raytx.deploy.attachment import Deployment
 from raytx.orchestrator.app_code.user_code import with_decimal_context
 from raytx.orchestrator.application.app import decimals_of
 from raytx.orchestrator.application.input_shape import FieldCheck, Shape
-from raytx.orchestrator.core.operator_actions import check_act, check_served
+from raytx.orchestrator.core.recovery.operator_actions import check_act, check_served
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import INPUT_BYTES_MAX, Saga

@@ -22,7 +22,7 @@ from raytx.orchestrator.application.participant import (
     ParticipantSpec,
     refuse_own_tables,
 )
-from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.definitions.settings import PROTOCOL_VERSION, Settings
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import LOG_ACTOR, service_actor, shard_actor, worker_actors

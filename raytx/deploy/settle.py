@@ -28,8 +28,8 @@ from raytx.deploy.own_databases import (
 )
 from raytx.deploy.successor import check_successor
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.core.inquiries import answer_stored
-from raytx.orchestrator.core.parking import parked_code
+from raytx.orchestrator.core.commit.inquiries import answer_stored
+from raytx.orchestrator.core.commit.parking import parked_code
 from raytx.orchestrator.definitions.settings import make_settings
 from raytx.orchestrator.errors import (
     ErrorCode,

@@ -19,7 +19,7 @@ from raytx.actors.runtime.queries.query import Query
 from raytx.actors.service import Service
 from raytx.orchestrator.app_code.user_code import fresh_context
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, Saga
 from raytx.orchestrator.errors import RaytxError

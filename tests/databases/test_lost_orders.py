@@ -16,7 +16,7 @@ from raytx.actors.runtime.databases.jobs import Receipt, Vote
 from raytx.admin.deployed import open_log
 from raytx.deploy import own_databases
 from raytx.orchestrator.core.flows.driver import FlowDriver
-from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import config_error
 from raytx.orchestrator.wire.ids import began_ms_of, oldest_id
 from raytx.orchestrator.wire.receipt_names import OrderName

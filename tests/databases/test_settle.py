@@ -9,7 +9,7 @@ import pytest
 from databases.banks import PATIENCE_S, new_database, sql, transfer
 from databases.incidents import NOWHERE, purchase
 from polling import until
-from raytx.orchestrator.core.locking_steps import EXECUTIONS_PER_WAKE
+from raytx.orchestrator.core.locks.locking_steps import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.wire.messages import first_execution
 
 

@@ -9,7 +9,7 @@ from pydantic import BaseModel
 
 from polling import until
 from raytx import App, Call, Event, Flow, RaytxError, Service, Settings, connect
-from raytx.orchestrator.core.service_limits import ServiceLimits
+from raytx.orchestrator.core.load.service_limits import ServiceLimits
 
 
 class Order(BaseModel):
@@ -47,7 +47,7 @@ flows = [
 
 
 def test_a_burst_waits_while_other_sagas_run(tmp_path, monkeypatch):
-    monkeypatch.setattr("raytx.orchestrator.core.service_limits.STALLED_MS", 600_000)
+    monkeypatch.setattr("raytx.orchestrator.core.load.service_limits.STALLED_MS", 600_000)
     working = create_autospec(ServiceLimits.on_working, side_effect=ServiceLimits.on_working)
     monkeypatch.setattr(ServiceLimits, "on_working", working)
     app, settings = App(services=[provider], sagas=flows), Settings(open_transactions_max=64)

@@ -1,6 +1,6 @@
 """With several saga versions in flight, each transaction keeps its version across restarts.
 
-`test_sagas_versions.py` tests transactions whose version is not deployed.
+`test_driver_versions.py` tests transactions whose version is not deployed.
 """
 
 from __future__ import annotations

@@ -7,11 +7,11 @@ from typing import Final
 from seeded.patching import Bug, Edit
 
 _COORDINATOR = "raytx.orchestrator.core.coordinator:Coordinator"
-_SAGA_DRIVER = "raytx.orchestrator.core.sagas:SagaDriver"
+_SAGA_DRIVER = "raytx.orchestrator.core.sagas.driver:SagaDriver"
 _FLOW_DRIVER = "raytx.orchestrator.core.flows.driver:FlowDriver"
-_RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
-_FINISHING = "raytx.orchestrator.core.finishing:Finishing"
-_DECISIONS = "raytx.orchestrator.core.decisions:Decisions"
+_RECOVERY = "raytx.orchestrator.core.recovery.recovery:Recovery"
+_FINISHING = "raytx.orchestrator.core.commit.finishing:Finishing"
+_DECISIONS = "raytx.orchestrator.core.commit.decisions:Decisions"
 
 CORE: Final = (
     Bug(
@@ -74,7 +74,7 @@ CORE: Final = (
         "a participant that asks gets the decision that is on its way to the log",
         (
             Edit(
-                "raytx.orchestrator.core.inquiries:answer_open",
+                "raytx.orchestrator.core.commit.inquiries:answer_open",
                 "if _is_orphan(txn, inquiry):",
                 "if txn.deciding:\n"
                 "        return settle(inquiry, txn.deciding, txn.epoch)\n"
@@ -87,7 +87,7 @@ CORE: Final = (
         "a step is rolled back although the log may store a COMMIT",
         (
             Edit(
-                "raytx.orchestrator.core.inquiries:answer_open",
+                "raytx.orchestrator.core.commit.inquiries:answer_open",
                 "if _is_orphan(txn, inquiry):",
                 "if _is_orphan(txn, inquiry) or (inquiry.wound and txn.deciding):",
             ),
@@ -126,7 +126,7 @@ CORE: Final = (
         "a new shard repeats the execution numbers of its predecessor",
         (
             Edit(
-                "raytx.orchestrator.core.locking_steps:execution_of",
+                "raytx.orchestrator.core.locks.locking_steps:execution_of",
                 "first_execution(txn.epoch)",
                 "first_execution(1)",
             ),

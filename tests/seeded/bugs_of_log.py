@@ -8,7 +8,7 @@ from seeded.patching import Bug, Edit
 
 _LOG_STORE = "raytx.orchestrator.transaction_log.store:LogStore"
 _APPEND_BATCH = "raytx.orchestrator.transaction_log.append:AppendBatch"
-_RECOVERY = "raytx.orchestrator.core.recovery:Recovery"
+_RECOVERY = "raytx.orchestrator.core.recovery.recovery:Recovery"
 _LOG_CONTENTS = "raytx.orchestrator.storage.memory.log_tables:LogContents"
 _WATERMARK = "raytx.orchestrator.transaction_log.watermark:Watermark"
 _MEMORY_TABLES = "raytx.orchestrator.storage.memory.tables:MemoryTables"

@@ -53,7 +53,13 @@ SHARDS: Final = (
     Bug(
         "a foreign partition makes a shard exit",
         "after shards are added, a shard restarts at each inquiry until the new ones have started",
-        (Edit("raytx.orchestrator.core.fencing:ownership_of", "if not epoch:", "if False:"),),
+        (
+            Edit(
+                "raytx.orchestrator.core.recovery.fencing:ownership_of",
+                "if not epoch:",
+                "if False:",
+            ),
+        ),
         "generated",
     ),
     Bug(

@@ -28,7 +28,7 @@ SYNCS: Final = (
         "a transaction ends before its commits are durable",
         (
             Edit(
-                "raytx.orchestrator.core.finishing:Finishing.on_reply",
+                "raytx.orchestrator.core.commit.finishing:Finishing.on_reply",
                 "reply.status is not _ACK",
                 "reply.status not in (_ACK, _APPLIED)",
             ),
@@ -40,7 +40,7 @@ SYNCS: Final = (
         "the commit stays unsynced, and its transaction open, for much longer than a tick",
         (
             Edit(
-                "raytx.orchestrator.core.finishing:Finishing._on_applied",
+                "raytx.orchestrator.core.commit.finishing:Finishing._on_applied",
                 "SYNC_EVERY_MS - since_ms",
                 "5_000",
             ),

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from raytx.orchestrator.core.flows.driver import FlowDriver
-from raytx.orchestrator.core.held_keys import HeldKeys
+from raytx.orchestrator.core.locks.held_keys import HeldKeys
 from raytx.orchestrator.wire.records import Begun, Decided, Decision
 from raytx.testing import Options
 from raytx.testing.simulation.bystanders import lost_work

@@ -13,7 +13,7 @@ from raytx.actors.runtime.databases.entries import SqlEntry
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.orchestrator.core.flows.driver import FlowDriver
 from raytx.orchestrator.core.flows.progress import FlowProgress
-from raytx.orchestrator.core.receipt_checks import ReceiptChecks
+from raytx.orchestrator.core.recovery.receipt_checks import ReceiptChecks
 from raytx.orchestrator.wire.receipt_names import LostPeriod
 from raytx.testing import Options
 from raytx.testing.simulation.client import SimulatedClient

@@ -7,9 +7,10 @@ import pytest
 
 from raytx.actors.runtime.databases.sweeper import Sweeper
 from raytx.actors.runtime.web_services import outcomes
-from raytx.orchestrator.core import locking_steps, votes
-from raytx.orchestrator.core.execution import Execution
+from raytx.orchestrator.core.commit import votes
 from raytx.orchestrator.core.flows import driver
+from raytx.orchestrator.core.locks import locking_steps
+from raytx.orchestrator.core.state.execution import Execution
 from raytx.testing import Options
 from raytx.testing.simulation.fault_options import OVERTIME_MS
 from simulation import outages

@@ -4,9 +4,9 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.core import parking
+from raytx.orchestrator.core.commit import parking
 from raytx.orchestrator.core.flows import driver
-from raytx.orchestrator.core.saga_replacements import SagaReplacements
+from raytx.orchestrator.core.sagas.replacements import SagaReplacements
 from simulation import invoices, popular_rows, purchases
 
 SEEDS_MAX = 400

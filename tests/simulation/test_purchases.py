@@ -4,8 +4,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raytx.orchestrator.core import decisions
-from raytx.orchestrator.core.loss_rules import PERMITTED, Evidence
+from raytx.orchestrator.core.commit import decisions
+from raytx.orchestrator.core.policy.loss_rules import PERMITTED, Evidence
 from raytx.orchestrator.definitions.saga import encode_plain
 from raytx.orchestrator.wire.receipt_names import OrderName
 from raytx.testing import Options

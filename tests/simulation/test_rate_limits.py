@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from raytx import App, Call, Flow, RateLimit, RetryPolicy, SerializableService, Service, State, Tx
 from raytx.actors.runtime.providers.outside_calls import OutsideCalls
 from raytx.actors.runtime.providers.turns import Turns
-from raytx.orchestrator.core.parking import Parking
+from raytx.orchestrator.core.commit.parking import Parking
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Simulator, Workload, explore, given, provider_books
 from raytx.testing.simulation.scripted_cluster import ScriptedCluster

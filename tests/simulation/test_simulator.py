@@ -20,7 +20,7 @@ from raytx.actors.runtime.batches.ledger import Action
 from raytx.actors.shop import app as shop
 from raytx.cli.main import cli
 from raytx.orchestrator.application.app import App
-from raytx.orchestrator.core.fencing import UnknownTransactions
+from raytx.orchestrator.core.recovery.fencing import UnknownTransactions
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing import Options, Simulator, Workload, explore, sweep, tell
 from raytx.testing.run_all import CheckPlan, run_all

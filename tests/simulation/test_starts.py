@@ -26,7 +26,7 @@ def test_the_sweep_crashes_at_each_point_between_the_commit_and_the_start() -> N
     books = Simulator(workload).books
     assert sweep(workload, books, pairs_max=0).violation is None
     # This bug makes a recovering shard believe that every start has taken effect.
-    where = "raytx.orchestrator.core.transaction:Transaction._skip_done_steps"
+    where = "raytx.orchestrator.core.state.transaction:Transaction._skip_done_steps"
     with Edit(where, "in stored.sent_steps", "in self.steps").applied():
         found = sweep(workload, books, pairs_max=0).violation
     assert found.trial.crashes

@@ -10,7 +10,7 @@ from polling import until
 from raytx import App, DefiniteError, Service
 from raytx.actors.runtime.migrations import migrator
 from raytx.deploy.check import check_process
-from raytx.orchestrator.core import locking_steps
+from raytx.orchestrator.core.locks import locking_steps
 from raytx.orchestrator.storage.engines import place_at
 from raytx.orchestrator.wire.messages import Kind
 from stored_data import theatre

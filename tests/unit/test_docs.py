@@ -12,7 +12,7 @@ import pytest
 from raytx.actors.models import REFUSALS, RefusalCode
 from raytx.actors.runtime.batches.ledger import TABLE, RowState
 from raytx.loadgen.chaos.fault_plan import ON_ACTORS, PLANNED
-from raytx.orchestrator.core.transaction import TRANSITIONS
+from raytx.orchestrator.core.state.transaction import TRANSITIONS
 from raytx.orchestrator.errors import CATALOGUE, ErrorCode
 from raytx.orchestrator.wire.messages import Kind
 

@@ -28,7 +28,7 @@ from raytx.actors.runtime.migrations.state_migrations import (
 )
 from raytx.actors.runtime.service_kinds import runner_of
 from raytx.actors.runtime.stored_state.store import Retention, Store, lock_columns
-from raytx.orchestrator.core.locking_steps import EXECUTIONS_PER_WAKE
+from raytx.orchestrator.core.locks.locking_steps import EXECUTIONS_PER_WAKE
 from raytx.orchestrator.errors import DefiniteError, ErrorCode
 from raytx.orchestrator.rpc.transport import RETRY_S, RemoteOwners, call_until_answered
 from raytx.orchestrator.storage.sqlite.scratch import ScratchStore

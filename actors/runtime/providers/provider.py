@@ -11,8 +11,8 @@ from urllib.error import URLError
 
 from raytx.actors.runtime.providers.rate_limits import PAUSE_MS_DEFAULT, RateLimit, RateLimited
 from raytx.actors.runtime.stored_state.cache import LruCache
-from raytx.orchestrator.core.circuit_breaker import QUIET_PROBES, Breaker, BreakerState
-from raytx.orchestrator.core.service_limits import BreakerReport
+from raytx.orchestrator.core.load.circuit_breaker import QUIET_PROBES, Breaker, BreakerState
+from raytx.orchestrator.core.load.service_limits import BreakerReport
 from raytx.orchestrator.definitions.limit_policies import BreakerPolicy
 from raytx.orchestrator.rpc.http_connections import HttpAnswer
 from raytx.orchestrator.telemetry.event_log import log_event

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from raytx.orchestrator.core.flows.moves import Commit, Fail, Next
 from raytx.orchestrator.core.flows.progress import FlowProgress, StagedStep, logged_answers
-from raytx.orchestrator.core.states import Phase
-from raytx.orchestrator.core.step_progress import StepProgress
-from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.state.states import Phase
+from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.records import UNANSWERED, Staged
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.state.transaction import Transaction
 
 
 def has_waited(txn: Transaction) -> bool:

@@ -17,8 +17,8 @@ from raytx.orchestrator.core.effects import CoreCall
 from raytx.orchestrator.core.flows.moves import Fail, Send
 from raytx.orchestrator.core.flows.progress import logged_answers
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.core.served_requests import Withheld, is_compared_by_identity
-from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.recovery.served_requests import Withheld, is_compared_by_identity
+from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.definitions.asked import FlowStep, Target, WaitFor
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow

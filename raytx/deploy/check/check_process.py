@@ -48,7 +48,7 @@ from raytx.orchestrator.app_code.import_path import code_path, import_path
 from raytx.orchestrator.application.app import App, load_app
 from raytx.orchestrator.application.input_shape import Shape, shape_of
 from raytx.orchestrator.application.participant import NOT_ON_A_DIRECTORY, refuse_own_tables
-from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.definitions.settings import Settings
 from raytx.orchestrator.errors import DefiniteError, RaytxError, config_error
 from raytx.orchestrator.patience import stretched

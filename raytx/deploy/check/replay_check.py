@@ -17,7 +17,7 @@ from raytx.orchestrator.app_code.user_code import describe_failure, is_app_error
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.core.flows.moves import Fail, Next, Send
 from raytx.orchestrator.core.flows.run import FlowRun
-from raytx.orchestrator.core.locking_steps import lock_plan
+from raytx.orchestrator.core.locks.locking_steps import lock_plan
 from raytx.orchestrator.definitions.asked import FlowStep
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.replaced_steps import abandoned_steps

@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 
-from raytx.orchestrator.core.hold_waits import DEADLOCK
+from raytx.orchestrator.core.state.hold_waits import DEADLOCK
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
 from raytx.orchestrator.wire.records import Begun, Decided, Staged, Woken

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from raytx.orchestrator.core.states import Phase
-from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.state.states import Phase
+from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.journal import Journal, Point
 from raytx.orchestrator.storage.memory.log_tables import LogContents

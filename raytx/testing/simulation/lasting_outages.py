@@ -8,7 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
-from raytx.orchestrator.core.parking import OUTAGES
+from raytx.orchestrator.core.commit.parking import OUTAGES
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.retry import PROVIDER_IS_DOWN
 from raytx.testing.simulation.cluster import SimulatedCluster

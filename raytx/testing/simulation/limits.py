@@ -5,23 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf
+from types import ModuleType
 
 from raytx.actors.runtime.batches import in_doubt, inquirer, unsynced
 from raytx.actors.runtime.locking import claims, locks, runner
 from raytx.actors.runtime.migrations import migrator
 from raytx.actors.runtime.queries import query_server, views
 from raytx.actors.runtime.stored_state import store
-from raytx.orchestrator.core import (
-    coordinator,
-    deferrals,
-    finishing,
-    locking_steps,
-    not_yet,
-    outlets,
-    parking,
-    recovery,
-)
+from raytx.orchestrator.core import coordinator
+from raytx.orchestrator.core.commit import finishing, parking
 from raytx.orchestrator.core.flows import driver, resident_flows, signals, sleepers, wake_quota
+from raytx.orchestrator.core.load import deferrals, outlets
+from raytx.orchestrator.core.locks import locking_steps
+from raytx.orchestrator.core.recovery import recovery
+from raytx.orchestrator.core.state import not_yet
 from raytx.orchestrator.rpc import batching
 from raytx.orchestrator.shard import actor as shard_actor
 from raytx.orchestrator.shard import log_append, log_load
@@ -102,7 +99,8 @@ _OTHER_LIMITS = (
 def limits_of(options: Options, rng: SeededRandom) -> Iterator[None]:
     """Set the limits of a schedule. A random one counts as a fault, so shrinking may omit it."""
     small = [(module, name, value) for _, module, name, value in _SMALL_LIMITS]
-    limits = small if options.small_limits else [*_USUAL_LIMITS]
+    limits: list[tuple[ModuleType, str, float]]
+    limits = [*small] if options.small_limits else [*_USUAL_LIMITS]
     for fixed_name, module, name, least in (*_SMALL_LIMITS, *_OTHER_LIMITS):
         kind = f"small {fixed_name}"
         if rng.hits(kind, options.random_limits):

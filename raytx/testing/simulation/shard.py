@@ -15,7 +15,7 @@ import msgspec
 from raytx.orchestrator.app_code.time_limit import TimeLimit, TookTooLongError
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects
-from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.shard.actor import Shard, ShardSpec
 from raytx.orchestrator.storage.tables import SupersededError

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from raytx.actors.runtime.locking.locks import Entry
-from raytx.orchestrator.core.transaction import Transaction
+from raytx.orchestrator.core.state.transaction import Transaction
 from raytx.orchestrator.wire.messages import Command, Kind
 
 # raytx trusts a transaction that keeps restarting, so that a slow or failing handler can end.

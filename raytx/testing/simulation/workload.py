@@ -13,7 +13,7 @@ from raytx.checkers.serial_replay import TakenSnapshot
 from raytx.client.query_sender import SnapshotQuery
 from raytx.orchestrator.application.app import App
 from raytx.orchestrator.application.participant import Participant
-from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.definitions.event import Event
 from raytx.orchestrator.definitions.flow import Flow
 from raytx.orchestrator.definitions.saga import RollbackOrder, Saga, Step, encode_plain

@@ -127,7 +127,7 @@ def test_a_wrong_request_gets_a_definite_error(client):
 
 
 def test_a_pause_delays_a_start_and_its_timeout_says_to_try_again(client, monkeypatch):
-    monkeypatch.setattr("raytx.orchestrator.core.admission.PAUSED_RETRY_MS", 100)
+    monkeypatch.setattr("raytx.orchestrator.core.load.admission.PAUSED_RETRY_MS", 100)
     operator = Operator(client)
     operator.pause(saga="buy", who="ann", reason="stocktaking")
     patient = client.start(flow, Order(), key="patient")

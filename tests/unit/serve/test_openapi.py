@@ -6,7 +6,7 @@ import json
 import re
 
 from raytx.actors.shop import app as shop
-from raytx.orchestrator.core.admission import newest
+from raytx.orchestrator.core.load.admission import newest
 from raytx.orchestrator.definitions.saga import Saga, Step
 from raytx.serve.openapi import openapi_document
 from unit.serve.api import caller

@@ -6,7 +6,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from raytx.actors.runtime.handlers.operation import Call
-from raytx.orchestrator.core.served_requests import confirmation
+from raytx.orchestrator.core.recovery.served_requests import confirmation
 from raytx.orchestrator.wire.messages import Kind
 from raytx.testing.simulation.cluster import SimulatedCluster
 from raytx.testing.simulation.operations.orders import lineage_of, purchase_of

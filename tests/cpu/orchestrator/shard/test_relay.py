@@ -117,7 +117,7 @@ def test_the_ledgers_supply_delayed_results_that_are_too_large_for_the_log(monke
     async def run(tx: Tx, _: Entry) -> None:
         tx.start(booking, ADA, key="child", at=tx.now + timedelta(seconds=1))
 
-    monkeypatch.setattr("raytx.orchestrator.core.sagas.FLOW_BYTES_MAX", 10)
+    monkeypatch.setattr("raytx.orchestrator.core.sagas.driver.FLOW_BYTES_MAX", 10)
     with driven(app_of(run)) as cluster:
         cluster.submit("parent", ADA, "parent")
         cluster.run_for()

@@ -9,7 +9,7 @@ import pytest
 
 from raytx.orchestrator.core.coordinator import Coordinator
 from raytx.orchestrator.core.effects import Effects, ReplyTo
-from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
+from raytx.orchestrator.core.state.states import TRANSITIONS, StateEvent
 from raytx.orchestrator.definitions.saga import Step, encode_plain
 from raytx.orchestrator.errors import InvariantViolation
 from raytx.orchestrator.retry import RetryPolicy

@@ -6,10 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from raytx.orchestrator.core import admission, operator_actions, recovery
-from raytx.orchestrator.core.not_yet import RECORD_AFTER_MS, RECORD_EVERY_MS
-from raytx.orchestrator.core.operator_actions import check_act
-from raytx.orchestrator.core.recovery import ACTIVE_MS, INTERVAL_MS, RecoveryQueue
+from raytx.orchestrator.core.load import admission
+from raytx.orchestrator.core.recovery import operator_actions, recovery
+from raytx.orchestrator.core.recovery.operator_actions import check_act
+from raytx.orchestrator.core.recovery.recovery import ACTIVE_MS, INTERVAL_MS, RecoveryQueue
+from raytx.orchestrator.core.state.not_yet import RECORD_AFTER_MS, RECORD_EVERY_MS
 from raytx.orchestrator.limits import REQUEST_BYTES_MAX
 from raytx.orchestrator.wire.messages import Status
 from raytx.orchestrator.wire.records import Parked

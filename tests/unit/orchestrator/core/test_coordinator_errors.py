@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from raytx.orchestrator.core import admission
 from raytx.orchestrator.core.effects import (
     CoreCall,
     Effects,
@@ -14,11 +13,12 @@ from raytx.orchestrator.core.effects import (
     rejection,
     retry_message,
 )
-from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.service_limits import SLOW_MS_MAX, ServiceLimits
-from raytx.orchestrator.core.states import TRANSITIONS, StateEvent
-from raytx.orchestrator.core.step_progress import StepProgress
-from raytx.orchestrator.core.timers import BUCKET_MS, Timers
+from raytx.orchestrator.core.load import admission
+from raytx.orchestrator.core.load.service_limits import SLOW_MS_MAX, ServiceLimits
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.states import TRANSITIONS, StateEvent
+from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.timers import BUCKET_MS, Timers
 from raytx.orchestrator.definitions.limit_policies import SERVICE_LIMITS
 from raytx.orchestrator.definitions.saga import Saga, check_key, encode_plain
 from raytx.orchestrator.errors import ErrorCode

@@ -7,8 +7,8 @@ import pytest
 from raytx import RetryPolicy
 from raytx.orchestrator.core.counters import CODES_MAX, OTHER, Counts, Histogram
 from raytx.orchestrator.core.effects import Effects, LogEvent
-from raytx.orchestrator.core.failing_steps import TRIES_MIN, FailingStep
-from raytx.orchestrator.core.service_limits import BreakerReport
+from raytx.orchestrator.core.load.service_limits import BreakerReport
+from raytx.orchestrator.core.state.failing_steps import TRIES_MIN, FailingStep
 from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX
 from raytx.orchestrator.limits import LOCK_MS_MAX
 from raytx.orchestrator.wire.log_messages import Pause, Pauses

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from raytx import Step
+from raytx.orchestrator.core.commit.inquiries import is_asleep
 from raytx.orchestrator.core.effects import Lookup, ReplyTo, Subscriber
-from raytx.orchestrator.core.inquiries import is_asleep
 from raytx.orchestrator.definitions.saga import decode_plain, encode_plain
 from raytx.orchestrator.wire.messages import ActKind, Kind, Status, first_execution
 from raytx.orchestrator.wire.records import Parked, TransactionState

@@ -13,8 +13,8 @@ from raytx.orchestrator.core.flows import resident_flows
 from raytx.orchestrator.core.flows.resident_flows import ResidentFlows
 from raytx.orchestrator.core.flows.sleepers import FULL_REPORT_MS, TIMER_MS_MAX
 from raytx.orchestrator.core.flows.wake_quota import WakeQuota
-from raytx.orchestrator.core.open_transactions import OpenTransactions
-from raytx.orchestrator.core.recovery import BATCH_MAX, INTERVAL_MS
+from raytx.orchestrator.core.recovery.recovery import BATCH_MAX, INTERVAL_MS
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
 from raytx.orchestrator.wire.ids import make_id
 from raytx.orchestrator.wire.log_messages import DueSleeper
 from raytx.orchestrator.wire.messages import ActKind, Status

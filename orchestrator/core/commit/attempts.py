@@ -1,0 +1,106 @@
+"""Handles non-final replies and failed request builders for both phases of the protocol."""
+
+from __future__ import annotations
+
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.state.not_yet import note_turn, note_wait, polls_since_ms, review_waits
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.states import Phase
+from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.retry import REMIND_MS
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
+
+# The longer a backlog is, the less often each of its steps is repeated while it awaits its turn.
+BACKLOG_REMINDERS_PER_S = 50
+
+
+class Attempts:
+    """Records the result of an attempt that did not finish its step."""
+
+    def __init__(
+        self, call: CoreCall, delivery: Delivery, open_transactions: OpenTransactions
+    ) -> None:
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._service_limits = delivery.service_limits
+
+    def note_transient(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        progress.note_transient(is_rejected=reply.is_set_aside)
+        if reply.status is Status.NOT_SERVING:
+            self._service_limits.on_not_serving(txn.id, progress, reply.code, self._call.now_ms)
+            return
+        progress.set_waiting(waits=False)
+        if reply.is_excused:
+            progress.excuse_attempt()
+        # A commit or rollback must succeed, so its step is eventually parked if the service keeps
+        # answering `NotYet`.
+        may_wait = progress.kind in (Kind.PREPARE, Kind.PERFORM) and not progress.parked
+        if reply.status is Status.NOT_YET and may_wait:
+            note_wait(txn, progress, reply, self._call.wall_ms)
+        elif reply.calls and _is_limited_prepare(reply):
+            self._extend_deadline(txn, progress, progress.step.prepare_retry.backoff_ms_max)
+        self._service_limits.on_transient(progress, self._call.now_ms, outside_call=reply.calls > 0)
+        if reply.is_set_aside:
+            self._set_aside(txn, progress)
+            if reply.kind is Kind.PREPARE:
+                note_turn(txn, progress, self._call.wall_ms)
+
+    def on_working(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Record that the service is working on the step.
+
+        The message is resent later only in case the reply gets lost.
+        """
+        progress.note_working(reply.calls)
+        self._service_limits.on_working(progress, self._call.now_ms)
+        if reply.is_set_aside:
+            self._set_aside(txn, progress)
+        step = progress.step
+        policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
+        remind_ms = max(policy.attempt_timeout_ms, REMIND_MS)
+        if progress.is_unattended and _is_limited_prepare(reply):
+            backlog = len(self._open.waiting.get(txn.begun.saga, ()))
+            remind_ms = max(remind_ms, backlog * 1_000 // BACKLOG_REMINDERS_PER_S)
+        # A slow call uses up no further attempts, but the last attempt does time out.
+        is_spared = reply.calls and not policy.exhausted(progress.failures)
+        if is_spared or reply.code == ErrorCode.OVERLOADED:
+            progress.excuse_attempt()
+        # A step that polls on `NotYet` keeps the reason and the time limit of that wait.
+        if _is_limited_prepare(reply) and polls_since_ms(txn, progress) is None:
+            note_turn(txn, progress, self._call.wall_ms)
+            self._extend_deadline(txn, progress, remind_ms)
+        self._delivery.retry_at(txn, progress, remind_ms)
+
+    def review_waits(self, txn: Transaction) -> None:
+        """Bring the log up to date with the steps that wait on `NotYet`."""
+        self._call.effects.records += review_waits(txn, self._call.now_ms, self._call.wall_ms)
+        self._open.update_slot(txn)
+
+    def log_builder_error(
+        self, txn: Transaction, progress: StepProgress, error: BuilderError
+    ) -> str:
+        """Log that a step's request could not be built, and return the message."""
+        message = clipped(f"step {progress.step.name!r}: its request builder {error}")
+        why = {"code": ErrorCode.BUILDER_FAILED, "message": message, "traceback": error.traceback}
+        where = {"service": progress.step.service, "step": progress.step.name}
+        self._delivery.log(txn, "builder_failed", "ERROR", **where, **why)
+        return message
+
+    def _set_aside(self, txn: Transaction, progress: StepProgress) -> None:
+        """Free the room of a step whose wait is no reason to refuse new transactions."""
+        progress.stop_awaiting()
+        if txn.decided is not None and not progress.step.after_commit:
+            self._open.note_lagging(txn)
+
+    def _extend_deadline(self, txn: Transaction, progress: StepProgress, wait_ms: int) -> None:
+        """Let a transaction without a caller wait up to a day for a rate limit."""
+        now_ms = self._call.now_ms
+        if txn.outlasts_trouble and now_ms - progress.first_sent_ms < DEADLINE_MS_MAX:
+            txn.renew_deadline(max(txn.deadline_ms - txn.duration_ms, now_ms + wait_ms))
+
+
+def _is_limited_prepare(reply: Reply) -> bool:
+    return reply.code == ErrorCode.OVERLOADED and reply.kind is Kind.PREPARE

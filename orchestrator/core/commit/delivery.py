@@ -1,0 +1,258 @@
+"""Sends the messages of steps and sets their timers; a pause or a failing service delays them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.effects import CoreCall, LogEvent
+from raytx.orchestrator.core.flows.wake_cause import has_waited, is_woken_by_timer
+from raytx.orchestrator.core.load.outlets import Outlets
+from raytx.orchestrator.core.load.service_limits import ServiceLimits
+from raytx.orchestrator.core.state.states import Phase
+from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.timers import Timers
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.limit_policies import ServiceLimitsPolicy
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import SEAL, Caution, Command, Kind, Reply
+from raytx.orchestrator.wire.receipt_names import OrderName
+from raytx.orchestrator.wire.records import TransactionState
+
+# The id of a timer that concerns no transaction.
+NO_TRANSACTION = ""
+# How often to check whether a message to a paused service can be sent.
+PAUSED_CHECK_MS = 1_000
+# A perform that its outlet holds back is sent after this time, unless it is deferred by then.
+DELAYED_MS = 1_000
+# Each timer of a transaction looks at all of its steps. If more than this many are waiting, such as
+# the starts of a billing run, they share timers at this interval.
+MANY_WAITS, MANY_WAITS_GRID_MS = 64, 500
+# Enum members are bound to globals for speed; see `two_phase_commit`.
+_PREPARE, _ROLLBACK = Kind.PREPARE, Kind.ROLLBACK
+_NO_CAUTION, _STRICT = Caution.NONE, Caution.STRICT
+# After this many restarts a STRICT step is trusted, so that a slow or failing handler can end.
+DOUBTED_RESTARTS_MAX = 32
+
+
+class Delivery:
+    """Turns a step's progress into commands, but never chooses which message to send."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        timers: Timers,
+        policy: ServiceLimitsPolicy,
+        outlets: Outlets,
+        external: Collection[tuple[str, str]] = (),
+    ) -> None:
+        self.outlets = outlets
+        self.service_limits = ServiceLimits(policy, call.log)
+        # The services that an operator has paused. They get no prepares or performs.
+        self.paused: frozenset[str] = frozenset()
+        self._call, self._timers = call, timers
+        self._calling_services = frozenset(service for service, _ in external)
+
+    def send_first(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send the first commit, rollback or perform of a step."""
+        step = progress.step
+        if self.outlets.by_name and step.after_commit and self.outlets.delays(txn.id, step):
+            self.retry_at(txn, progress, DELAYED_MS)
+        elif not self.service_limits.open_breakers or not self.blocked_by_breaker(txn, progress):
+            self.send(txn, progress)
+
+    def send(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send the next attempt of the step's message."""
+        kind, step, now_ms = progress.kind, progress.step, self._call.now_ms
+        if self.paused and self.blocked_by_pause(txn, progress, kind):
+            return
+        policy = step.prepare_retry if kind is _PREPARE else step.finish_retry
+        self.service_limits.on_send(progress, policy, now_ms)
+        if progress.due_ms < txn.armed_ms:
+            self.arm(txn, progress.due_ms)
+        effects = self._call.effects
+        caution, restarts = _NO_CAUTION, 0
+        may_skip_sync = is_speculative = False
+        if progress.execution:
+            # Send without delay, because other transactions may be waiting for this step's locks.
+            effects.urgent.add(step.service)
+            may_skip_sync = txn.may_skip_sync and not (progress.is_applied or step.is_performed)
+            if kind is _PREPARE and (execution := txn.execution) is not None:
+                caution, restarts = execution.caution, execution.restarts
+                # A service may have lost the locks of the carried votes behind this request.
+                if execution.carried_bytes or execution.unsettled or execution.has_changed:
+                    is_speculative = True
+                if caution is _STRICT and restarts < DOUBTED_RESTARTS_MAX:
+                    # While this step waits, another service may void the votes behind its request.
+                    is_speculative |= len(execution.entries) > 1
+        command = Command(
+            txn.id,
+            step.name,
+            kind,
+            progress.attempt,
+            txn.epoch,
+            step.operation,
+            progress.request,
+            "",
+            progress.resolved or (kind is _ROLLBACK and txn.is_resolved),
+            False,
+            progress.execution,
+            caution,
+            txn.woken_ms > 0,
+            progress.vote.position,
+            is_speculative,
+            restarts,
+            may_skip_sync,
+        )
+        begun = txn.begun
+        if txn.held.execution or txn.databases or begun.origin or begun.start_ms or txn.woken_ms:
+            command = _completed(command, txn, step.service)
+            progress.set_unattended(is_unattended=command.has_no_caller)
+        if step.service in self._calling_services:
+            command = _for_provider(command, txn, progress, now_ms)
+        effects.commands[step.service].append(command)
+
+    def resend(self, txn: Transaction, progress: StepProgress, *, unanswered: bool) -> None:
+        """Send a message again, unless the breaker or the retry budget postpones it."""
+        if self._postponed(txn, progress):
+            return
+        if unanswered:
+            self.log_step(txn, "attempt_timeout", progress, None)
+        self.send(txn, progress)
+
+    def repeat(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send a locking prepare again, without counting another attempt."""
+        with progress.same_attempt():
+            self.send(txn, progress)
+
+    def withdraw(self, txn: Transaction, progress: StepProgress) -> None:
+        """Stop sending a step's message, including a copy that the shell has queued."""
+        progress.stop_timers()
+        progress.stop_awaiting()
+        self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
+
+    def retry_at(self, txn: Transaction, progress: StepProgress, after_ms: int) -> None:
+        due_ms = self._call.now_ms + after_ms
+        if len(txn.waits) > MANY_WAITS:
+            due_ms += -due_ms % MANY_WAITS_GRID_MS
+        progress.set_timer(due_ms)
+        self.arm(txn, progress.due_ms)
+
+    def arm(self, txn: Transaction, due_ms: int) -> None:
+        """Set a timer for the transaction, unless an earlier timer is already set."""
+        if due_ms < txn.armed_ms:
+            txn.set_timer(due_ms)
+            self._timers.arm(txn.id, due_ms)
+
+    def arm_tick(self, due_ms: int) -> None:
+        """Set a timer that belongs to no transaction, so that `Coordinator.tick` is called."""
+        self._timers.arm(NO_TRANSACTION, due_ms)
+
+    def blocked_by_pause(self, txn: Transaction, progress: StepProgress, kind: Kind) -> bool:
+        """Return whether to postpone the message because an operator has paused the service.
+
+        Commits and rollbacks are still sent, because they release holds.
+        """
+        if progress.step.service not in self.paused or kind not in (Kind.PREPARE, Kind.PERFORM):
+            return False
+        if progress.step.operation == SEAL:
+            # The other databases may have prepared already.
+            return False
+        progress.note_error(ErrorCode.PAUSED, f"{progress.step.service} is paused by an operator")
+        if kind is _PREPARE and txn.outlasts_trouble:
+            # The step gets its full time once the pause is over.
+            resumed_ms = self._call.now_ms + PAUSED_CHECK_MS
+            txn.renew_deadline(max(txn.deadline_ms - txn.duration_ms, resumed_ms))
+        self.retry_at(txn, progress, PAUSED_CHECK_MS)
+        return True
+
+    def blocked_by_breaker(self, txn: Transaction, progress: StepProgress) -> bool:
+        """Return whether to postpone the message because the circuit breaker is open."""
+        wait_ms = self.service_limits.breaker_wait_ms(txn.id, progress, self._call.now_ms)
+        if not wait_ms:
+            return False
+        if txn.state is TransactionState.PREPARING and not progress.error_code:
+            progress.note_error(ErrorCode.UNAVAILABLE, "its circuit breaker is open")
+        self.retry_at(txn, progress, wait_ms)
+        return True
+
+    def log(self, txn: Transaction, event: str, level: str, **fields: Any) -> None:
+        self._call.log(LogEvent(event, level, txn.id, **fields))
+
+    def log_step(
+        self, txn: Transaction, event: str, progress: StepProgress, reply: Reply | None
+    ) -> None:
+        code, message = (reply.code, reply.message) if reply else ("", "")
+        self.log(
+            txn,
+            event,
+            "DEBUG",
+            service=progress.step.service,
+            step=progress.step.name,
+            attempt=progress.attempt,
+            code=code,
+            message=message,
+        )
+
+    def _postponed(self, txn: Transaction, progress: StepProgress) -> bool:
+        if self.service_limits.open_breakers and self.blocked_by_breaker(txn, progress):
+            return True
+        now_ms, step = self._call.now_ms, progress.step
+        if not progress.attempt or self.service_limits.may_retry(progress, now_ms):
+            return False
+        policy = step.prepare_retry if progress.phase is Phase.SENT else step.finish_retry
+        # Add jitter, so that postponed messages do not all become due at the same time.
+        wait_ms = policy.postponed_ms(now_ms, f"{txn.id}/{step.name}")
+        if progress.waits and progress.is_unattended:
+            wait_ms = max(wait_ms, self.service_limits.queue_for_budget(progress, now_ms))
+        self.retry_at(txn, progress, wait_ms)
+        return True
+
+
+def _for_provider(
+    command: Command, txn: Transaction, progress: StepProgress, now_ms: int
+) -> Command:
+    """Add the fields by which a service schedules its external calls."""
+    if command.kind is _PREPARE and not progress.execution:
+        backlog = _backlog_of(txn) if progress.is_unattended else ""
+        return replace(command, left_ms=_left_ms(txn, progress, now_ms), backlog=backlog)
+    return replace(command, backlog=txn.begun.saga) if progress.step.after_commit else command
+
+
+def _left_ms(txn: Transaction, progress: StepProgress, now_ms: int) -> int:
+    if progress.step.prepare_retry.exhausted(progress.failures):
+        return 0
+    return max(min(txn.expires_ms, progress.timeout_ms) - now_ms, 1)
+
+
+def _backlog_of(txn: Transaction) -> str:
+    """Keep the sagas apart, and within each one the flows that have slept from the new ones."""
+    return f"{txn.begun.saga}/woken" if has_waited(txn) else txn.begun.saga
+
+
+def _completed(command: Command, txn: Transaction, service: str) -> Command:
+    """Add the fields for holds, for started transactions and for services' own databases."""
+    if txn.held.execution:
+        command = replace(command, held=txn.held.execution, unsettled=txn.held.unsettled)
+    if (origin := txn.begun.origin) is not None:
+        command = replace(command, may_park=True, identity=origin.identity)
+    if txn.has_no_caller:
+        command = replace(command, has_no_caller=True)
+    elif is_woken_by_timer(txn):
+        is_brief = txn.woken_ms < txn.begun.deadline_ms
+        command = replace(command, has_no_caller=not is_brief, has_slept_briefly=is_brief)
+    if txn.hold_waits and txn.execution is not None and command.kind is _PREPARE:
+        command = replace(command, ticket=txn.execution.tickets.get(service, 0))
+    is_sql = command.execution and command.kind is _PREPARE and service in txn.databases
+    if not is_sql or txn.execution is None:
+        return command
+    return replace(
+        command,
+        identity=OrderName.of(txn.begun).encode(),
+        retried=txn.decision_may_be_lost,
+        ticket=txn.execution.tickets.get(service, 0),
+        has_called=txn.execution.has_called,
+        lost_calls=txn.driver.lost_calls(txn, service),
+    )

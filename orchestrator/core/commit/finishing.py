@@ -1,0 +1,390 @@
+"""The second phase: commits, rollbacks and performs, the outcome, and the end of a transaction.
+
+Each message is retried until it is acknowledged. A step that keeps failing is parked for an
+operator, and retried slowly.
+
+A serializable service may first answer APPLIED, which is enough for the outcome. The message is
+then repeated, and the service syncs before it acknowledges. An ended transaction is thus durable
+at every service.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from raytx.orchestrator.core.commit.attempts import Attempts
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.commit.parking import MANUAL_CODES, Parking
+from raytx.orchestrator.core.commit.requests import build_request, logged_request
+from raytx.orchestrator.core.counters import Counts
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.locks.locking_steps import finishing_execution
+from raytx.orchestrator.core.recovery.quarantine import Trials
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.states import Phase, RunState, StateEvent, StepEvent, Trust
+from raytx.orchestrator.core.state.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.state.timers import BUCKET_MS
+from raytx.orchestrator.core.state.transaction import Transaction, unknown_results
+from raytx.orchestrator.definitions.saga import DEADLINE_MS_MAX, BuilderError
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.messages import SEAL, Kind, Reply, Status
+from raytx.orchestrator.wire.records import Acknowledged, Ended, Sent, TransactionState
+from raytx.orchestrator.wire.sends import OWN_SERVICE
+
+# A service's applied messages are repeated together at this interval, so that they share one sync.
+# It is a multiple of `BUCKET_MS`.
+SYNC_EVERY_MS = 160
+# Enum members are bound to globals for speed; see `two_phase_commit`.
+_PREPARING, _COMMITTING = TransactionState.PREPARING, TransactionState.COMMITTING
+_ABORTING, _RUNNING = TransactionState.ABORTING, RunState.RUNNING
+_WAITING, _FINISHING = Phase.WAITING, Phase.FINISHING
+_SUSPECT, _QUARANTINED = Trust.SUSPECT, Trust.QUARANTINED
+_COMMIT, _ROLLBACK, _PERFORM = Kind.COMMIT, Kind.ROLLBACK, Kind.PERFORM
+_ACK, _APPLIED = Status.ACK, Status.APPLIED
+_SEND_FINISH, _ACKNOWLEDGE = StepEvent.SEND_FINISH, StepEvent.ACKNOWLEDGE
+
+
+class Finishing:
+    """Carries out durable decisions, and rolls back the steps that flows have abandoned."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        attempts: Attempts,
+        *,
+        parking: Parking,
+        trials: Trials,
+        serializable: Collection[str],
+        apply_wait_ms: int,
+    ) -> None:
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._attempts, self._serializable = attempts, serializable
+        self.apply_wait_ms = apply_wait_ms
+        self._service_limits = delivery.service_limits
+        self.counts = Counts()
+        self._parking, self._trials = parking, trials
+        # Stagger the services' syncs, because one burst of repeated commits would delay orders.
+        self._sync_phases_ms = {
+            service: SYNC_EVERY_MS // BUCKET_MS * number // len(serializable) * BUCKET_MS
+            for number, service in enumerate(sorted(serializable))
+        }
+
+    def finish(self, txn: Transaction) -> None:
+        """Send whichever commits, rollbacks and performs are ready, and report the outcome."""
+        assert txn.decided is not None
+        commit = txn.state is _COMMITTING
+        # A flow's COMMIT names the steps to commit. Every other step is rolled back, even if it was
+        # refused.
+        named = None if txn.decided.commits is None else set(txn.decided.commits)
+        if self._serializable:
+            txn.choose_sync(self._serializable)
+        for progress in txn.steps.values():
+            if progress.phase >= _FINISHING or progress.step.is_performed:
+                continue
+            if commit and (named is None or progress.step.name in named):
+                self._send_finish(txn, progress, _COMMIT)
+            elif progress.phase is not _WAITING or _may_have_prepared(txn, progress):
+                self._rollback_in_order(txn, progress)
+            else:
+                # The step's prepare was never sent, so there is nothing to undo.
+                txn.move_step(progress, StepEvent.SKIP)
+        self.report_outcome(txn)
+        self.perform_ready(txn)
+        self.end_if_done(txn)
+
+    def roll_back_abandoned(self, txn: Transaction, progress: StepProgress) -> None:
+        """Roll back a flow's step before the decision, once a durable stage has abandoned it."""
+        self._call.effects.urgent.add(progress.step.service)
+        self._send_finish(txn, progress, _ROLLBACK)
+
+    def on_reply(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        if reply.status is not _ACK and not _has_no_result(txn, progress, reply):
+            self._on_not_acknowledged(txn, progress, reply)
+            return
+        txn.move_step(progress, _ACKNOWLEDGE)
+        progress.stop_timer()
+        self._service_limits.on_answer(progress, reply.attempt, self._call.now_ms)
+        if txn.decided is None:
+            return
+        if progress.result is None:
+            txn.set_result(progress, reply.result)
+        if progress.execution or progress.step.service == OWN_SERVICE:
+            self._tell_log(txn, progress, reply)
+        if progress.parked and (progress.resolved or not txn.ended):
+            self._parking.unpark_step(txn, progress)
+        # After recovery, the outcome may also have been waiting for this step's result.
+        if txn.callers and (not txn.counts.unapplied or txn.run_state is not _RUNNING):
+            self.report_outcome(txn)
+        if progress.kind is _ROLLBACK and txn.plan and txn.plan.order:
+            self._rollback_freed(txn, txn.plan.order.freed_by(txn, progress.step))
+        if txn.counts.performs_waiting:
+            self.perform_ready(txn, progress.step)
+        if not txn.counts.unfinished or txn.may_be_parked:
+            self.end_if_done(txn)
+
+    def report_outcome(self, txn: Transaction) -> None:
+        """Answer all callers, if the decision is durable and the results of a commit are known.
+
+        The answer also waits until the services have applied the decision, so that a caller reads
+        its own writes. That wait ends after `apply_wait_ms`, or when a step is parked.
+        """
+        if not txn.callers or txn.decided is None:
+            return
+        if txn.counts.votes_missing and _awaits_results(txn):
+            return
+        if txn.counts.unapplied and self._call.now_ms < txn.apply_until_ms and not txn.ended:
+            self._delivery.arm(txn, txn.apply_until_ms)
+            return
+        for caller in txn.callers:
+            self._call.effects.outcomes.append((caller, txn.outcome(caller.number)))
+        txn.callers.clear()
+
+    def perform_ready(self, txn: Transaction, acknowledged: AnyStep | None = None) -> None:
+        """Send each perform whose inputs are known, once the decision is durable.
+
+        The `after_abort` steps wait for the rollbacks. A step is parked if it reads the result of a
+        step that an operator resolved, because that result stays unknown. If only one step has
+        changed since the last call, pass that step as `acknowledged`.
+        """
+        if not txn.counts.performs_waiting or txn.state is _PREPARING:
+            return
+        if txn.state is _ABORTING and not txn.is_rolled_back:
+            return
+        for step in _performs_to_try(txn, acknowledged):
+            progress = txn.steps[step.name]
+            if progress.phase is not _WAITING or (progress.parked and progress.due_ms != NEVER_MS):
+                # A step that an earlier incarnation parked has no due time, so this condition does
+                # not skip such a step.
+                continue
+            if progress.error_code in MANUAL_CODES:
+                continue
+            unknown = unknown_results(txn, step)
+            if not unknown:
+                self.perform(txn, progress)
+            elif all(txn.steps[name].resolved for name in unknown):
+                self._park(
+                    txn,
+                    progress,
+                    ErrorCode.SERVICE_UNAVAILABLE,
+                    f"this step needs the result of {', '.join(unknown)}, but an operator "
+                    "resolved that step, and its service has not reported a result",
+                )
+
+    def perform(self, txn: Transaction, progress: StepProgress) -> None:
+        if (request := logged_request(progress.step)) is None:
+            request = self._built(txn, progress)
+        if request is not None:
+            self._send_finish(txn, progress, _PERFORM, request)
+
+    def park_if_exhausted(self, txn: Transaction, progress: StepProgress) -> None:
+        """Park a commit, rollback or perform that is about to exceed its attempts."""
+        if progress.step.finish_retry.exhausted(progress.failures):
+            self._park(
+                txn,
+                progress,
+                progress.error_code or ErrorCode.SERVICE_UNAVAILABLE,
+                progress.error_message or f"no answer after {progress.attempt} attempts",
+            )
+
+    def end_if_done(self, txn: Transaction) -> None:
+        """End the transaction if every step has been acknowledged or resolved."""
+        if txn.may_be_parked:
+            self._open.update_slot(txn)
+        if not txn.is_finished or txn.state not in (_COMMITTING, _ABORTING):
+            return
+        if txn.saga is None and not txn.knows_steps:
+            # Without the saga's definition it is unknown which steps must be acknowledged.
+            return
+        if not txn.ended:
+            txn.end()
+            assert txn.decided is not None
+            self._call.append(Ended(txn.id, self._call.wall_ms))
+            self.counts.end(
+                txn.begun.saga, txn.decided.code, self._call.wall_ms - txn.decided.at_ms
+            )
+        # Resolved steps are retried until their ledgers agree.
+        if txn.is_unsettled:
+            self._open.update_slot(txn)
+            return
+        txn.move(StateEvent.ALL_ACKNOWLEDGED)
+        self.forget(txn)
+
+    def forget(self, txn: Transaction) -> None:
+        """Remove a transaction that has ended, sleeps, or belongs to another shard."""
+        for progress in txn.steps.values():
+            if progress.awaits_service or progress.awaits_outside:
+                progress.stop_awaiting()
+        txn.driver.stop(txn)
+        self._open.forget(txn)
+
+    def _tell_log(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        """Record the acknowledgement of a start, a signal, or a COMMIT's last locking step."""
+        if not progress.execution and reply.result:
+            # The log lacks this record if the step has joined an existing transaction or event.
+            self._call.append(Sent(txn.id, reply.step, reply.result.decode(), self._call.wall_ms))
+        elif progress.execution and txn.state is _COMMITTING:
+            txn.count_logged_votes(-1)
+            # An Ended record deletes the carried votes too.
+            if not (txn.counts.votes_in_log or txn.is_finished or txn.ended):
+                self._call.append(Acknowledged(txn.id))
+
+    def _on_applied(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        now_ms = self._call.now_ms
+        self._service_limits.on_answer(progress, reply.attempt, now_ms)
+        txn.note_applied(progress)
+        since_ms = (now_ms - self._sync_phases_ms.get(progress.step.service, 0)) % SYNC_EVERY_MS
+        self._delivery.retry_at(txn, progress, SYNC_EVERY_MS - since_ms)
+        if progress.result is None:
+            txn.set_result(progress, reply.result)
+        if not txn.counts.unapplied or txn.run_state is not _RUNNING:
+            self.report_outcome(txn)
+        if txn.counts.performs_waiting:
+            self.perform_ready(txn, progress.step)
+
+    def _on_not_acknowledged(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        if reply.status is _APPLIED:
+            self._on_applied(txn, progress, reply)
+        elif reply.status is Status.VIOLATION and txn.decided is not None:
+            # A ledger would give the same answer to a retry.
+            progress.stop_timer()
+            self._service_limits.on_transient(progress, self._call.now_ms)
+            self._park(txn, progress, reply.code or ErrorCode.VIOLATION, reply.message)
+            if progress.step.operation == SEAL:
+                # A database may get its data back, and its service must confirm a resolution.
+                self._retry_finish(txn, progress, reply)
+        elif reply.status is Status.WORKING:
+            self._attempts.on_working(txn, progress, reply)
+        elif reply.attempt == progress.attempt:
+            self._attempts.note_transient(txn, progress, reply)
+            self._retry_finish(txn, progress, reply)
+
+    def _retry_finish(self, txn: Transaction, progress: StepProgress, reply: Reply) -> None:
+        policy = progress.step.finish_retry
+        # Only a perform, or a commit at an external provider, can be refused. Such a refusal needs
+        # an operator.
+        refused = reply.status is Status.NO
+        has_new_reason = (
+            progress.parked
+            and progress.step.service == OWN_SERVICE
+            and reply.code != progress.error_code
+            and (refused or reply.code == ErrorCode.UNKNOWN)
+        )
+        if has_new_reason:
+            # Park the step afresh, so that the operator sees why its target refuses it now.
+            progress.set_parked(parked=False)
+        progress.note_error(reply.code, reply.message)
+        self._delivery.log_step(txn, "retry", progress, reply)
+        if refused or has_new_reason or policy.exhausted(progress.failures):
+            self._park(txn, progress, reply.code, reply.message)
+        elif (
+            progress.waits
+            and self._call.wall_ms - txn.waits[reply.step].since_ms >= DEADLINE_MS_MAX
+        ):
+            # This step has no deadline, so waiting forever would block the log's retention.
+            self._park(
+                txn, progress, ErrorCode.TIMEOUT, f"the step has waited for a day: {reply.message}"
+            )
+        if reply.code == ErrorCode.KEY_ABORTED:
+            # Only an operator may retry this start. Once the key has expired, a retry would revive
+            # a transaction that was cancelled on purpose.
+            progress.stop_timer()
+            return
+        delay_ms = policy.delay_ms(progress.attempt, f"{txn.id}/{progress.step.name}/finish")
+        if progress.parked:
+            delay_ms = policy.backoff_ms_max
+        self._delivery.retry_at(txn, progress, max(delay_ms, reply.retry_after_ms))
+
+    def _park(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        """Mark a step as one that needs an operator; its message is retried slowly."""
+        # An operator can resolve a step only after the decision.
+        if progress.parked or txn.ended or txn.decided is None:
+            return
+        self._parking.park_step(txn, progress, code, message)
+        self.report_outcome(txn)
+        if progress.kind is _ROLLBACK:
+            # Continue, because neither the rollbacks of earlier steps nor the `after_abort` steps
+            # wait for a parked rollback.
+            self.finish(txn)
+
+    def _rollback_freed(self, txn: Transaction, names: Iterable[str]) -> None:
+        """After a step is rolled back, roll back the steps that were prepared before it."""
+        for name in names:
+            progress = txn.steps[name]
+            if progress.phase < _FINISHING and not progress.step.is_performed:
+                self._rollback_in_order(txn, progress)
+
+    def _rollback_in_order(self, txn: Transaction, progress: StepProgress) -> None:
+        """Send the rollback, unless the saga's order asks for another step's rollback first.
+
+        A locking step is rolled back at once, because releasing locks runs no app code.
+        """
+        order, step = txn.plan.order if txn.plan else None, progress.step
+        if order is None or step.service in self._serializable or not order.must_wait(txn, step):
+            self._send_finish(txn, progress, Kind.ROLLBACK)
+
+    def _built(self, txn: Transaction, progress: StepProgress) -> bytes | None:
+        """Build a perform's request; return None if its builder fails or may not run yet."""
+        if txn.saga is None:
+            why = f"flow {txn.begun.saga!r} version {txn.begun.version} is not in the deployed app"
+            self._park(txn, progress, ErrorCode.UNKNOWN_SAGA, why)
+        elif txn.trust is _SUSPECT:
+            self._trials.request(txn)
+        elif txn.trust is _QUARANTINED:
+            why = "quarantined: no user code runs for this transaction"
+            self._park(txn, progress, ErrorCode.QUARANTINED, why)
+        else:
+            try:
+                return build_request(txn, progress.step, self._call)
+            except BuilderError as error:
+                message = self._attempts.log_builder_error(txn, progress, error)
+                self._park(txn, progress, ErrorCode.BUILDER_FAILED, message)
+                self._delivery.retry_at(txn, progress, progress.step.finish_retry.backoff_ms_max)
+        return None
+
+    def _send_finish(
+        self, txn: Transaction, progress: StepProgress, kind: Kind, request: bytes = b""
+    ) -> None:
+        step = progress.step
+        txn.move_step(progress, _SEND_FINISH)
+        execution = progress.execution
+        if step.service in self._serializable and txn.decided is not None:
+            execution = finishing_execution(txn.decided, kind)
+            txn.count_logged_votes(execution > 0 and txn.state is _COMMITTING)
+        progress.begin_finish(kind, request, execution)
+        if txn.callers and self.apply_wait_ms and not step.is_performed:
+            self._call.effects.urgent.add(step.service)
+        self._delivery.send_first(txn, progress)
+
+
+def _may_have_prepared(txn: Transaction, progress: StepProgress) -> bool:
+    """Whether an earlier process, wake or execution may have sent a step that now is unsent."""
+    return txn.recovered or txn.driver.logs_steps or progress.execution > 0
+
+
+def _awaits_results(txn: Transaction) -> bool:
+    if txn.driver.logs_steps or txn.state is not _COMMITTING:
+        return False
+    unknown = (progress for progress in txn.steps.values() if progress.result is None)
+    return not all(
+        progress.phase is Phase.DONE or progress.parked or progress.step.after_commit
+        for progress in unknown
+    )
+
+
+def _performs_to_try(txn: Transaction, acknowledged: AnyStep | None) -> Iterable[AnyStep]:
+    if txn.driver.logs_steps or txn.saga is None or txn.state is not _COMMITTING:
+        return [progress.step for progress in txn.steps.values() if progress.step.is_performed]
+    if acknowledged is not None and not txn.recovered and not txn.may_be_parked:
+        # The results of all prepares are known, so only the direct successors can be ready.
+        return txn.saga.followers[acknowledged.name]
+    return txn.saga.performs
+
+
+def _has_no_result(txn: Transaction, progress: StepProgress, reply: Reply) -> bool:
+    """Whether a commit that was resent to fetch a step's result found no committed row.
+
+    The row is missing if the step was added to the saga after the transaction had ended.
+    """
+    return txn.ended and reply.status is Status.VIOLATION and not progress.resolved

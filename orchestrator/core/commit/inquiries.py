@@ -1,0 +1,171 @@
+"""Answers to services that hold a prepared step or a lock row and have heard no decision.
+
+A service never releases a hold or lock on its own. If an inquiry gets no answer, the service asks
+again later.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.locks.locking_steps import (
+    EXECUTIONS_PER_WAKE,
+    execution_of,
+    finishing_execution,
+    release_command,
+)
+from raytx.orchestrator.core.state.states import Phase, RunState, Trust
+from raytx.orchestrator.core.state.transaction import Transaction, fate_of
+from raytx.orchestrator.wire.erasure import ERASED
+from raytx.orchestrator.wire.ids import began_ms_of
+from raytx.orchestrator.wire.messages import (
+    Command,
+    Inquiry,
+    Kind,
+    counter_of_execution,
+    epoch_of_execution,
+)
+from raytx.orchestrator.wire.records import (
+    NO_PART,
+    Begun,
+    Decided,
+    Decision,
+    FlowRecords,
+    Part,
+    StoredTransaction,
+)
+
+
+def answer_open(txn: Transaction, inquiry: Inquiry) -> Command | None:
+    """Answer an inquiry about a transaction that is in the shard's memory.
+
+    If the transaction is waiting on `NotYet`, a lock, an operator or the rollback of another step,
+    the answer is an empty prepare, which tells the service that the step is not in doubt.
+    """
+    if txn.decided is not None:
+        if not txn.may_finish(inquiry.step):
+            return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
+        progress = txn.steps.get(inquiry.step)
+        resolved = progress.resolved if progress else inquiry.step in txn.resolved_steps
+        return _identified(settle(inquiry, txn.decided, txn.epoch, resolved=resolved), txn.begun)
+    if _is_orphan(txn, inquiry):
+        return _release(inquiry, txn.epoch, txn.held)
+    progress = txn.steps.get(inquiry.step)
+    if progress is not None and progress.phase >= Phase.FINISHING and not inquiry.execution:
+        # The flow has abandoned this step.
+        return _identified(_release(inquiry, txn.epoch), txn.begun)
+    if txn.is_waiting or txn.waits_for_lock or txn.run_state is RunState.PARKED:
+        return Command(txn.id, inquiry.step, Kind.PREPARE, 0, txn.epoch, "")
+    return None
+
+
+def answer_stored(stored: StoredTransaction, inquiry: Inquiry, epoch: int) -> Command | None:
+    """Answer an inquiry about a transaction that exists only in the log."""
+    if (records := stored.sleeper) is not None:
+        # A sleeper needs no locks, so its entry is an orphan or a hold. The holds of a cancelled
+        # sleeper are rolled back when the sleeper wakes.
+        is_over = inquiry.execution or _may_roll_back(records, inquiry.step)
+        if inquiry.is_sealed:
+            # The vote of a later wake means that the log has lost that wake.
+            wakes = counter_of_execution(inquiry.execution) // EXECUTIONS_PER_WAKE
+            is_over = wakes <= len(records.wakes)
+        command = _release(inquiry, epoch, records.held_part) if is_over else None
+    elif inquiry.execution and _is_erased_abort(stored):
+        # A final rollback would store the request and result of this late prepare in the ledger.
+        command = _release(inquiry, epoch)
+    else:
+        command = None if stored.decided is None else settle(inquiry, stored.decided, epoch)
+    return command and _identified(command, stored.begun)
+
+
+def answer_unknown(inquiry: Inquiry, epoch: int, watermark_ms: int) -> Command | None:
+    """Answer an inquiry about a transaction that the log does not know.
+
+    A transaction below the watermark has ended and been purged, so its lock row must come from a
+    late prepare. A carried row may belong to a transaction whose Begun was never stored. Any other
+    row may belong to a decision that the log has lost, and is never rolled back.
+    """
+    if inquiry.is_sealed:
+        # A restore of the service's own database can bring back the vote of a purged commit.
+        return None
+    if inquiry.is_carried or (
+        inquiry.execution and began_ms_of(inquiry.transaction) < watermark_ms
+    ):
+        return _release(inquiry, epoch)
+    return None
+
+
+def is_asleep(stored: StoredTransaction) -> bool:
+    """Whether the transaction is asleep and undecided.
+
+    Services may stop asking about a sleeper's holds, because it will finish them after it
+    wakes.
+    """
+    return stored.decided is None and stored.sleeper is not None
+
+
+def settle(inquiry: Inquiry, decided: Decided, epoch: int, *, resolved: bool = False) -> Command:
+    """The commit or rollback of a step of a decided transaction."""
+    kind = fate_of(decided, inquiry.step, is_locking=inquiry.execution > 0)
+    if kind is Kind.COMMIT and inquiry.execution and not decided.execution:
+        # The flow committed without any locking steps, so this lock row must be released.
+        return _release(inquiry, epoch)
+    execution = inquiry.execution and finishing_execution(decided, kind)
+    return Command(
+        inquiry.transaction,
+        inquiry.step,
+        kind,
+        0,
+        epoch,
+        "",
+        resolved=resolved or decided.is_resolved,
+        execution=execution,
+    )
+
+
+def _is_erased_abort(stored: StoredTransaction) -> bool:
+    is_aborted = stored.decided is not None and stored.decided.decision is Decision.ABORT
+    return is_aborted and stored.begun.input == ERASED
+
+
+def _is_orphan(txn: Transaction, inquiry: Inquiry) -> bool:
+    """Whether to drop a lock row of an earlier execution, or to turn it into a hold.
+
+    A row from before a crash is normally kept, so that the new execution reads the same values. The
+    row must be dropped if its transaction is idle. It must also be dropped if the transaction is
+    waiting for a lock, because the row may then be part of a deadlock.
+    """
+    if not inquiry.execution or inquiry.execution >= execution_of(txn).number:
+        return False
+    if inquiry.is_sealed and txn.decision_may_be_lost:
+        return False
+    if inquiry.execution <= txn.held.execution:
+        return True
+    if txn.run_state is RunState.QUEUED:
+        # A suspect may have a stored decision that has not been applied yet.
+        return txn.trust is Trust.SUSPECT and txn.plan is None
+    is_idle = txn.is_parked or txn.is_waiting or execution_of(txn).stalled is not None
+    return epoch_of_execution(inquiry.execution) == txn.epoch or txn.waits_for_lock or is_idle
+
+
+def _may_roll_back(records: FlowRecords, step: str) -> bool:
+    """Whether a sleeper has abandoned this step, and no other step must be rolled back first."""
+    abandoned = records.abandoned()
+    if step not in abandoned:
+        return False
+    if not records.rolls_back_in_reverse:
+        return True
+    for stage in reversed(records.stages):
+        names = {step.name for step in stage.steps}
+        if step in names or not all(abandoned.get(name, True) for name in names):
+            return step in names
+    return False
+
+
+def _identified(command: Command, begun: Begun) -> Command:
+    """Add the identity, which a commit or rollback at a provider needs for its keys."""
+    return replace(command, identity=begun.origin.identity) if begun.origin else command
+
+
+def _release(inquiry: Inquiry, epoch: int, held: Part = NO_PART) -> Command:
+    return release_command(inquiry.transaction, inquiry.step, epoch, inquiry.execution, held)

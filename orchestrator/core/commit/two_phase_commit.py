@@ -1,0 +1,201 @@
+"""The protocol of one transaction: prepare its steps in order, decide once, then finish every step.
+
+This module builds the parts of the protocol, and dispatches each reply and timer to them. A vote
+travels in one direction: from `votes`, or `locking_votes`, to the transaction's `driver`, and from
+there to `prepares` for the next step, or to `decisions`. A stored decision goes to `finishing`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from itertools import chain
+from operator import attrgetter
+
+from raytx.orchestrator.core.commit.attempts import Attempts
+from raytx.orchestrator.core.commit.decisions import Decisions
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.commit.finishing import Finishing
+from raytx.orchestrator.core.commit.parking import Parking
+from raytx.orchestrator.core.commit.prepares import Prepares
+from raytx.orchestrator.core.commit.votes import Votes
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.locks.held_keys import HeldKeys
+from raytx.orchestrator.core.locks.locking_steps import Executions
+from raytx.orchestrator.core.locks.locking_votes import LockingVotes
+from raytx.orchestrator.core.recovery.quarantine import Trials
+from raytx.orchestrator.core.recovery.receipt_checks import CHECK_STEP, ReceiptChecks
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.states import Phase, RunEvent, RunState
+from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.wire.messages import Kind, Reply, Status
+from raytx.orchestrator.wire.records import TransactionState
+
+# Every message needs these enum members, and looking one up costs as much as a function call. They
+# are therefore bound to globals, here and in other modules of the core.
+_SENT, _FINISHING = Phase.SENT, Phase.FINISHING
+_NEW = RunState.NEW
+_FENCED, _PREPARE = Status.FENCED, Kind.PREPARE
+_timers_of = attrgetter("due_ms", "timeout_ms")
+
+
+class TwoPhaseCommit:
+    """Moves open transactions forward."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        *,
+        serializable: Collection[str],
+        apply_wait_ms: int,
+        quarantine_after: int,
+        receipts: ReceiptChecks,
+    ) -> None:
+        self.call, self.delivery = call, delivery
+        self.service_limits = delivery.service_limits
+        shared = call, delivery, open_transactions
+        self.executions = executions = Executions(*shared, serializable)
+        self.attempts = attempts = Attempts(*shared)
+        self.parking = parking = Parking(*shared, attempts, executions)
+        self.trials = Trials(*shared, parking, quarantine_after)
+        self.finishing = Finishing(
+            *shared,
+            attempts,
+            parking=parking,
+            trials=self.trials,
+            serializable=executions.serializable,
+            apply_wait_ms=apply_wait_ms,
+        )
+        parts = call, delivery, attempts, executions, parking
+        self.receipts = receipts
+        self.decisions = decisions = Decisions(*parts, self.finishing, open_transactions, receipts)
+        self.prepares = prepares = Prepares(*parts, decisions)
+        self.votes = votes = Votes(*parts, decisions, prepares)
+        self.held_keys = HeldKeys(*shared, executions, self.on_reply)
+        self.locking_votes = LockingVotes(
+            call, delivery, executions, decisions, prepares, votes, self.held_keys
+        )
+
+    def start(self, txn: Transaction) -> None:
+        """Send the first prepares once Begun is durable, or abort if a caller has cancelled."""
+        if is_early := txn.is_early:
+            txn.set_early(is_early=False)
+        if txn.run_state is _NEW:
+            txn.move_run(RunEvent.BEGIN)
+        if txn.cancelled:
+            self.decisions.decide_cancelled(txn)
+        elif not is_early:
+            txn.driver.start(txn)
+        elif txn.is_undecided and _has_awaited_begun(txn):
+            txn.driver.proceed(txn)
+
+    def start_early(self, txn: Transaction) -> None:
+        """Send the first prepares at once, and let Begun wait for the transaction's next record."""
+        txn.set_early(is_early=True)
+        self.call.effects.early.append(txn.id)
+        txn.driver.start(txn)
+
+    def on_reply(self, txn: Transaction, reply: Reply) -> None:
+        progress = txn.steps.get(reply.step)
+        if progress is None:
+            self._on_unknown_step(txn, reply)
+        elif reply.status is _FENCED:
+            self.call.effects.fenced.add(txn.partition)
+        elif reply.kind is not progress.kind or reply.execution != progress.execution:
+            # The reply belongs to an earlier message of the step.
+            return
+        elif progress.execution and progress.kind is _PREPARE:
+            self.locking_votes.on_reply(txn, progress, reply)
+        elif progress.phase is _SENT:
+            self.votes.on_reply(txn, progress, reply)
+        elif progress.phase is _FINISHING:
+            self.finishing.on_reply(txn, progress, reply)
+            if txn.decided is None:
+                txn.driver.on_rollback_reply(txn, progress, reply.code)
+        # `Coordinator.receive` reviews the waits of a decided transaction once for each batch.
+        if txn.waits and txn.decided is None:
+            self.attempts.review_waits(txn)
+
+    def on_due(self, txn: Transaction) -> None:
+        """Handle whichever is due: a transaction's deadline, step retries, or delayed outcome."""
+        now_ms = self.call.now_ms
+        if txn.driver.due_ms(txn) <= now_ms:
+            txn.driver.on_due(txn)
+        if (
+            txn.state is TransactionState.PREPARING
+            and txn.deciding is None
+            and now_ms >= txn.expires_ms
+        ):
+            self.votes.on_deadline(txn)
+        # Iterate over a copy, because a flow that gives up on a step may add other steps.
+        for progress in list(txn.steps.values()):
+            # No step is due while a decision is on its way.
+            if progress.timeout_ms <= now_ms:
+                self.votes.time_out(txn, progress)
+            elif progress.due_ms <= now_ms:
+                self.retry_step(txn, progress)
+        if txn.execution is not None and txn.decided is None:
+            self.executions.give_way_if_stalled(txn)
+        if txn.waits:
+            self.attempts.review_waits(txn)
+        self._rearm(txn)
+        self.finishing.report_outcome(txn)
+
+    def retry_step(
+        self, txn: Transaction, progress: StepProgress, *, by_operator: bool = False
+    ) -> None:
+        """Resend a step's message, or send the message for the first time if it was delayed.
+
+        When an operator requests the retry, the previous attempt does not count as a timeout or as
+        the final attempt.
+        """
+        delivery = self.delivery
+        if delivery.paused and delivery.blocked_by_pause(txn, progress, progress.pending_kind):
+            return
+        unanswered = progress.attempt > progress.answered_attempt and not by_operator
+        if unanswered:
+            self.service_limits.on_timeout(txn.id, progress, self.call.now_ms)
+        if progress.phase in (Phase.SENT, Phase.YES):
+            self.votes.resend(txn, progress, unanswered=unanswered)
+        elif progress.phase is Phase.WAITING:
+            # The step is a delayed prepare, or a perform whose request could not be built.
+            progress.stop_timer()
+            send = self.finishing.perform if progress.step.is_performed else self.prepares.send
+            send(txn, progress)
+        else:
+            if progress.phase is Phase.FINISHING and not by_operator:
+                self.finishing.park_if_exhausted(txn, progress)
+            delivery.resend(txn, progress, unanswered=unanswered)
+
+    def _rearm(self, txn: Transaction) -> None:
+        txn.set_timer(NEVER_MS)
+        due_ms = min(chain.from_iterable(map(_timers_of, txn.steps.values())), default=NEVER_MS)
+        if txn.state is TransactionState.PREPARING and txn.deciding is None:
+            due_ms = min(due_ms, txn.expires_ms, txn.driver.due_ms(txn))
+            due_ms = min(due_ms, txn.fault.retry_ms) if txn.fault else due_ms
+        self.delivery.arm(txn, due_ms)
+
+    def _on_unknown_step(self, txn: Transaction, reply: Reply) -> None:
+        # The steps of an earlier execution may have been forgotten, as may a finished check.
+        if not (reply.execution or reply.step.startswith(CHECK_STEP)):
+            self.delivery.log(
+                txn,
+                "unknown_step",
+                "ERROR",
+                step=reply.step,
+                code=reply.code,
+                message=reply.message,
+            )
+
+
+def _has_awaited_begun(txn: Transaction) -> bool:
+    """Whether `Prepares.send` has delayed a step of an early transaction.
+
+    A flow without such a step may have proposed a stage, which it must not propose again.
+    """
+    is_cautious = txn.execution is not None and txn.execution.caution
+    return bool(is_cautious) and any(
+        progress.phase is Phase.WAITING for progress in txn.steps.values()
+    )

@@ -1,0 +1,1 @@
+"""Protects a shard and its services from overload: admission, bulkheads, breakers and deferrals."""

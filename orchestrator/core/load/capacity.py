@@ -1,0 +1,110 @@
+"""Decides whether a shard has room for a new transaction of a saga."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.load.admission import NO_NEEDS, Needs, retry_after_ms
+from raytx.orchestrator.core.load.service_limits import Overload, ServiceLimits
+from raytx.orchestrator.core.state.open_transactions import PARKED_PER_SLOT, OpenTransactions
+from raytx.orchestrator.wire.messages import Parent, SubmitRequest
+
+_SHARD_IS_FULL: Final = "the shard has reached its limit of open transactions"
+
+
+class Capacity:
+    """The limits of one shard, which all follow from `open_max`.
+
+    Attributes:
+        needs: the services of each saga, in the version that new transactions run.
+    """
+
+    def __init__(
+        self, call: CoreCall, transactions: OpenTransactions, limits: ServiceLimits, open_max: int
+    ) -> None:
+        self.needs: dict[str, Needs] = {}
+        self._call, self._open, self._limits = call, transactions, limits
+        self._open_max = open_max
+        # How many steps may wait for one service.
+        self._waiting_max = max(1, open_max // 2)
+        # How many steps may wait for the external calls of one operation.
+        self._outside_max = max(1, open_max // 4)
+        # A saga may have this many children or ticks even if a backlog has filled their bulkheads.
+        self._share = open_max // 64
+        # The result of `_overload_of` for each saga, during one batch of submits.
+        self._overloads: dict[str, Overload | None] = {}
+
+    def begin_batch(self) -> None:
+        self._overloads.clear()
+
+    def overload_for(self, request: SubmitRequest) -> Overload | None:
+        """Return the overload that keeps a submit of the current batch out, if there is one."""
+        saga, slots = request.saga, len(self._open)
+        if request.origin is not None and len(self._open.unattended) >= self._waiting_max:
+            return Overload("", "transactions without a caller have filled half of the shard")
+        if type(request.origin) is Parent:
+            # Parents that wait never keep their children out.
+            overload = self._overload_of_steps(saga, has_caller=False)
+            slots -= self._open.reserved
+        elif request.origin is not None:
+            overload = self._overload_of(saga, has_caller=False)
+        else:
+            if saga not in self._overloads:
+                self._overloads[saga] = self._overload_of(saga)
+            overload = self._overloads[saga]
+        if overload is None and slots >= self._open_max:
+            overload = self._overloads[saga] = self._full_shard()
+        return overload
+
+    def overloaded(self) -> dict[str, str]:
+        """Return the sagas that are refused as overloaded, with the reason."""
+        if len(self._open) >= self._open_max:
+            return dict.fromkeys(self.needs, _SHARD_IS_FULL)
+        if (
+            not self._open.waiting
+            and not self._open.parents
+            and not self._limits.may_find_overload(self._waiting_max, self._outside_max)
+        ):
+            return {}
+        return {
+            saga: overload.why
+            for saga, needs in self.needs.items()
+            if (overload := self._overload_of(saga)) and not self._limits.is_down(needs.required)
+        }
+
+    def full_ms(self) -> dict[str, int]:
+        """Return the sagas that are refused as overloaded, each with its retry delay in ms.
+
+        A saga that needs an unavailable service is not included, because it is refused with a
+        different code. Nor is a saga whose submits may wait for their turn.
+        """
+        return {
+            saga: retry_after_ms(len(self._open))
+            for saga in self.overloaded()
+            if not (self._overload_of(saga) or self._full_shard()).is_moving
+        }
+
+    def _full_shard(self) -> Overload:
+        """A full shard soon has room if some of its transactions only await acknowledgements."""
+        is_moving = any(txn.decided and txn.is_applied for txn in self._open.by_id.values())
+        return Overload("", _SHARD_IS_FULL, is_moving)
+
+    def _overload_of(self, saga: str, *, has_caller: bool = True) -> Overload | None:
+        if (count := len(self._open.parents.get(saga, ()))) >= self._waiting_max * PARKED_PER_SLOT:
+            return Overload("", f"{count} transactions of {saga} are waiting to start others")
+        return self._overload_of_steps(saga, has_caller=has_caller)
+
+    def _overload_of_steps(self, saga: str, *, has_caller: bool) -> Overload | None:
+        if self._open.waiting and (count := self._open.crowding(self._waiting_max).get(saga)):
+            return Overload("", f"{count} transactions of {saga} are parked or waiting on NotYet")
+        if not has_caller and len(self._open.started.get(saga, ())) < self._share:
+            return None
+        operations = self.needs.get(saga, NO_NEEDS).operations
+        return self._limits.find_overload(
+            operations,
+            self._waiting_max,
+            self._outside_max,
+            self._call.now_ms,
+            has_caller=has_caller,
+        )

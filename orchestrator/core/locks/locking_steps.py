@@ -1,0 +1,445 @@
+"""Locking steps: their entries at the services, waits for locks, and giving way.
+
+An execution is one run of a transaction's locking steps. A service replaces the transaction's entry
+when a step of a later execution arrives, so a new execution begins without any round trip. It is
+not logged. The transaction keeps its id, so it eventually becomes the oldest.
+
+A new execution begins if a step's request has changed with an earlier result, or if the transaction
+*gives way* for one of two reasons:
+
+- It is wounded, and it waits for a lock or its conditions lead to a transaction that does. Every
+  deadlock contains such a transaction.
+- It is *stalled* while others need its locks. The new execution is then suspended
+  until the stalled step is retried or, for a compensating step, until that step has voted.
+
+A transaction never gives way once it is *frozen*, which means that it has sent a compensating step
+whose request may rest on its locks, or that it is ending a part. A part with SQL steps is frozen
+only until its next locking step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from typing import NamedTuple
+
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.locks.chains import Chains
+from raytx.orchestrator.core.state.execution import Execution
+from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+from raytx.orchestrator.core.state.states import Phase, RunState, StepEvent
+from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import InvariantViolation
+from raytx.orchestrator.limits import ECHO_CHARS_MAX, LOCK_MS_MAX, clipped
+from raytx.orchestrator.wire.ids import is_id
+from raytx.orchestrator.wire.messages import (
+    A_CONNECTION,
+    A_ROW,
+    A_WORKER,
+    ALL_EXECUTIONS,
+    Caution,
+    Command,
+    Inquiry,
+    Kind,
+    LockWait,
+    first_execution,
+    seal_name,
+)
+from raytx.orchestrator.wire.records import Decided, Part
+
+# After this many restarts, a transaction becomes STRICT, so that its results no longer change.
+RESTARTS_BEFORE_STRICT = 8
+# A step leaves its chain if the first transaction of the chain is still busy after this time.
+CHAIN_WAIT_MS = 1_000
+# In a burst, the first transaction is only queued like all others, and restarts would add to the
+# queue. The wait therefore grows to this many of the service's response times, up to the maximum.
+CHAIN_WAIT_ANSWERS, CHAIN_WAIT_MS_MAX = 8, 15_000
+# A sleeping flow loses its execution counter, so each wake raises the first execution number by
+# this amount.
+EXECUTIONS_PER_WAKE = 1 << 15
+# A stalled flow with SQL steps frees its rows after this time, before the limit would abort it.
+STALL_MS_MAX = LOCK_MS_MAX * 3 // 4
+# A pause ends early for a last try when one in this many parts of the step's time is left.
+LAST_TRY_PARTS = 6
+_NEW = RunState.NEW
+
+
+class LockPlan(NamedTuple):
+    """A saga's locking steps, and the compensating steps that follow a locking step."""
+
+    locking: frozenset[str]
+    gated: frozenset[str]
+
+
+class LockWaitReport(NamedTuple):
+    """A step that waits for a lock, as operators see it.
+
+    `key` is None for a step that has voted, but whose vote rests on the undecided transaction
+    `holder`. `since_ms` is Unix ms.
+    """
+
+    transaction: str
+    saga: str
+    step: str
+    service: str
+    key: str | None
+    holder: str
+    since_ms: int
+
+
+class Executions:
+    """Begins, restarts and releases executions.
+
+    Attributes:
+        serializable: the services whose steps are locking steps.
+        waits: how many steps have had to wait for a lock, by service.
+        restarts: by saga.
+    """
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        open_transactions: OpenTransactions,
+        serializable: Collection[str],
+    ) -> None:
+        self.serializable = frozenset(serializable)
+        self.chains = Chains(delivery, open_transactions)
+        self.waits: Counter[str] = Counter()
+        self.restarts: Counter[str] = Counter()
+        self._call, self._delivery, self._open = call, delivery, open_transactions
+        self._wounded: dict[Transaction, None] = {}
+
+    def add_step(self, txn: Transaction, progress: StepProgress) -> None:
+        """Add a locking step to its service's entry, before the step's first prepare is sent."""
+        execution = txn.execution or execution_of(txn)
+        may_store = not (execution.sent or execution.caution) and txn.run_state is not _NEW
+        execution.add_step(progress, runs_alone=may_store and txn.driver.will_freeze(txn))
+
+    def on_vote(self, txn: Transaction, execution: Execution, progress: StepProgress) -> None:
+        """Record that a locking step has acquired its locks."""
+        if execution.waiters:
+            execution.end_waits(progress.step.name)
+        if execution.expires_ms == NEVER_MS:
+            self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
+        entry = execution.entries[progress.step.service]
+        if (
+            entry[-1] is not progress
+            and (following := entry[progress.vote.position + 1]).vote.is_out_of_turn
+        ):
+            # The service could not run the following step before this one.
+            self._delivery.repeat(txn, following)
+        for other in self.chains.ahead_of(progress) if progress.vote.after else ():
+            if other.waits or (other.execution and other.execution.has_stalled):
+                self.give_way_if_stalled(other)
+
+    def on_wait(self, txn: Transaction, progress: StepProgress, lock: LockWait | None) -> None:
+        """Record that a step waits for a lock or, without `lock`, for an earlier step of its entry.
+
+        The service votes once the lock is granted.
+        """
+        execution, step = execution_of(txn), progress.step
+        progress.note_answer()
+        progress.vote.is_out_of_turn = lock is None
+        self._delivery.service_limits.on_lock_wait(progress, self._call.now_ms)
+        self._delivery.retry_at(txn, progress, step.prepare_retry.attempt_timeout_ms)
+        if lock is not None:
+            self.waits[step.service] += step.name not in execution.waiters
+            execution.await_lock(step.name, lock, self._call.wall_ms)
+            progress.note_error("", progress.error_message)
+        elif all(
+            other.phase is Phase.YES or other.vote.has_locks
+            for other in _before(execution, progress)
+        ):
+            # The prepare has overtaken an earlier one, or the service has lost the entry.
+            self._delivery.retry_at(txn, progress, 0)
+
+    def remind(self, txn: Transaction, progress: StepProgress) -> None:
+        """Resend a prepare whose vote or new vote may have been lost, without counting an attempt.
+
+        The void steps before it are resent too, because a service does not store its waiters. A
+        step behind a frozen or slow transaction leaves the chain instead. Its other keys would
+        otherwise stay locked for as long, and so would the keys of all steps behind it.
+        """
+        execution = execution_of(txn)
+        ahead = (other.execution for other in self.chains.ahead_of(progress))
+        queued_ms = CHAIN_WAIT_ANSWERS * progress.load.answer_ms if progress.load else 0
+        wait_ms = min(max(CHAIN_WAIT_MS, queued_ms), CHAIN_WAIT_MS_MAX)
+        is_late = self._call.now_ms - progress.first_sent_ms >= wait_ms
+        if any(
+            execution and (execution.is_frozen or (is_late and _is_first(execution)))
+            for execution in ahead
+        ):
+            self.restart(txn, Caution.ALONE)
+            return
+        for earlier in _before(execution, progress):
+            if earlier in execution.unsettled or earlier.step.name in execution.waiters:
+                self._delivery.repeat(txn, earlier)
+        self._delivery.repeat(txn, progress)
+
+    def on_inquiry(self, txn: Transaction, inquiry: Inquiry) -> None:
+        """Handle a service's inquiry about a lock row, which may wound the transaction."""
+        # Ignore wounds once a decision has been proposed, because the locks must then stay.
+        if not txn.is_undecided or txn.run_state is RunState.QUEUED or txn.is_parked:
+            return
+        execution = execution_of(txn)
+        execution.note_inquiry(inquiry)
+        # The lock row may be left over from before a crash.
+        if execution.expires_ms == NEVER_MS and not execution.stalled:
+            self._delivery.arm(txn, execution.limit_locks(self._call.now_ms))
+        if inquiry.execution != execution.number:
+            return
+        if inquiry.wound:
+            self._wounded[txn] = None
+        self.give_way_if_stalled(txn)
+
+    def break_deadlocks(self) -> None:
+        """Restart the wounded transactions that may be part of a deadlock."""
+        if not self._wounded:
+            return
+        known: dict[str, bool] = {}
+        for txn in list(self._wounded):
+            if not (self._may_give_way(txn) and execution_of(txn).is_wounded):
+                del self._wounded[txn]
+            elif self.chains.leads_to_waiter(txn, known):
+                del self._wounded[txn]
+                self._yield_to_older(txn)
+
+    def give_way_if_stalled(self, txn: Transaction) -> bool:
+        """Release the locks of a stalled transaction if others need them; return True if so."""
+        execution = txn.execution
+        if not (execution and (stalled := next(filter(_is_stalled, txn.steps.values()), None))):
+            return False
+        execution.note_stall()
+        locked_ms = self._call.now_ms + LOCK_MS_MAX - execution.expires_ms
+        is_overdue = txn.databases and not txn.outlasts_trouble and locked_ms >= STALL_MS_MAX
+        if not ((execution.is_needed or is_overdue) and execution.sent and self._may_give_way(txn)):
+            return False
+        self.pause(txn, stalled)
+        return True
+
+    def pause(self, txn: Transaction, stalled: StepProgress) -> None:
+        """Suspend, and for longer if reruns have replaced calls, as the next one may do too."""
+        if txn.databases and (pause_ms := txn.driver.retry_pause_ms(txn)):
+            now_ms = self._call.now_ms
+            end_ms = min(stalled.timeout_ms, NEVER_MS if txn.outlasts_trouble else txn.deadline_ms)
+            last_ms = end_ms - (end_ms - (stalled.first_sent_ms or now_ms)) // LAST_TRY_PARTS
+            if now_ms < last_ms:
+                pause_ms = min(pause_ms, last_ms - now_ms)
+            self._delivery.retry_at(txn, stalled, max(pause_ms, stalled.due_ms - now_ms))
+        self.suspend(txn, stalled)
+
+    def suspend(self, txn: Transaction, stalled: StepProgress) -> None:
+        """Give up the transaction's locks until a step's timer is due."""
+        self._end_execution(txn, execution_of(txn).caution, stalled)
+
+    def await_hold(
+        self, txn: Transaction, progress: StepProgress, lock: LockWait, waited_ms: int
+    ) -> None:
+        """Suspend a step that has met a hold. It keeps its timeout, and loses no attempt."""
+        progress.note_answer()
+        progress.excuse_attempt()
+        execution_of(txn).note_failure(progress)
+        self.suspend(txn, progress)
+        execution_of(txn).await_lock(progress.step.name, lock, self._call.wall_ms - waited_ms)
+        self._open.update_slot(txn)
+
+    def resume(self, txn: Transaction) -> None:
+        """Begin a suspended execution."""
+        if txn.waits_for_hold and txn.outlasts_trouble and not txn.waits:
+            txn.renew_deadline(self._call.now_ms)
+        stalled = execution_of(txn).resume()
+        if txn.hold_waits:
+            self._open.update_slot(txn)
+        if stalled.step.service in self.serializable:
+            self._reset_step(txn, stalled)
+        txn.driver.proceed(txn)
+
+    def restart(self, txn: Transaction, caution: Caution = Caution.NONE) -> None:
+        """Give up the transaction's locks, and run its locking steps again."""
+        ended = execution_of(txn)
+        # A transaction that returns to a service usually writes a key that it has read there. With
+        # shared locks, all such transactions would keep changing each other's results.
+        is_upgrading = ended.restarts and len(ended.sent) > len(ended.entries)
+        if is_upgrading or ended.restarts + 1 >= RESTARTS_BEFORE_STRICT:
+            caution = Caution.STRICT
+        self._end_execution(txn, max(caution, ended.caution), None)
+        txn.driver.proceed(txn)
+
+    def hold(self, txn: Transaction, part: Part) -> None:
+        """End the execution of a part that the log has stored, so that its entries become holds."""
+        ended = execution_of(txn)
+        txn.note_held(part)
+        assert ended.number == part.execution, "a part keeps its locks until it is logged"
+        self._release(txn, ended)
+        txn.begin_execution(part.execution + 1)
+        for progress in ended.sent:
+            txn.remove_step(progress.step.name)
+
+    def release_idle(self, txn: Transaction) -> None:
+        """Release a parked transaction's locks."""
+        if txn.execution is not None:
+            self._release(txn, txn.execution)
+            txn.begin_execution(txn.execution.number + 1)
+
+    def release_abandoned(self, txn: Transaction) -> None:
+        """Release the locks and votes of a transaction whose executions so far will not commit."""
+        ended = execution_of(txn)
+        self._release(txn, ended)
+        for service in sorted(txn.databases):
+            self._call.effects.commands[service].append(
+                release_command(txn.id, seal_name(service), txn.epoch, ended.number, txn.held)
+            )
+
+    def _yield_to_older(self, txn: Transaction) -> None:
+        execution = execution_of(txn)
+        waiter = txn.steps.get(next(iter(execution.waiters), "")) if execution.has_called else None
+        if waiter and not waiter.has_voted and (pause_ms := txn.driver.victim_pause_ms(txn)):
+            left_ms = max(waiter.timeout_ms - self._call.now_ms, 0)
+            self._delivery.retry_at(txn, waiter, min(pause_ms, left_ms // 4))
+            self.suspend(txn, waiter)
+        else:
+            self.restart(txn)
+
+    def _may_give_way(self, txn: Transaction) -> bool:
+        is_open = self._open.has(txn) and txn.run_state is not RunState.PARKED
+        return is_open and txn.is_undecided and not execution_of(txn).is_frozen
+
+    def _end_execution(
+        self, txn: Transaction, caution: Caution, stalled: StepProgress | None
+    ) -> None:
+        """Replace the execution. A `stalled` step keeps its timer, and suspends the new one."""
+        if not txn.is_undecided:
+            raise InvariantViolation(f"{txn!r}: its locks must stay, because it may have committed")
+        ended = execution_of(txn)
+        self.restarts[txn.begun.saga] += 1
+        self._delivery.log(txn, "restarted", "DEBUG", step=next(iter(ended.waiters), ""))
+        self._release(txn, ended)
+        txn.restart_execution(ended.successor(caution, stalled))
+        if txn.hold_waits:
+            self._open.update_slot(txn)
+        for progress in list(txn.steps.values()):
+            if progress.step.service not in self.serializable:
+                continue
+            progress.stop_awaiting()
+            if progress is not stalled:
+                self._reset_step(txn, progress)
+            elif progress.phase is Phase.SENT:
+                txn.move_step(progress, StepEvent.SUSPEND)
+
+    def _reset_step(self, txn: Transaction, progress: StepProgress) -> None:
+        # A lock wait clears the code, and each attempt of an SQL step may have to wait and rerun.
+        has_failed = progress.error_code or (txn.databases and progress.error_message)
+        if has_failed and not progress.has_voted:
+            execution_of(txn).note_failure(progress)
+        progress.stop_timers()
+        txn.driver.reset_locking_step(txn, progress)
+
+    def _release(self, txn: Transaction, ended: Execution) -> None:
+        """Roll back an execution. A lost rollback is resent in reply to the next inquiry."""
+        effects = self._call.effects
+        for progress in ended.sent:
+            step = progress.step
+            effects.urgent.add(step.service)
+            effects.commands[step.service].append(
+                release_command(txn.id, step.name, txn.epoch, ended.number, txn.held)
+            )
+
+
+def release_command(transaction: str, step: str, epoch: int, execution: int, held: Part) -> Command:
+    """Return the rollback that drops an execution's entry or, if it is `held`, makes it a hold."""
+    return Command(
+        transaction,
+        step,
+        Kind.ROLLBACK,
+        0,
+        epoch,
+        "",
+        execution=execution,
+        held=held.execution,
+        unsettled=held.unsettled,
+    )
+
+
+def _is_first(execution: Execution) -> bool:
+    """Whether an execution delays its chain, and is neither delayed by it nor being decided."""
+    return not (execution.unsettled or execution.passed)
+
+
+def _before(execution: Execution, progress: StepProgress) -> list[StepProgress]:
+    return execution.entries[progress.step.service][: progress.vote.position]
+
+
+def _is_stalled(progress: StepProgress) -> bool:
+    """Whether a step is waiting to be retried after an error, a pause or `NotYet`.
+
+    A locking step counts only between its attempts, because a restart would discard the attempt.
+    """
+    if progress.phase > Phase.SENT or progress.due_ms == NEVER_MS or progress.has_voted:
+        return False
+    if progress.execution:
+        return bool(progress.error_code) and progress.answered_attempt == progress.attempt
+    return progress.waits or bool(progress.error_code) or progress.tries > 2  # noqa: PLR2004 - two timeouts
+
+
+def execution_of(txn: Transaction) -> Execution:
+    """Return the current execution. Its number includes the epoch, and so rises after recovery."""
+    wakes = txn.wakes * EXECUTIONS_PER_WAKE
+    return txn.execution or txn.begin_execution(first_execution(txn.epoch) + wakes)
+
+
+def finishing_execution(decided: Decided, kind: Kind) -> int:
+    """Return which execution to finish: the decided one for a commit, or all for a rollback."""
+    return decided.execution if kind is Kind.COMMIT else ALL_EXECUTIONS
+
+
+def lock_plan(saga: Saga, serializable: Collection[str]) -> LockPlan:
+    locking = frozenset(step.name for step in saga.prepares if step.service in serializable)
+    gated = (step.name for step in saga.prepares if locking & saga.ancestors[step.name])
+    return LockPlan(locking, frozenset(gated) - locking)
+
+
+def lock_waits(transactions: Iterable[Transaction], clock_step_ms: int) -> list[LockWaitReport]:
+    """The steps that wait for a lock or for a transaction ahead, the longest wait first."""
+    found = []
+    for txn in transactions:
+        for progress in txn.steps.values() if txn.execution and txn.is_undecided else ():
+            if (lock := txn.lock_wait_of(progress)) is None:
+                continue
+            step, waiter = progress.step, execution_of(txn).waiters.get(progress.step.name)
+            since_ms = waiter.since_ms if waiter else progress.first_sent_ms + clock_step_ms
+            where = txn.id, txn.begun.saga, step.name, step.service
+            found.append(LockWaitReport(*where, lock.key, lock.holder, since_ms))
+    return sorted(found, key=lambda report: report.since_ms)
+
+
+def describe_wait(lock: LockWait) -> str:
+    if lock.key is None:
+        return f"its vote rests on transaction {lock.holder}, which is not decided yet"
+    if lock.key == A_CONNECTION:
+        return f"all of the service's connections are in use, one by transaction {lock.holder}"
+    if lock.key == A_WORKER:
+        return (
+            f"the web app has no free worker, and transaction {lock.holder} occupies one: add "
+            "workers or threads, or lower connections_max"
+        )
+    if lock.key == A_ROW:
+        return f"a row or table is locked by {'transaction ' * is_id(lock.holder)}{lock.holder}"
+    return f"{_key_text(lock.key)} is locked by transaction {lock.holder}"
+
+
+def describe_locks(txn: Transaction) -> str:
+    """Say which locks a transaction has held for too long."""
+    services = {p.step.service for p in txn.steps.values() if p.execution and p.phase is Phase.YES}
+    what = f"locks at {', '.join(sorted(services))}" if services else "locks"
+    if (locked := execution_of(txn).locked) is not None:
+        step, key = locked
+        what += f", such as {_key_text(key)} of step {step!r},"
+    return f"transaction {txn.id} held {what} for {LOCK_MS_MAX} ms"
+
+
+def _key_text(key: str) -> str:
+    return f"key {clipped(key, ECHO_CHARS_MAX)!r}"

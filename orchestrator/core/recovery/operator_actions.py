@@ -1,0 +1,415 @@
+"""Operator actions on a single transaction: retry, cancel and resolve.
+
+An action is performed only after its record (who, when, why) is durable, so every action has a
+record. *Retry* brings the next attempt forward; see `loss_rules` too. *Cancel* proposes an
+ABORT. *Resolve* declares that a parked step has reached the state that the durable decision
+requires. A resolve is validated both here and by the log, which checks the stored decision and
+parked steps inside the append's transaction. Otherwise a payment could be resolved as rolled back,
+and then be committed. A resolve without a step aborts a transaction that is parked with E_FAILOVER,
+and sends no rollback to the providers that have served it. If a service's own database has
+committed it, it counts as committed instead, and cannot be cancelled.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.effects import CoreCall, Lookup, ReplyTo, Subscriber
+from raytx.orchestrator.core.policy.loss_rules import (
+    Evidence,
+    Permission,
+    is_confirmed_by_retry,
+    permits,
+)
+from raytx.orchestrator.core.recovery.receipt_checks import ReceiptCheck
+from raytx.orchestrator.core.state.states import Phase, RunState
+from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.core.state.transaction import fate_of
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import FLOW_STEPS_MAX, has_control_characters, is_encodable
+from raytx.orchestrator.wire.ids import is_id, partition_of
+from raytx.orchestrator.wire.log_messages import AppendResult, AppendStatus
+from raytx.orchestrator.wire.messages import (
+    ActKind,
+    ActRequest,
+    Kind,
+    OutcomeMessage,
+    OutcomeStatus,
+)
+from raytx.orchestrator.wire.records import (
+    WHOLE_TRANSACTION,
+    Act,
+    Begun,
+    Resolved,
+    StoredTransaction,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
+    from raytx.orchestrator.core.recovery.recovery import Recovery
+    from raytx.orchestrator.core.state.open_transactions import OpenTransactions
+    from raytx.orchestrator.core.state.step_progress import StepProgress
+    from raytx.orchestrator.core.state.transaction import Transaction
+
+WHO_CHARS_MAX = 256
+# A step name has up to 64 characters, plus the numbers of a repeated name and of a replacement.
+STEP_CHARS_MAX = 64 + len(f".{FLOW_STEPS_MAX}.r99")
+REASON_CHARS_MAX = 1_000
+_SERVED_STEP = re.compile(rf"[\w.]{{1,{STEP_CHARS_MAX}}}(@[0-9a-f]{{8}})?")
+_UNDECIDED = "the transaction is not decided yet, so no step can be resolved: cancel it, or wait"
+_NEEDS_STEP = (
+    "only an undecided transaction that is parked with E_FAILOVER can be resolved as a whole: "
+    "name a parked step"
+)
+_SERVED = (
+    "a provider has served it, so a cancel could void a payment: resolve it once it is parked, or "
+    "correct the finding with `raytx retry ID --not-served`"
+)
+_NOT_IN_DOUBT = (
+    "served: applies only to an undecided transaction that is parked with E_FAILOVER, or that has "
+    "slept through a restore or failover; `raytx reconcile` names the right command"
+)
+_ASLEEP = (
+    "the flow is waiting for an event or a timer, so no message was sent; if it has slept through "
+    "a restore or failover, it will continue without being parked"
+)
+
+
+class OperatorActions:
+    """Handles retry, cancel and resolve."""
+
+    def __init__(
+        self,
+        call: CoreCall,
+        open_transactions: OpenTransactions,
+        protocol: TwoPhaseCommit,
+        recovery: Recovery,
+    ) -> None:
+        self._call = call
+        self._open, self._protocol, self._recovery = open_transactions, protocol, recovery
+        # The callers of each record that is on its way to the log.
+        self._callers: dict[Act | Resolved, list[ReplyTo]] = {}
+        # Those of the records that retry a sleeper.
+        self._for_sleepers: set[Act | Resolved] = set()
+
+    def act(self, caller: ReplyTo, request: ActRequest) -> None:
+        """Validate an action and append its record. The action runs once the record is durable."""
+        txn, proceed = self._open.by_id.get(request.transaction), partial(self._act, caller)
+        if txn and self._needs_receipts(txn, request):
+            self._check_receipts(txn.begun, caller, request, proceed)
+        else:
+            proceed(request)
+
+    def act_on_sleeper(
+        self, caller: ReplyTo, request: ActRequest, stored: StoredTransaction
+    ) -> None:
+        """Handle an action on an undecided flow that exists only in the log."""
+        is_plain_retry = request.kind is ActKind.RETRY and request.served is None
+        if is_plain_retry and is_confirmed_by_retry(stored):
+            request = replace(request, served=())
+        proceed = partial(self._act_on_sleeper, caller, stored)
+        if self._protocol.receipts.is_needed(stored.begun):
+            self._check_receipts(stored.begun, caller, request, proceed)
+        else:
+            proceed(request)
+
+    def on_appended(self, record: Act | Resolved, result: AppendResult) -> None:
+        """Perform an action once the log has stored its record, and answer the action's callers."""
+        callers = self._callers.pop(record, [])
+        txn = self._open.by_id.get(record.transaction)
+        is_retry = record in self._for_sleepers
+        self._for_sleepers.discard(record)
+        if result.status is AppendStatus.REFUSED and isinstance(record, Resolved):
+            for caller in callers:
+                self._refuse(caller, f"step {record.step!r} is not parked any more")
+        elif result.status is AppendStatus.STORED and txn is None and is_retry:
+            self._report(callers, record.transaction, 0, _ASLEEP)
+        elif result.status is not AppendStatus.STORED or txn is None:
+            is_cancel = isinstance(record, Act) and record.kind is ActKind.CANCEL
+            # A sleeping flow is cancelled once it has been loaded.
+            cancel = is_cancel and result.status is AppendStatus.STORED
+            for caller in callers:
+                subscriber = Subscriber(caller, None, cancel, is_operator=True)
+                self._call.look_up(Lookup(subscriber, "", record.transaction))
+        elif isinstance(record, Resolved):
+            self._resolve(txn, txn.steps[record.step])
+            fate = _fate_in_words(txn, txn.steps[record.step])
+            self._report(callers, txn.id, 0, f"step {record.step!r} counts as {fate}")
+        elif record.kind is ActKind.CANCEL:
+            self._recovery.allow_abort(txn)
+            self._recovery.join(txn, [Subscriber(caller, None, cancel=True) for caller in callers])
+        elif record.kind is ActKind.RESOLVE:
+            if self._may_resolve_whole(txn, callers):
+                self._recovery.allow_abort(txn)
+                self._protocol.decisions.decide_resolved(txn)
+                self._recovery.join(txn, [Subscriber(caller, None) for caller in callers])
+        else:
+            count = self._retry(txn, record.served)
+            sent = "1 message was" if count == 1 else f"{count} messages were"
+            self._report(callers, txn.id, count, f"{sent} sent again")
+
+    def hand_over(self, partitions: Collection[int]) -> None:
+        """Ask callers to resend their actions, because another shard owns these partitions."""
+        for record in [
+            record for record in self._callers if partition_of(record.transaction) in partitions
+        ]:
+            self._for_sleepers.discard(record)
+            for caller in self._callers.pop(record):
+                self._call.ask_to_retry(caller)
+
+    def _needs_receipts(self, txn: Transaction, request: ActRequest) -> bool:
+        """Whether the action may roll back what a decision that the log has lost has committed."""
+        is_in_doubt = txn.decision_may_be_lost
+        is_risky = txn.decided is None and (is_in_doubt or request.kind is ActKind.CANCEL)
+        return is_risky and self._protocol.receipts.is_needed(txn.begun, is_in_doubt=is_in_doubt)
+
+    def _check_receipts(
+        self,
+        begun: Begun,
+        caller: ReplyTo,
+        request: ActRequest,
+        proceed: Callable[[ActRequest], None],
+    ) -> None:
+        def checked(check: ReceiptCheck) -> None:
+            if _is_forbidden_cancel(request, check.evidence):
+                remedy = "retry it, or resolve it if the retry cannot commit"
+                self._call.reject(caller, ErrorCode.TOO_LATE, f"{check.proof}: {remedy}")
+            elif check.problem:
+                why = "every database must first say whether it has committed this order, but"
+                self._call.reject(caller, ErrorCode.UNAVAILABLE, f"{why} {check.problem}")
+            elif self._open.owns(begun.transaction):
+                if txn := self._open.by_id.get(begun.transaction):
+                    txn.set_may_call_again(is_allowed=request.served == ())
+                # An order with a receipt does not become ordinary work again.
+                is_overruled = check.committed and not request.served
+                proceed(replace(request, served=None) if is_overruled else request)
+            else:
+                self._call.ask_to_retry(caller)
+
+        self._protocol.receipts.check(begun, checked)
+
+    def _act(self, caller: ReplyTo, request: ActRequest) -> None:
+        txn = self._open.by_id.get(request.transaction)
+        if (problem := _problem_of(request)) is not None:
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
+        elif not self._open.owns(request.transaction) or (
+            txn is not None and txn.run_state is RunState.NEW
+        ):
+            self._call.ask_to_retry(caller)
+        elif txn is None:
+            # Only the log knows whether the transaction has ended, is asleep or does not exist.
+            subscriber = Subscriber(caller, None)
+            self._call.look_up(Lookup(subscriber, "", request.transaction, request=request))
+        elif request.kind is ActKind.CANCEL and txn.decided is not None:
+            self._recovery.join(txn, [Subscriber(caller, None)])
+        elif request.kind is ActKind.RESOLVE and request.step == WHOLE_TRANSACTION:
+            if self._may_resolve_whole(txn, [caller]):
+                self._append(caller, _record_of(request))
+        elif request.kind is ActKind.RESOLVE:
+            self._request_resolution(caller, txn, request)
+        elif request.kind in (ActKind.RETRY, ActKind.CANCEL):
+            self._retry_or_cancel(caller, txn, request)
+        else:
+            self._call.reject(
+                caller,
+                ErrorCode.INVALID_INPUT,
+                f"kind: {request.kind.name} is not an action on one transaction",
+            )
+
+    def _retry_or_cancel(self, caller: ReplyTo, txn: Transaction, request: ActRequest) -> None:
+        if _is_forbidden_cancel(request, txn.evidence):
+            self._call.reject(caller, ErrorCode.TOO_LATE, _SERVED)
+        elif txn.is_parked_by_loss:
+            if problem := self._recovery.unknown_step(txn.begun, request.served or ()):
+                self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
+            else:
+                self._append(caller, _record_of(request))
+        elif request.served in (None, txn.finding):
+            # The finding is in force already, perhaps because the client has sent it twice.
+            self._append(caller, replace(_record_of(request), served=None))
+        else:
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, _NOT_IN_DOUBT)
+
+    def _act_on_sleeper(
+        self, caller: ReplyTo, stored: StoredTransaction, request: ActRequest
+    ) -> None:
+        if _is_forbidden_cancel(request, self._recovery.evidence(stored)):
+            self._call.reject(caller, ErrorCode.TOO_LATE, _SERVED)
+        elif request.served and not (stored.predates_loss or stored.checked_loss_ms):
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, _NOT_IN_DOUBT)
+        elif problem := self._recovery.unknown_step(stored.begun, request.served or ()):
+            self._call.reject(caller, ErrorCode.INVALID_INPUT, problem)
+        elif request.kind in (ActKind.RETRY, ActKind.CANCEL):
+            act = _record_of(request)
+            if act.kind is ActKind.RETRY:
+                self._for_sleepers.add(act)
+            self._append(caller, act)
+        else:
+            self._refuse(caller, _UNDECIDED if request.step else _NEEDS_STEP)
+
+    def _may_resolve_whole(self, txn: Transaction, callers: Collection[ReplyTo]) -> bool:
+        """Whether the whole transaction can be resolved now. If not, the callers are answered."""
+        if txn.is_parked_by_loss:
+            return True
+        if (decided := txn.decided or txn.deciding) and decided.is_resolved:
+            self._recovery.join(txn, [Subscriber(caller, None) for caller in callers])
+        else:
+            for caller in callers:
+                self._refuse(caller, _NEEDS_STEP)
+        return False
+
+    def _request_resolution(self, caller: ReplyTo, txn: Transaction, request: ActRequest) -> None:
+        progress = txn.steps.get(request.step)
+        if txn.run_state is RunState.QUEUED:
+            self._call.ask_to_retry(caller)
+        elif txn.decided is None:
+            self._refuse(caller, _UNDECIDED)
+        elif progress is None:
+            known = ", ".join(txn.steps) or "none: its flow is not in the deployed app"
+            self._call.reject(
+                caller,
+                ErrorCode.INVALID_INPUT,
+                f"step: the transaction has no step {request.step!r}; its steps are {known}",
+            )
+        elif progress.resolved:
+            self._report([caller], txn.id, 0, f"step {request.step!r} has already been resolved")
+        elif not progress.parked:
+            self._refuse(caller, f"step {request.step!r} is {_state_of(progress)}, not parked")
+        else:
+            self._append(
+                caller,
+                Resolved(
+                    txn.id,
+                    request.step,
+                    txn.decided.decision,
+                    request.who,
+                    request.reason,
+                    request.at_ms,
+                    not progress.step.is_performed,
+                ),
+            )
+
+    def _retry(self, txn: Transaction, served: tuple[str, ...] | None) -> int:
+        """Resend waiting and parked steps within the retry budgets; return how many were sent."""
+        protocol = self._protocol
+        if served is not None and txn.decided is None:
+            txn.note_served(served)
+        before = sum(map(len, self._call.effects.commands.values()))
+        for progress in list(txn.steps.values()):
+            if progress.parked and progress.phase is Phase.WAITING:
+                # `perform_ready` then treats the step as if it had never been parked.
+                progress.stop_timer()
+                progress.note_error("")
+            elif progress.phase in (Phase.SENT, Phase.FINISHING) and (
+                progress.parked or progress.due_ms != NEVER_MS
+            ):
+                protocol.retry_step(txn, progress, by_operator=True)
+        self._recovery.retry_parked(txn)
+        protocol.finishing.perform_ready(txn)
+        for commands in self._call.effects.commands.values():
+            commands[:] = [
+                replace(command, retried=True) if command.transaction == txn.id else command
+                for command in commands
+            ]
+        return sum(map(len, self._call.effects.commands.values())) - before
+
+    def _resolve(self, txn: Transaction, progress: StepProgress) -> None:
+        """Count the step as acknowledged, now that the log has stored the resolution."""
+        # The service may have answered in the meantime.
+        if progress.resolved or progress.phase is Phase.DONE:
+            return
+        # The shell may still have the perform queued for its next connection.
+        if progress.step.is_performed:
+            self._call.effects.withdrawn.append((progress.step.service, txn.id, progress.step.name))
+        txn.resolve(progress)
+        self._protocol.finishing.perform_ready(txn)
+        self._protocol.finishing.end_if_done(txn)
+
+    def _append(self, caller: ReplyTo, record: Act | Resolved) -> None:
+        """Append the record only once, even if a client sends the same action several times."""
+        callers = self._callers.setdefault(record, [])
+        if not callers:
+            self._call.append(record)
+        callers.append(caller)
+
+    def _refuse(self, caller: ReplyTo, why: str) -> None:
+        self._call.reject(caller, ErrorCode.NOT_RESOLVABLE, why)
+
+    def _report(
+        self, callers: Collection[ReplyTo], transaction: str, count: int, message: str
+    ) -> None:
+        for caller in callers:
+            self._call.answer(
+                caller,
+                OutcomeMessage(
+                    caller.number, transaction, OutcomeStatus.ACTED, message=message, attempts=count
+                ),
+            )
+
+
+def check_act(who: object, reason: object, step: object = "") -> str | None:
+    """Return an error message if an action's `who`, `reason` or `step` is invalid, else None.
+
+    The only control character allowed is a newline in `reason`.
+    """
+    if not isinstance(who, str) or not 1 <= len(who) <= WHO_CHARS_MAX:
+        return f"who: must be text of 1 to {WHO_CHARS_MAX} characters"
+    if not isinstance(reason, str) or len(reason) > REASON_CHARS_MAX:
+        return f"reason: must be text of at most {REASON_CHARS_MAX} characters"
+    if not isinstance(step, str) or len(step) > STEP_CHARS_MAX:
+        return f"step: must be a step name of at most {STEP_CHARS_MAX} characters"
+    for name, text in (("who", who), ("reason", reason.replace("\n", "")), ("step", step)):
+        if not is_encodable(text):
+            return f"{name}: must be valid UTF-8"
+        if has_control_characters(text):
+            return f"{name}: must be text without control characters"
+    return None
+
+
+def check_served(served: object) -> str | None:
+    """Return an error message if the steps that a retry names as served are invalid, else None."""
+    if served is None:
+        return None
+    if not isinstance(served, list | tuple) or len(served) > FLOW_STEPS_MAX:
+        return f"served: must be a list of at most {FLOW_STEPS_MAX:,} step names"
+    for step in served:
+        if not (isinstance(step, str) and _SERVED_STEP.fullmatch(step)):
+            return (
+                f"served: {step!r:.100} is not a step name; give only the STEP of the provider's "
+                "key, which has the form ID-STEP or ID-STEP-commit"
+            )
+    return None
+
+
+def _is_forbidden_cancel(request: ActRequest, evidence: Evidence) -> bool:
+    return request.kind is ActKind.CANCEL and not permits(evidence, Permission.OPERATOR_CANCEL)
+
+
+def _record_of(request: ActRequest) -> Act:
+    author = request.who, request.reason, request.at_ms
+    return Act(request.transaction, request.kind, *author, served=request.served)
+
+
+def _problem_of(request: ActRequest) -> str | None:
+    """Return an error message for an invalid request; not every client validates requests."""
+    if not is_id(request.transaction):
+        return "transaction: must be an id of 32 lower-case hexadecimal digits"
+    return check_act(request.who, request.reason, request.step) or check_served(request.served)
+
+
+def _fate_in_words(txn: Transaction, progress: StepProgress) -> str:
+    assert txn.decided is not None
+    if progress.step.is_performed:
+        return "committed" if progress.step.after_commit else "performed"
+    fate = fate_of(txn.decided, progress.step.name, is_locking=False)
+    return "committed" if fate is Kind.COMMIT else "rolled back"
+
+
+def _state_of(progress: StepProgress) -> str:
+    return "acknowledged" if progress.phase.name == "DONE" else "still being tried"

@@ -1,0 +1,175 @@
+"""Asks the services' own databases whether an order has committed, after the log has lost commits.
+
+Those databases are not restored with the log. An order that looks undecided, asleep or new may
+therefore have committed there, and must then never be reported as aborted. A receipt also proves
+the decision of its execution, so a check commits that execution's votes in the other databases.
+
+While a database is unavailable, an operator's action that needs its answer is refused with
+E_UNAVAILABLE.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from raytx.orchestrator.core.commit.delivery import Delivery
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.policy.loss_rules import Evidence
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.wire.messages import RECEIPT, Command, Kind, Reply, Status
+from raytx.orchestrator.wire.receipt_names import CommittedVote, LostPeriod, OrderName
+from raytx.orchestrator.wire.records import Begun, receipt_prefix
+
+# How the step name of each question begins.
+CHECK_STEP: Final = "(receipt "
+RESEND_MS: Final = 1_000
+ANSWER_MS_MAX: Final = 10_000
+_VOTE: Final = msgspec.msgpack.Decoder(CommittedVote | None)
+
+
+@dataclass(eq=False)
+class ReceiptCheck:
+    """One check, which is passed to `then` when it is over. A patient check outlasts outages.
+
+    Attributes:
+        committed: the services whose databases have committed the order.
+        lost_as: the id under which they did so, if it is not this transaction's.
+        problem: why a database could not be asked, or "".
+    """
+
+    transaction: str
+    identity: str
+    databases: Collection[str]
+    then: Callable[[ReceiptCheck], None]
+    began_ms: int
+    is_patient: bool = False
+    committed: list[str] = field(default_factory=list)
+    lost_as: str = ""
+    problem: str = ""
+    unanswered: int = 0
+
+    @property
+    def evidence(self) -> Evidence:
+        return Evidence.COMMITTED if self.committed else Evidence.CLEAR
+
+    @property
+    def proof(self) -> str:
+        return f"the database of {min(self.committed)!r} has already committed this order"
+
+
+class ReceiptChecks:
+    """Runs the checks. The shell sets `lost_since_ms` and `loss_ms`; see `LostPeriod`.
+
+    Attributes:
+        asked: the check, service and command of each unanswered question, by its step name.
+        provider_calls: the external operations that no receipt keeps from running twice.
+    """
+
+    def __init__(
+        self,
+        call: CoreCall,
+        delivery: Delivery,
+        sagas: Mapping[tuple[str, int], Saga],
+        watermark_ms: Callable[[], int],
+        external: Collection[tuple[str, str]],
+    ) -> None:
+        self.lost_since_ms = self.loss_ms = self._count = self._resend_ms = 0
+        self.asked: dict[str, tuple[ReceiptCheck, str, Command]] = {}
+        self._call, self._delivery, self._watermark_ms = call, delivery, watermark_ms
+        self._by_saga: dict[tuple[str, int], Collection[str]] = {
+            key: getattr(saga, "databases", ()) for key, saga in sagas.items()
+        }
+        self._all = frozenset[str]().union(*self._by_saga.values())
+        self.provider_calls = {call for call in external if call[0] not in self._all}
+
+    @property
+    def may_have_lost_keys(self) -> bool:
+        """Whether a key that the log does not know may belong to an order that it has lost."""
+        return bool(self._all) and self.loss_ms > min(self.lost_since_ms, self._watermark_ms())
+
+    def may_find_key(self, closed_losses: Collection[int]) -> bool:
+        """Like `may_have_lost_keys`, but closed losses count too, until their keys expire."""
+        is_recent = max(closed_losses, default=0) > max(self._watermark_ms(), 0)
+        return self.may_have_lost_keys or (is_recent and bool(self._all))
+
+    def is_needed(self, begun: Begun, *, is_in_doubt: bool = False) -> bool:
+        is_in_doubt = is_in_doubt or (begun.due_ms or begun.began_ms) <= self.loss_ms
+        return (is_in_doubt or self.may_have_lost_keys) and bool(self._databases_of(begun))
+
+    def check(
+        self, begun: Begun, then: Callable[[ReceiptCheck], None], *, is_patient: bool = False
+    ) -> None:
+        order = begun.transaction, OrderName.of(begun).encode(), self._databases_of(begun)
+        self._ask_all(ReceiptCheck(*order, then, self._call.now_ms, is_patient))
+
+    def check_key(self, transaction: str, key: str, then: Callable[[ReceiptCheck], None]) -> None:
+        order = transaction, receipt_prefix(key), self._all
+        self._ask_all(ReceiptCheck(*order, then, self._call.now_ms))
+
+    def on_reply(self, reply: Reply) -> None:
+        check, service, question = self.asked[reply.step]
+        if reply.status is not Status.YES:
+            if not (check.is_patient or reply.status is Status.WORKING):
+                self._close(reply.step, reply.message or f"{service} is not serving")
+            return
+        vote = _VOTE.decode(reply.result)
+        lost = LostPeriod(self.lost_since_ms, self.loss_ms)
+        if vote and lost.proves(
+            vote.transaction, check.transaction, self._watermark_ms(), vote.sealed_ms
+        ):
+            check.committed.append(service)
+            if vote.transaction != check.transaction:
+                check.lost_as = vote.transaction
+            if not question.request:
+                self._ask_all(check, proven=reply.result)
+        self._close(reply.step)
+
+    def tick(self) -> None:
+        now_ms = self._call.now_ms
+        if not self.asked or now_ms < self._resend_ms:
+            return
+        self._arm()
+        for step, (check, service, command) in list(self.asked.items()):
+            if check.is_patient or now_ms - check.began_ms < ANSWER_MS_MAX:
+                self._call.effects.commands[service].append(command)
+            else:
+                self._call.effects.withdrawn.append((service, check.transaction, step))
+                self._close(step, f"{service} does not answer")
+
+    def _databases_of(self, begun: Begun) -> Collection[str]:
+        return self._by_saga.get((begun.saga, begun.version), self._all)
+
+    def _ask_all(self, check: ReceiptCheck, proven: bytes = b"") -> None:
+        if not self.asked:
+            self._arm()
+        for service in sorted(check.databases):
+            self._count += 1
+            step = f"{CHECK_STEP}{self._count})"
+            command = Command(
+                check.transaction,
+                step,
+                Kind.PREPARE,
+                1,
+                1,
+                RECEIPT,
+                proven,
+                identity=check.identity,
+            )
+            self.asked[step] = check, service, command
+            self._call.effects.commands[service].append(command)
+            check.unanswered += 1
+
+    def _close(self, step: str, problem: str = "") -> None:
+        check, _, _ = self.asked.pop(step)
+        check.problem = check.problem or problem
+        check.unanswered -= 1
+        if not check.unanswered:
+            check.then(check)
+
+    def _arm(self) -> None:
+        self._resend_ms = self._call.now_ms + RESEND_MS
+        self._delivery.arm_tick(self._resend_ms)

@@ -1,0 +1,137 @@
+"""Keeps a retry from sending a served step's key with another request than the provider has got.
+
+A provider that recognises the key would repeat its old answer, so the books would differ from the
+payment. The lost request is unknown. It is *certain* to equal the new one only if it rests on
+nothing but the surviving log and the answers to other served steps. Otherwise the transaction is
+parked, until an operator has compared the two, and names the step as `STEP@DIGEST`. Only the steps
+that the operator has named with `--served` are checked; a plain retry sends its requests even if
+they have changed.
+
+To find out what a request rests on, the app's code runs again with `Withheld` results.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from enum import Enum
+from hashlib import blake2b
+from typing import Any, Final, NoReturn
+
+from raytx.orchestrator.app_code.time_limit import CALL_S_MAX, TookTooLongError
+from raytx.orchestrator.core.commit.parking import Parking
+from raytx.orchestrator.core.effects import CoreCall
+from raytx.orchestrator.core.policy.loss_rules import served_step
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.saga import BuilderError, Context, Step, decode_plain
+from raytx.orchestrator.limits import clipped
+from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.messages import Parent
+
+REQUEST_CHARS_MAX: Final = 400
+_CONFIRMATION: Final = re.compile(r"--served ([\w.]+@[0-9a-f]+)")
+
+
+class Withheld:
+    """Stands for a value that may have been different in the lost run, and reports any use."""
+
+    def __init__(self, note_use: Callable[[], None]) -> None:
+        self._note_use = note_use
+
+    def __getattribute__(self, name: str) -> Any:
+        object.__getattribute__(self, "_note_use")()
+        return object.__getattribute__(self, name)
+
+    def __bool__(self) -> bool:
+        self._note_use()
+        return False
+
+    def __eq__(self, _other: object) -> bool:
+        return bool(self)
+
+    def __hash__(self) -> int:
+        return bool(self)
+
+    def __repr__(self) -> str:
+        return str(bool(self))
+
+    def _refuse(self, *_arguments: object) -> NoReturn:
+        """Report the use before raising, because the app's code may catch the error."""
+        self._note_use()
+        raise TypeError("the value is withheld")
+
+    __getitem__ = __iter__ = __len__ = __contains__ = __index__ = __float__ = __round__ = _refuse
+    __lt__ = __le__ = __gt__ = __ge__ = __neg__ = __abs__ = __format__ = _refuse
+    __add__ = __sub__ = __mul__ = __truediv__ = __floordiv__ = __mod__ = _refuse
+    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rfloordiv__ = __rmod__ = _refuse
+
+
+def is_compared_by_identity(value: Any) -> bool:
+    """Whether code may test the value with `is`, which `Withheld` cannot notice."""
+    return isinstance(value, bool | Enum)
+
+
+def may_send(
+    parking: Parking, txn: Transaction, step: str, request: bytes, is_certain: Callable[[], bool]
+) -> bool:
+    """Park the transaction and return False if this step is served, and its request in doubt."""
+    if step not in txn.served:
+        return True
+    confirmed = confirmation(step, request)
+    # A child that has begun again has its input from a parent that may have run again too.
+    has_new_input = txn.begun.due_ms and isinstance(txn.begun.origin, Parent)
+    if confirmed in txn.finding or (not has_new_input and is_certain()):
+        return True
+    shown = clipped(str(redact(decode_plain(request))), REQUEST_CHARS_MAX) if request else "unknown"
+    parking.park_lost_decision(
+        txn,
+        f"; the served step {step!r} was not sent, because its request rests on lost values and "
+        f"may have changed. If the provider got the same request, retry with --served {confirmed}; "
+        "otherwise resolve the transaction",
+        private=f". The request is now {shown}",
+    )
+    return False
+
+
+def confirmation(step: str, request: bytes) -> str:
+    return f"{step}@{blake2b(request, digest_size=4).hexdigest()}"
+
+
+def with_confirmation(finding: Iterable[str], parked_message: str) -> list[str]:
+    """Return the served steps that would confirm the request in a message, if there is one."""
+    if not (found := _CONFIRMATION.search(parked_message)):
+        return []
+    return [*(other for other in finding if served_step(other) != served_step(found[1])), found[1]]
+
+
+def may_send_declared(parking: Parking, call: CoreCall, txn: Transaction, step: Step) -> bool:
+    """Like `may_send`, for a step of a `Saga`, of which no result is in the log."""
+    if (saga := txn.saga) is None or step.name not in txn.served:
+        return True
+    results = {name: txn.steps[name].result for name in saga.reads[step.name]}
+    uses: list[bool] = []
+
+    def build(instead: Callable[[Any], Any]) -> bytes:
+        # The result of an earlier step after the commit is not known yet.
+        values = {
+            name: decode_plain(result) if result else None for name, result in results.items()
+        }
+        for name, result in results.items():
+            if name not in txn.served or not result:
+                values[name] = instead(values[name])
+        transaction = instead(txn.id) if txn.begun.due_ms else txn.id
+        context = Context(transaction, saga.decode_input(txn.begun.input), values)
+        with suppress(BuilderError, TookTooLongError):
+            return call.limit.call(CALL_S_MAX, step.build, context, call.new_context)
+        return b""
+
+    def withhold(value: Any) -> Withheld:
+        uses.append(is_compared_by_identity(value))
+        return Withheld(lambda: uses.append(True))
+
+    def is_certain() -> bool:
+        return b"" != request == build(withhold) == build(lambda _: None) and not any(uses)
+
+    request = build(lambda value: value)
+    return may_send(parking, txn, step.name, request, is_certain)

@@ -1,0 +1,1 @@
+"""Drives the transactions of a declared `Saga`."""

@@ -1,0 +1,320 @@
+"""Drives the transactions of a `Saga`, whose definition lists the steps and builds the requests.
+
+Only the ledgers store a saga's results. To report the outcome of a committed transaction that has
+ended, the shard sends the commits again. It sends them to the steps that the decision names,
+because the saga may have been edited or removed since.
+
+A *delayed* saga sleeps in the log like a flow, and is an ordinary saga from its wake on. Ledger
+rows expire by the age of their transaction, which includes the delay. Its COMMIT therefore stores
+the results too, unless they are too large.
+
+With `RollbackOrder.REVERSED`, a step's rollback waits for those of the steps that depend on it. It
+does not wait for one that is parked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator
+from functools import partial
+from itertools import takewhile
+from typing import NamedTuple
+
+from pydantic import BaseModel
+
+from raytx.orchestrator.core.commit.requests import MisledError, build_request
+from raytx.orchestrator.core.commit.two_phase_commit import TwoPhaseCommit
+from raytx.orchestrator.core.flows.replacements import retry_pause_ms
+from raytx.orchestrator.core.locks.chains import conclude
+from raytx.orchestrator.core.locks.locking_steps import LockPlan, execution_of, lock_plan
+from raytx.orchestrator.core.recovery.served_requests import may_send_declared
+from raytx.orchestrator.core.sagas.replacements import SagaReplacements
+from raytx.orchestrator.core.state.driver import Driver, FinishPlan
+from raytx.orchestrator.core.state.states import Phase
+from raytx.orchestrator.core.state.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.core.state.transaction import Transaction
+from raytx.orchestrator.definitions.saga import BuilderError, RollbackOrder, Saga, Step, steps_of
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.limits import FLOW_BYTES_MAX
+from raytx.orchestrator.wire.messages import Caution, OutcomeMessage, OutcomeStatus, StepResult
+from raytx.orchestrator.wire.records import (
+    Begun,
+    Decided,
+    Decision,
+    FlowEnd,
+    Staged,
+    StepAnswer,
+    StoredTransaction,
+    TransactionState,
+)
+from raytx.orchestrator.wire.replacements import plain_name
+
+# Enum members are bound to globals for speed; see `two_phase_commit`.
+_WAITING, _YES, _DONE = Phase.WAITING, Phase.YES, Phase.DONE
+_COMMIT, _COMMITTED = Decision.COMMIT, OutcomeStatus.COMMITTED
+_ALL_AT_ONCE = FinishPlan()
+
+
+class SagaDriver(Driver[Transaction]):
+    """Prepares each step once its predecessors have voted yes. `services` are the deployed ones."""
+
+    def __init__(self, protocol: TwoPhaseCommit, services: Collection[str]) -> None:
+        self._call, self._delivery = protocol.call, protocol.delivery
+        self._prepares, self._decisions = protocol.prepares, protocol.decisions
+        self._executions, self._services = protocol.executions, services
+        self._parking, self._replacements = protocol.parking, SagaReplacements(protocol)
+        self._plans: dict[Saga, LockPlan] = {}
+
+    def open(
+        self, begun: Begun, saga: Saga | None, epoch: int, stored: StoredTransaction | None = None
+    ) -> Transaction:
+        txn = Transaction(
+            begun, saga, epoch, self, begun.duration_ms, stored.woken_ms if stored else 0
+        )
+        # An ended transaction is opened only for its results, or for steps that were resolved.
+        if stored and stored.replacements and (stored.resolved or not stored.ended_ms):
+            txn.replacements().stages.extend(stored.replacements)
+        self.reset_steps(txn)
+        return txn
+
+    def reset_steps(self, txn: Transaction) -> None:
+        if txn.saga is not None and txn.replaced is not None:
+            self._replacements.add_abandoned(txn)
+        elif txn.saga is not None:
+            txn.add_definition(txn.saga)
+
+    def definition_of(self, stored: StoredTransaction, deployed: Saga | None) -> Saga | None:
+        """Return the deployed saga, or a stand-in with the logged steps of an ended commit."""
+        if stored.state is not TransactionState.COMMITTED or stored.decided is None:
+            return deployed
+        outline = stored.decided.outline
+        if not outline or (deployed is not None and deployed.outline == outline):
+            return deployed
+        steps = [step for step in steps_of(outline) if step.service in self._services]
+        return Saga(name=stored.begun.saga, input=_NoInput, steps=steps) if steps else None
+
+    def start(self, txn: Transaction) -> None:
+        if txn.served and (gone := set(txn.served).difference(_saga_of(txn).by_name)):
+            detail = f"; the retry would have sent another step in place of {min(gone)!r}"
+            self._parking.park_lost_decision(txn, detail)
+            return
+        self._prepare_ready(txn, _saga_of(txn).roots)
+        # Arm the deadline after sending the prepares. Their timers are usually due earlier, in
+        # which case the deadline needs no timer of its own yet.
+        self._delivery.arm(txn, txn.deadline_ms)
+
+    def proceed(self, txn: Transaction) -> None:
+        if txn.counts.votes_missing:
+            self._prepare_ready(txn, self._unblocked(txn))
+        else:
+            conclude(txn, partial(self._commit, txn))
+
+    on_settled = proceed
+
+    def replay(self, txn: Transaction) -> None:
+        txn.forget_results()
+        for progress in execution_of(txn).sent:
+            step = progress.step
+            assert isinstance(step, Step)
+            try:
+                if step.after and build_request(txn, step, self._call) != progress.request:
+                    break
+            except BuilderError:
+                break
+            except MisledError:
+                self._executions.restart(txn, Caution.STRICT)
+                return
+            if progress.vote.refusal is not None:
+                self._prepares.conclude_refusal(txn, progress)
+                return
+        else:
+            self.proceed(txn)
+            return
+        self._executions.restart(txn)
+
+    def on_vote(self, txn: Transaction, progress: StepProgress) -> None:
+        saga, execution = txn.saga, txn.execution
+        assert saga is not None
+        if execution is None and not txn.counts.votes_missing:
+            self._commit(txn)
+        elif execution is None:
+            self._prepare_ready(txn, saga.dependents[progress.step.name])
+        elif txn.counts.votes_missing and execution.stalled is progress:
+            self._executions.resume(txn)
+        elif txn.counts.votes_missing and not (execution.stalled or self._plan_of(saga).gated):
+            self._prepare_ready(txn, saga.dependents[progress.step.name])
+        else:
+            self.proceed(txn)
+
+    def on_failure(self, txn: Transaction, progress: StepProgress, code: str, message: str) -> None:
+        is_stale = code == ErrorCode.FINGERPRINT and txn.outlasts_trouble
+        if is_stale and progress.step.name in (gated := self._plan_of(_saga_of(txn)).gated):
+            if self._replacements.propose(txn, progress, gated):
+                return
+            message = f"its steps have been replaced too often: {message}"
+        self._decisions.decide_abort(txn, code, message, progress)
+
+    def on_staged(self, txn: Transaction, record: Staged) -> None:
+        self._replacements.on_staged(txn, record)
+        if txn.is_undecided and txn.may_prepare:
+            self.start(txn)
+
+    def on_rollback_reply(self, txn: Transaction, progress: StepProgress, code: str) -> None:
+        if self._replacements.note_reply(txn, progress, code) and txn.may_prepare:
+            self.start(txn)
+
+    def stages_of(self, txn: Transaction) -> list[Staged]:
+        return txn.replaced.stages if txn.replaced else []
+
+    def retry_pause_ms(self, txn: Transaction) -> int:
+        return retry_pause_ms(self.stages_of(txn))
+
+    def will_freeze(self, txn: Transaction) -> bool:
+        return bool(self._plan_of(_saga_of(txn)).gated)
+
+    def may_start_early(self, txn: Transaction) -> bool:
+        saga = _saga_of(txn)
+        return 0 < len(self._plan_of(saga).locking) == len(saga.prepares)
+
+    def reset_locking_step(self, txn: Transaction, progress: StepProgress) -> None:
+        # The old number records that a final rollback is needed.
+        txn.add_step(progress.step).join_entry(progress.execution)
+
+    def plan_finish(self, txn: Transaction, decided: Decided) -> FinishPlan:
+        saga = None if decided.decision is _COMMIT else txn.saga
+        if saga is None or saga.rollback_order is not RollbackOrder.REVERSED:
+            return _ALL_AT_ONCE
+        return FinishPlan(order=_DependentsFirst(bool(self._executions.serializable)))
+
+    def invariants(self, txn: Transaction) -> Iterator[tuple[bool, str]]:
+        is_abandoned = txn.finishing_steps().isdisjoint(txn.saga.by_name if txn.saga else ())
+        yield is_abandoned, "only replaced steps of a saga finish before the decision"
+
+    def committed(self, txn: Transaction, decided: Decided, number: int) -> OutcomeMessage:
+        if decided.flow is not None:
+            logged = [
+                StepResult(plain_name(answer.step), answer.result)
+                for answer in decided.flow.answers
+            ]
+            return OutcomeMessage(number, txn.id, _COMMITTED, logged, applied=txn.is_applied)
+        results = [
+            StepResult(plain_name(name) if decided.commits else name, progress.result)
+            for name, progress in txn.steps.items()
+            if progress.result and not progress.step.after_commit
+        ]
+        incomplete = txn.recovered and (
+            txn.saga is None or len(results) < (decided.outline or txn.saga.outline).count("@")
+        )
+        return OutcomeMessage(
+            number, txn.id, _COMMITTED, results, incomplete=incomplete, applied=txn.is_applied
+        )
+
+    def _prepare_ready(self, txn: Transaction, steps: Iterable[Step]) -> None:
+        if txn.replaced is not None and self._replacements.must_wait(txn):
+            return
+        execution, by_name = txn.execution, txn.steps
+        for step in steps:
+            # A builder may have failed, or made the transaction start over.
+            now = txn.execution
+            is_over = now is not None and (now.conclusion or now is not (execution or now))
+            if is_over or not txn.may_prepare:
+                return
+            progress = by_name[step.name]
+            if progress.phase is not _WAITING or progress.due_ms != NEVER_MS:
+                continue
+            for name in step.after:
+                if by_name[name].phase is not _YES:
+                    break
+            else:
+                if not txn.served or may_send_declared(self._parking, self._call, txn, step):
+                    self._prepares.send(txn, progress)
+
+    def _unblocked(self, txn: Transaction) -> Iterator[Step]:
+        """Return the unsent steps that are not waiting for the locking steps.
+
+        A compensating step that follows a locking step waits until all locking steps have voted yes
+        without conditions, so that a restart never has to undo the compensating step.
+        """
+        saga, execution = _saga_of(txn), execution_of(txn)
+        locking, gated = self._plan_of(saga)
+        has_all_locks = not execution.unsettled and all(
+            txn.steps[name].phase is _YES for name in locking
+        )
+        for step in saga.prepares:
+            progress = txn.steps[step.name]
+            if progress.phase is not _WAITING or progress.is_delayed:
+                continue
+            if step.name in gated and has_all_locks:
+                execution.freeze()
+                yield step
+            elif step.name not in gated and not (step.name in locking and execution.stalled):
+                yield step
+
+    def _plan_of(self, saga: Saga) -> LockPlan:
+        plan = self._plans.get(saga)
+        if plan is None:
+            plan = lock_plan(saga, self._executions.serializable)
+            # Replacements make any number of further definitions.
+            if "." not in saga.outline:
+                self._plans[saga] = plan
+        return plan
+
+    def _commit(self, txn: Transaction) -> None:
+        assert txn.saga is not None
+        for step in txn.saga.performs if txn.served else ():
+            if not may_send_declared(self._parking, self._call, txn, step):
+                return
+        decided = Decided(
+            txn.id,
+            _COMMIT,
+            self._call.wall_ms,
+            outline=txn.saga.outline,
+            execution=txn.execution_number,
+            commits=[step.name for step in txn.saga.commit_steps] if txn.replaced else None,
+            flow=_results_to_log(txn) if txn.begun.start_ms else None,
+        )
+        self._decisions.decide(txn, decided)
+
+
+class _DependentsFirst(NamedTuple):
+    has_locking_steps: bool
+
+    def must_wait(self, txn: Transaction, step: AnyStep) -> bool:
+        saga = _saga_of(txn)
+        for name in takewhile(step.name.__ne__, txn.replaced.delaying) if txn.replaced else ():
+            if txn.steps[name].phase is not _DONE and not txn.steps[name].parked:
+                return True
+        # A direct successor waits for its own successors, unless it is parked or a locking step.
+        may_be_skipped = txn.may_be_parked or self.has_locking_steps
+        for later in saga.prepares if may_be_skipped else saga.dependents[step.name]:
+            other = txn.steps[later.name]
+            if (
+                step.name in saga.ancestors[later.name]
+                and other.phase is not _DONE
+                and not other.parked
+                and (other.phase is not _WAITING or txn.recovered)
+            ):
+                return True
+        return False
+
+    def freed_by(self, txn: Transaction, step: AnyStep) -> Iterable[str]:
+        return txn.steps if txn.may_be_parked or self.has_locking_steps else step.after
+
+
+class _NoInput(BaseModel):
+    """The input model of a saga that only collects results."""
+
+
+def _saga_of(txn: Transaction) -> Saga:
+    assert txn.saga is not None
+    return txn.saga
+
+
+def _results_to_log(txn: Transaction) -> FlowEnd | None:
+    answers = [
+        StepAnswer(name, progress.result) for name, progress in txn.steps.items() if progress.result
+    ]
+    return (
+        FlowEnd(answers)
+        if sum(len(answer.result) for answer in answers) <= FLOW_BYTES_MAX
+        else None
+    )

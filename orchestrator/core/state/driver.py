@@ -1,0 +1,174 @@
+"""The interface between the commit protocol and the two kinds of transaction.
+
+The protocol sends steps, decides and finishes in the same way for all transactions. A *driver*
+chooses the steps, and knows where they and their results are stored: `SagaDriver` follows a
+definition, and `FlowDriver` runs a function. No other part of the core tells the two apart.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar
+
+from raytx.orchestrator.core.state.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.wire.messages import OutcomeMessage
+from raytx.orchestrator.wire.records import Begun, Decided, FlowEnd, Staged, StoredTransaction
+
+# This is always `Transaction`, which itself refers to its driver.
+Txn = TypeVar("Txn")
+
+
+class ReverseOrder(Protocol):
+    """The order of a transaction's rollbacks. Parked and locking steps never delay a rollback."""
+
+    def must_wait(self, txn: Any, step: AnyStep, /) -> bool:
+        """Whether a later step must be rolled back first."""
+
+    def freed_by(self, txn: Any, step: AnyStep, /) -> Iterable[str]:
+        """Return the steps whose rollbacks may have been waiting for this step's rollback."""
+
+
+class FinishPlan(NamedTuple):
+    """How to carry out a decision."""
+
+    # The steps that only the decision or Begun names, and the known steps that get no message.
+    added: Sequence[AnyStep] = ()
+    needless: Sequence[str] = ()
+    # None if all rollbacks are sent at once.
+    order: ReverseOrder | None = None
+
+
+class Driver(ABC, Generic[Txn]):
+    """Drives all transactions of one kind in a shard. The defaults are those of a plain saga."""
+
+    # Whether the log has the steps and their results, so that finishing needs no definition.
+    logs_steps: ClassVar[bool] = False
+    # Whether the app's code can catch a step's refusal.
+    may_fall_back: ClassVar[bool] = False
+
+    @abstractmethod
+    def open(
+        self, begun: Begun, saga: Saga | None, epoch: int, stored: StoredTransaction | None = None
+    ) -> Txn:
+        """Create a transaction in memory: a new one, or the one that the log has stored."""
+
+    @abstractmethod
+    def reset_steps(self, txn: Txn) -> None:
+        """Give a transaction without steps those that are known before it runs."""
+
+    def definition_of(self, _stored: StoredTransaction, deployed: Saga | None) -> Saga | None:
+        """Return the definition with which a stored transaction continues."""
+        return deployed
+
+    @abstractmethod
+    def start(self, txn: Txn) -> None:
+        """Send the first prepares, and set the timer of the deadline."""
+
+    @abstractmethod
+    def proceed(self, txn: Txn) -> None:
+        """Send the steps that are ready, or conclude. Every new execution begins this way."""
+
+    @abstractmethod
+    def replay(self, txn: Txn) -> None:
+        """Derive the requests again from the latest votes, and restart if any has changed."""
+
+    def on_settled(self, txn: Txn) -> None:
+        """Send the steps that were waiting for the conditions of all votes to be met."""
+
+    @abstractmethod
+    def on_vote(self, txn: Txn, progress: StepProgress) -> None:
+        """Continue after a step's first vote: a yes, or a refusal that the driver takes."""
+
+    def takes_refusal(self, _txn: Txn, _progress: StepProgress) -> bool:
+        """Whether a locking step's refusal is an answer like any other, and not a failure."""
+        return False
+
+    @abstractmethod
+    def on_failure(self, txn: Txn, progress: StepProgress, code: str, message: str) -> None:
+        """Handle a step that was refused or has timed out."""
+
+    @abstractmethod
+    def on_staged(self, txn: Txn, record: Staged) -> None:
+        """Continue once a stage without a wait is durable."""
+
+    @abstractmethod
+    def on_rollback_reply(self, txn: Txn, progress: StepProgress, code: str) -> None:
+        """Handle a reply to the rollback of an abandoned step before the decision."""
+
+    def due_ms(self, _txn: Txn) -> int:
+        """Return when to call `on_due`."""
+        return NEVER_MS
+
+    @abstractmethod
+    def stages_of(self, txn: Txn) -> list[Staged]:
+        """Return the logged stages. A declared saga logs one only to replace steps."""
+
+    @abstractmethod
+    def retry_pause_ms(self, txn: Txn) -> int:
+        """Return the shortest pause before the shard retries a parked or blocked transaction."""
+
+    def victim_pause_ms(self, _txn: Txn) -> int:
+        """Return how long a wounded transaction pauses, so that it does not use up its calls."""
+        return 0
+
+    def lost_calls(self, _txn: Txn, _service: str) -> int:
+        """Return how often a serialization failure at a service has made a rerun replace calls."""
+        return 0
+
+    def rewind_terms(self, _txn: Txn) -> tuple[tuple[str, ...], int]:
+        """Return `HolderWait.frees` and `HolderWait.reruns`."""
+        return (), 0
+
+    def on_due(self, txn: Txn) -> None:
+        """Handle the driver's own timer."""
+
+    def stop(self, txn: Txn) -> None:
+        """Stop choosing steps, because the transaction is decided, parked or forgotten."""
+
+    @abstractmethod
+    def will_freeze(self, txn: Txn) -> bool:
+        """Whether a compensating step is expected to follow the locking steps."""
+
+    @abstractmethod
+    def may_start_early(self, txn: Txn) -> bool:
+        """Whether the first votes will be carried, so that they need not wait for Begun."""
+
+    @abstractmethod
+    def reset_locking_step(self, txn: Txn, progress: StepProgress) -> None:
+        """Forget a locking step of an execution that has ended."""
+
+    def awaits_stage(self, _txn: Txn) -> bool:
+        """Whether a record of the transaction's progress is on its way to the log."""
+        return False
+
+    def depends_on(self, _txn: Txn, _progress: StepProgress) -> bool:
+        """Whether the transaction cannot continue without an answer to this step's message."""
+        return True
+
+    def end_of_abort(self, _txn: Txn) -> FlowEnd | None:
+        """Return the data to store with an ABORT."""
+        return None
+
+    @abstractmethod
+    def plan_finish(self, txn: Txn, decided: Decided) -> FinishPlan:
+        """Say how to finish a transaction; called once, when its decision is known."""
+
+    @abstractmethod
+    def committed(self, txn: Txn, decided: Decided, number: int) -> OutcomeMessage:
+        """The outcome of a commit, as the answer to a client's request `number`."""
+
+    @abstractmethod
+    def invariants(self, txn: Txn) -> Iterator[tuple[bool, str]]:
+        """Yield whether each further invariant of an undecided transaction holds."""
+
+
+class Drivers(NamedTuple, Generic[Txn]):
+    """The drivers of a shard."""
+
+    sagas: Driver[Txn]
+    flows: Driver[Txn]
+
+    def of(self, kind: Saga | Begun) -> Driver[Txn]:
+        return self.flows if kind.is_flow else self.sagas

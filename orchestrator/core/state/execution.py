@@ -1,0 +1,267 @@
+"""One run of a transaction's locking steps, with its tickets and conditions; see `chains`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from raytx.orchestrator.core.state.states import (
+    EXECUTION_TRANSITIONS,
+    ExecutionEvent,
+    ExecutionState,
+    Phase,
+)
+from raytx.orchestrator.core.state.step_progress import NEVER_MS, StepProgress
+from raytx.orchestrator.errors import InvariantViolation
+from raytx.orchestrator.limits import CARRIED_BYTES_MAX, LOCK_MS_MAX
+from raytx.orchestrator.wire.messages import Caution, Inquiry, LockWait, Reply
+
+_FROZEN = ExecutionState.FROZEN
+
+
+class AwaitedLock(NamedTuple):
+    """The lock that a step is waiting for, and the start of the wait in Unix ms."""
+
+    lock: LockWait
+    since_ms: int
+
+
+class Execution(msgspec.Struct, eq=False):
+    """Only the methods of this class change an execution."""
+
+    transaction: str
+    number: int
+    state: ExecutionState = ExecutionState.RUNNING
+    caution: Caution = Caution.NONE
+    # How often the transaction has restarted, not counting stalls.
+    restarts: int = 0
+    # The step for which a SUSPENDED execution waits.
+    stalled: StepProgress | None = None
+    # The steps that were failing in an earlier execution, so that their attempts keep counting.
+    failed: dict[str, StepProgress] = {}
+    # The steps in the order in which they were sent, and the same steps by service.
+    sent: list[StepProgress] = []
+    entries: dict[str, list[StepProgress]] = {}
+    unvoted: int = 0
+    # The newest ticket of each entry, and the tickets that the proposed decision has passed.
+    tickets: dict[str, int] = {}
+    passed: dict[str, int] = {}
+    # The steps whose vote is void or has unmet conditions.
+    unsettled: dict[StepProgress, None] = {}
+    # The executions whose proposed decisions have met conditions of this one.
+    relies_on: dict[Execution, None] = {}
+    # The steps of other transactions whose conditions name this transaction.
+    watchers: list[tuple[Execution, StepProgress]] = []
+    # Whether the log has stored the decision that this execution proposed.
+    is_durable: bool = False
+    # Whether a new vote has changed a result that the builders or the flow's function have seen.
+    has_changed: bool = False
+    # Ends the transaction once the votes are conclusive. `is_concluding` is true while it runs.
+    conclusion: Callable[[], None] | None = None
+    is_concluding: bool = False
+    # The size of the latest carried votes; 0 if the services have stored all votes.
+    carried_bytes: int = 0
+    has_stalled: bool = False
+    # Whether a call was sent after a locking step, so that a rerun may have to replace it.
+    has_called: bool = False
+    # Whether this very execution has sent a call after an SQL step, which may have generated ids.
+    has_sent_ids: bool = False
+    # Whether a program other than raytx has waited for one of this execution's rows.
+    blocks_program: bool = False
+    # Whether any transaction needs one of this execution's locks, and whether an older one does.
+    is_contested: bool = False
+    is_wounded: bool = False
+    # The lock that each waiting step needs, by step name.
+    waiters: dict[str, AwaitedLock] = {}
+    # When the execution exceeds the time limit for keeping locks, on the shard's clock.
+    expires_ms: int = NEVER_MS
+    # A (step, key) pair that this execution has locked, if an inquiry has reported one.
+    locked: tuple[str, str] | None = None
+    # Whether `state` is FROZEN. Every vote reads this, and a property would be slower.
+    is_frozen: bool = False
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether a stall should free the locks. Other programs alone never cost a call."""
+        return bool(
+            self.is_contested or self.watchers or (self.blocks_program and not self.has_sent_ids)
+        )
+
+    def freeze(self) -> None:
+        self._move(ExecutionEvent.FREEZE)
+
+    def thaw(self) -> None:
+        self._move(ExecutionEvent.THAW)
+
+    def successor(self, caution: Caution, stalled: StepProgress | None) -> Execution:
+        """Return the execution that restarts this one, or that waits for a `stalled` step."""
+        state = ExecutionState.SUSPENDED if stalled else ExecutionState.RUNNING
+        number, restarts = self.number + 1, self.restarts + (stalled is None)
+        return Execution(self.transaction, number, state, caution, restarts, stalled, self.failed)
+
+    def resume(self) -> StepProgress:
+        """End the suspension, and return the step that was stalled."""
+        self._move(ExecutionEvent.RESUME)
+        stalled, self.stalled = self.stalled, None
+        assert stalled is not None
+        self.end_waits(stalled.step.name)
+        return stalled
+
+    def add_step(self, progress: StepProgress, *, runs_alone: bool) -> None:
+        if runs_alone:
+            self.caution = Caution.ALONE
+        entry = self.entries.setdefault(progress.step.service, [])
+        progress.join_entry(self.number, len(entry))
+        entry.append(progress)
+        self.sent.append(progress)
+        self.unvoted += 1
+        if self.failed and (before := self.failed.pop(progress.step.name, None)):
+            progress.inherit_attempts(before)
+
+    def note_failure(self, progress: StepProgress) -> None:
+        self.failed[progress.step.name] = replace(progress)
+
+    def note_call(self) -> None:
+        self.has_called = True
+
+    def note_call_after(self, databases: Iterable[str]) -> None:
+        self.has_sent_ids |= not self.entries.keys().isdisjoint(databases)
+
+    def note_stall(self) -> None:
+        self.has_stalled = True
+
+    def note_inquiry(self, inquiry: Inquiry) -> None:
+        if inquiry.key and (inquiry.is_contested or self.locked is None):
+            self.locked = inquiry.step, inquiry.key
+        if inquiry.execution == self.number:
+            self.is_contested |= inquiry.is_contested
+            self.blocks_program |= inquiry.blocks_program
+            self.is_wounded |= inquiry.wound
+
+    def limit_locks(self, now_ms: int) -> int:
+        """Start or renew the time limit for keeping locks, and return its end."""
+        self.expires_ms = now_ms + LOCK_MS_MAX
+        return self.expires_ms
+
+    def await_lock(self, step: str, lock: LockWait, wall_ms: int) -> None:
+        before = self.waiters.get(step)
+        self.waiters[step] = AwaitedLock(lock, before.since_ms if before else wall_ms)
+
+    def end_waits(self, *steps: str) -> None:
+        for step in steps:
+            self.waiters.pop(step, None)
+
+    def renew_ticket(self, service: str, ticket: int) -> list[StepProgress]:
+        """Store an entry's newer ticket, and return the steps whose votes are now void."""
+        is_known, self.tickets[service] = service in self.tickets, ticket
+        voided = (
+            [progress for progress in self.entries[service] if progress.has_voted]
+            if is_known
+            else []
+        )
+        for progress in voided:
+            progress.vote.after, self.unsettled[progress] = {}, None
+        return voided
+
+    def note_vote(
+        self,
+        progress: StepProgress,
+        reply: Reply,
+        refusal: tuple[str, str] | None,
+        *,
+        is_first: bool,
+    ) -> None:
+        """Record a step's first or new vote, before the transaction stores the result."""
+        vote = progress.vote
+        if is_first:
+            self.unvoted -= 1
+        elif refusal != vote.refusal or reply.result != (progress.result or b""):
+            self.has_changed = True
+        progress.note_locking_vote(refusal, has_locks=reply.has_locks)
+        vote.ticket, vote.is_read_only = reply.ticket, reply.is_read_only
+        if (carried := reply.carried) is not None:
+            self.carried_bytes += (len(carried) or CARRIED_BYTES_MAX + 1) - len(vote.carried or b"")
+            vote.carried = carried
+
+    def take_back_refusal(self, progress: StepProgress) -> None:
+        progress.note_locking_vote(None, has_locks=False)
+        self.unvoted += 1
+
+    def meets_condition(self, behind: Execution, progress: StepProgress, ticket: int) -> bool:
+        """Whether this execution has passed a ticket. If not, the step watches for that."""
+        if self.passed.get(progress.step.service) != ticket:
+            self.watchers.append((behind, progress))
+            return False
+        if not self.is_durable:
+            behind.relies_on[self] = None
+        return True
+
+    def set_conditions(self, progress: StepProgress, unmet: dict[str, int]) -> None:
+        progress.vote.after = unmet
+        if unmet:
+            self.unsettled[progress] = None
+        else:
+            self.unsettled.pop(progress, None)
+            progress.stop_timer()
+
+    def pass_tickets(self, *, commits: bool) -> list[tuple[Execution, StepProgress]]:
+        """Pass the tickets of a proposed decision; return the steps that have no condition left.
+
+        An abort passes only the entries without writes, because their rollback voids nothing.
+        """
+        self.passed, freed = self.tickets if commits else dict(self._read_only_tickets()), []
+        for behind, progress in self.watchers:
+            ticket = progress.vote.after.get(self.transaction)
+            if ticket is not None and ticket == self.passed.get(progress.step.service):
+                del progress.vote.after[self.transaction]
+                behind.relies_on[self] = None
+                if not progress.vote.after:
+                    freed.append((behind, progress))
+        self.watchers.clear()
+        return freed
+
+    def conclude(self, conclusion: Callable[[], None]) -> None:
+        # An earlier conclusion has priority, because later steps may rest on a refused one.
+        self.conclusion = conclusion = self.conclusion or conclusion
+        if self._is_conclusive():
+            self.conclusion, self.is_concluding = None, True
+            conclusion()
+            self.is_concluding = False
+
+    def begin_replay(self) -> None:
+        self.has_changed, self.conclusion = False, None
+
+    def on_decided(self, execution: int) -> None:
+        self.is_durable, self.conclusion = execution == self.number, None
+        self.relies_on.clear()
+        self.watchers.clear()
+
+    def _is_conclusive(self) -> bool:
+        """Whether the votes so far are valid together, so that the transaction may end on them.
+
+        A service voids an entry if its latest step must wait. The earlier votes of an entry
+        therefore count only once that step has been answered. No step runs after one that cannot.
+        """
+        if self.unsettled or self.has_changed:
+            return False
+        for steps in self.entries.values() if self.unvoted else ():
+            for progress in steps if steps[0].has_voted else ():
+                if progress.phase is not Phase.SENT or progress.vote.has_locks:
+                    continue
+                if progress.vote.refusal is None and not progress.error_code:
+                    return False
+                break
+        return True
+
+    def _read_only_tickets(self) -> Iterator[tuple[str, int]]:
+        for service, ticket in self.tickets.items():
+            if all(progress.vote.is_read_only for progress in self.entries[service]):
+                yield service, ticket
+
+    def _move(self, event: ExecutionEvent) -> None:
+        if (following := EXECUTION_TRANSITIONS.get((self.state, event))) is None:
+            raise InvariantViolation(f"{self.transaction} cannot {event} while {self.state.name}")
+        self.state, self.is_frozen = following, following is _FROZEN

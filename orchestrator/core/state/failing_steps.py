@@ -1,0 +1,56 @@
+"""Reports the steps that keep failing, but are not parked yet."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+from raytx.orchestrator.core.state.states import Phase
+from raytx.orchestrator.core.state.step_progress import StepProgress
+from raytx.orchestrator.core.state.transaction import Transaction
+
+# A step that has failed less often than this usually succeeds before anybody can look at it.
+TRIES_MIN: Final = 3
+
+
+class FailingStep(NamedTuple):
+    """A step, with the error of its latest attempt."""
+
+    transaction: str
+    step: str
+    service: str
+    attempts: int
+    code: str
+    message: str
+    is_decided: bool = True
+    is_locking: bool = False
+
+
+def failing_steps(transactions: Iterable[Transaction]) -> Iterator[FailingStep]:
+    for txn in transactions:
+        is_decided = txn.decided is not None
+        paused = txn.execution and txn.execution.stalled
+        for one in _failing_finishes(txn) if is_decided else failing_prepares(txn):
+            if one.tries >= TRIES_MIN or one is paused:
+                where = txn.id, one.step.name, one.step.service
+                yield FailingStep(
+                    *where,
+                    one.tries,
+                    one.error_code,
+                    one.error_message,
+                    is_decided,
+                    bool(one.execution),
+                )
+
+
+def failing_prepares(txn: Transaction) -> Iterator[StepProgress]:
+    """Include the steps that a rerun has not reached yet."""
+    steps = (txn.execution.failed if txn.execution else {}) | txn.steps
+    for one in () if txn.is_parked else steps.values():
+        if one.error_code and one.phase <= Phase.SENT and not (one.has_voted or one.waits):
+            yield one
+
+
+def _failing_finishes(txn: Transaction) -> Iterator[StepProgress]:
+    for one in txn.steps.values():
+        is_failing = one.error_code and one.phase is Phase.FINISHING and not one.waits
+        if is_failing and not (one.parked or one.resolved):
+            yield one

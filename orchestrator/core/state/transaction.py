@@ -1,0 +1,795 @@
+"""An open transaction in a shard's memory, and the values derived from its state.
+
+Only the methods of `Transaction` assign its fields or change a step's phase. They follow the tables
+in `states`, and `Transaction.check` verifies the result. The functions below the classes say which
+message a step gets next, and whether it can be sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import Any
+
+import msgspec
+
+from raytx.orchestrator.core.effects import ReplyTo, Subscriber
+from raytx.orchestrator.core.flows.progress import FlowProgress
+from raytx.orchestrator.core.policy.loss_rules import Evidence, Permission, permits, served_step
+from raytx.orchestrator.core.state.driver import Driver, FinishPlan
+from raytx.orchestrator.core.state.execution import Execution
+from raytx.orchestrator.core.state.hold_waits import HoldWait
+from raytx.orchestrator.core.state.states import (
+    RUN_TRANSITIONS,
+    STEP_TRANSITIONS,
+    TRANSITIONS,
+    Phase,
+    RunEvent,
+    RunState,
+    StateEvent,
+    StepEvent,
+    Trust,
+)
+from raytx.orchestrator.core.state.step_progress import NEVER_MS, AnyStep, StepProgress
+from raytx.orchestrator.definitions.saga import Saga
+from raytx.orchestrator.errors import InvariantViolation
+from raytx.orchestrator.wire.ids import partition_of
+from raytx.orchestrator.wire.messages import Kind, LockWait, OutcomeMessage, OutcomeStatus
+from raytx.orchestrator.wire.records import (
+    NO_PART,
+    Begun,
+    Decided,
+    Decision,
+    Part,
+    Staged,
+    StoredTransaction,
+    TransactionState,
+)
+from raytx.orchestrator.wire.replacements import plain_name
+
+# Every message needs these enum members, so they are bound for speed; see `two_phase_commit`.
+_PREPARING, _WAITING, _DONE = TransactionState.PREPARING, Phase.WAITING, Phase.DONE
+_ABORT, _ABORTED, _COMMITTING = Decision.ABORT, OutcomeStatus.ABORTED, TransactionState.COMMITTING
+_QUEUED, _PARKED, _FINISHING = RunState.QUEUED, RunState.PARKED, Phase.FINISHING
+# Indexed by decision.
+_EVENTS = (StateEvent.COMMIT_DURABLE, StateEvent.ABORT_DURABLE)
+
+
+class StepCounts(msgspec.Struct, gc=False):
+    """How many of a transaction's steps are in each condition; every message needs some of them."""
+
+    # Prepares without a result, unsent performs, and unacknowledged steps.
+    votes_missing: int = 0
+    performs_waiting: int = 0
+    unfinished: int = 0
+    # Commits and rollbacks that are neither applied nor acknowledged.
+    unapplied: int = 0
+    # The locking steps of a committed transaction that have been sent but not acknowledged.
+    votes_in_log: int = 0
+
+    def add(self, progress: StepProgress, sign: int = 1) -> None:
+        is_open = progress.phase is not _DONE
+        self.unfinished += sign * is_open
+        if progress.step.is_performed:
+            self.performs_waiting += sign * (progress.phase is _WAITING)
+        else:
+            self.votes_missing += sign * (progress.result is None)
+            self.unapplied += sign * (is_open and not progress.is_applied)
+
+
+class Transaction(msgspec.Struct, eq=False):
+    """One open transaction.
+
+    `deciding` is set while a Decided record is on its way to the log. No other decision is proposed
+    during that time. See `check` for the other invariants.
+    """
+
+    begun: Begun
+    # None if this version of the saga is not in the deployed app.
+    saga: Saga | None
+    epoch: int
+    driver: Driver[Transaction]
+    # The time allowed for reaching a decision, from the beginning or from the latest wake.
+    duration_ms: int
+    # When the transaction last woke, in Unix ms, and how many waits of its own it has ended.
+    woken_ms: int = 0
+    wakes: int = 0
+    # The state of a flow, which belongs to its driver.
+    flow: FlowProgress | None = None
+    # None unless a saga has replaced steps.
+    replaced: Replaced | None = None
+    # None until the transaction is involved with locks.
+    execution: Execution | None = None
+    # The latest part that the log has stored, or `NO_PART` if the flow holds nothing.
+    held: Part = NO_PART
+    # The steps of the running part that have met holds, by name. This outlasts their executions.
+    hold_waits: dict[str, HoldWait] | None = None
+    # The flow's services that have databases of their own.
+    databases: frozenset[str] = frozenset()
+    id: str = ""
+    # The partition of the id, which is also the partition of the key.
+    partition: int = 0
+    # The validated input model, which is passed to the request builders.
+    input: Any = None
+    state: TransactionState = TransactionState.PREPARING
+    run_state: RunState = RunState.NEW
+    trust: Trust = Trust.TRUSTED
+    # If true, external systems may have acted on a decision that the log has lost, so only an
+    # operator may abort the transaction. An abort from any other source stays in `deciding` without
+    # being sent to the log, and the transaction is parked.
+    decision_may_be_lost: bool = False
+    # While that is so: the operator's list of served steps, the names in it, and the steps that
+    # were logged before the current retry.
+    finding: tuple[str, ...] = ()
+    served: tuple[str, ...] = ()
+    earlier_steps: frozenset[str] = frozenset()
+    # See `StoredTransaction.loss_ms`.
+    loss_ms: int = 0
+    # The services whose databases answer its steps from the receipt of a lost run.
+    replaying: frozenset[str] = frozenset()
+    # Whether the operator's latest action said that no provider has served the order.
+    may_call_again: bool = False
+    decided: Decided | None = None
+    deciding: Decided | None = None
+    # Whether that decision is an abort that has not been sent, because it waits for a stage.
+    is_abort_postponed: bool = False
+    # Whether the log has the Ended record. The transaction may stay open to collect results or to
+    # wait for a ledger.
+    ended: bool = False
+    # The deadline, on the shard's clock.
+    deadline_ms: int = 0
+    armed_ms: int = NEVER_MS
+    # Set from a fault that parks the transaction until its decision or next sleep.
+    fault: Fault | None = None
+    cancelled: bool = False
+    # Why a database last made the flow run again.
+    rerun_cause: str = ""
+    # The service whose serialization failure has followed a call that is not replaced yet, or "".
+    stale_at: str = ""
+    # While this is false, `is_parked` is known to be false and need not be computed.
+    may_be_parked: bool = False
+    callers: list[ReplyTo] = []
+    # Callers that arrived before Begun was durable, when the key could still belong to another
+    # transaction.
+    subscribers: list[Subscriber] = []
+    steps: dict[str, StepProgress] = {}
+    # The results that request builders have needed so far, decoded, by step.
+    results: dict[str, Any] = {}
+    counts: StepCounts = msgspec.field(default_factory=StepCounts)
+    # Set by the decision; recovery sets it before it resumes a decided transaction.
+    plan: FinishPlan | None = None
+    # Whether the transaction has begun to run before its Begun record was durable.
+    is_early: bool = False
+    # Whether serializable services may apply the decision before they make it durable.
+    may_skip_sync: bool = False
+    # The outcome waits for unapplied steps until this time, on the shard's clock.
+    apply_until_ms: int = 0
+    # For each step that an operator resolved, whether the service's ledger still disagrees. This is
+    # used when `steps` is empty because the saga is not deployed.
+    resolved_steps: dict[str, bool] = {}
+    # The waits on `NotYet`, by step; see `not_yet`.
+    waits: dict[str, Wait] = {}
+
+    def __post_init__(self) -> None:
+        self.id = self.begun.transaction
+        self.partition = partition_of(self.id)
+        if self.saga is None:
+            self.may_be_parked = True
+
+    def __repr__(self) -> str:
+        return f"Transaction({self.id}, {self.begun.saga}, {self.state.name})"
+
+    def move(self, event: StateEvent) -> None:
+        """Move to the next state, as `TRANSITIONS` says."""
+        following = TRANSITIONS.get((self.state, event))
+        if following is None:
+            raise self._violation(f"{event.value} is not possible in {self.state.name}")
+        self.state = following
+
+    def move_run(self, event: RunEvent) -> None:
+        """Move to the next run state, as `RUN_TRANSITIONS` says."""
+        following = RUN_TRANSITIONS.get((self.run_state, event))
+        if following is None:
+            raise self._violation(
+                f"cannot {event.value} the transaction while it is {self.run_state.name}"
+            )
+        self.run_state = following
+
+    def move_step(self, progress: StepProgress, event: StepEvent) -> None:
+        """Move a step to its next phase, as `STEP_TRANSITIONS` says, and update the counters."""
+        before = progress.phase
+        try:
+            following = STEP_TRANSITIONS[before, event]
+        except KeyError:
+            raise self._violation(
+                f"step {progress.step.name!r} cannot {event.value} in {before.name}"
+            ) from None
+        progress.enter(following)
+        if before is _WAITING and progress.step.is_performed:
+            self.counts.performs_waiting -= 1
+        if following is _DONE:
+            self.counts.unfinished -= 1
+            self.counts.unapplied -= not (progress.step.is_performed or progress.is_applied)
+
+    def note_applied(self, progress: StepProgress) -> None:
+        self.counts.unapplied -= not progress.is_applied
+        progress.note_applied()
+
+    def set_result(self, progress: StepProgress, result: bytes | None) -> None:
+        """Store a step's result, or clear it if the result is None."""
+        if not progress.step.is_performed:
+            self.counts.votes_missing += (result is None) - (progress.result is None)
+        progress.set_result(result)
+
+    def add_step(self, step: AnyStep) -> StepProgress:
+        """Add an unsent step, replacing any earlier step with the same name."""
+        if step.name in self.steps:
+            self.counts.add(self.steps[step.name], -1)
+        progress = self.steps[step.name] = StepProgress(step)
+        counts = self.counts
+        counts.unfinished += 1
+        if step.is_performed:
+            counts.performs_waiting += 1
+        else:
+            counts.votes_missing += 1
+            counts.unapplied += 1
+        return progress
+
+    def add_definition(self, saga: Saga) -> None:
+        """Add all steps that a saga has if it commits, to a transaction that has none yet."""
+        self.saga = saga
+        self.steps = {step.name: StepProgress(step) for step in saga.commit_steps}
+        prepares = len(saga.prepares)
+        self.counts = StepCounts(prepares, len(saga.performs), len(saga.commit_steps), prepares)
+
+    def replacements(self) -> Replaced:
+        self.replaced = self.replaced or Replaced()
+        return self.replaced
+
+    def finishing_steps(self) -> set[str]:
+        return {name for name, progress in self.steps.items() if progress.phase >= _FINISHING}
+
+    def remove_step(self, name: str) -> None:
+        progress = self.steps.pop(name)
+        # Even a step that has voted may be waiting, for the answer to a repeated prepare.
+        progress.stop_awaiting()
+        self.counts.add(progress, -1)
+
+    def count_logged_votes(self, change: int) -> None:
+        self.counts.votes_in_log += change
+
+    def restore(self, stored: StoredTransaction, deadline_ms: int, *, may_be_lost: bool) -> None:
+        """Queue a transaction from the log, with the steps that are finished or resolved."""
+        self.move_run(RunEvent.QUEUE)
+        self.note_served(stored.served or ())
+        self.deadline_ms, self.decision_may_be_lost = deadline_ms, may_be_lost
+        self.loss_ms = stored.loss_ms
+        if stored.decided is not None:
+            self._plan_finish(stored.decided)
+            self._skip_done_steps(stored)
+        if not self.knows_steps:
+            self.resolved_steps = {
+                resolution.step: resolution.awaited for resolution in stored.resolved
+            }
+        for resolved in stored.resolved:
+            if (progress := self.steps.get(resolved.step)) and progress.phase is not _DONE:
+                self.resolve(progress)
+        if stored.state in (TransactionState.COMMITTED, TransactionState.ABORTED):
+            self._reopen_for_results()
+
+    def restore_outcome(self, stored: StoredTransaction, decided: Decided) -> None:
+        """Restore just enough of an ended transaction to call `outcome`."""
+        self.decided, self.run_state, self.ended = decided, RunState.RESUMED, True
+        self.resolved_steps = {
+            resolution.step: resolution.awaited for resolution in stored.resolved
+        }
+
+    def set_input(self, data: Any) -> None:
+        self.input = data
+
+    def forget_results(self) -> None:
+        self.results = {}
+
+    def set_early(self, *, is_early: bool) -> None:
+        self.is_early = is_early
+
+    def set_trust(self, trust: Trust) -> None:
+        self.trust = trust
+
+    def set_timer(self, due_ms: int) -> None:
+        self.armed_ms = due_ms
+
+    def renew_deadline(self, from_ms: int) -> None:
+        self.deadline_ms = from_ms + self.duration_ms
+
+    def take_subscribers(self) -> list[Subscriber]:
+        subscribers, self.subscribers = self.subscribers, []
+        return subscribers
+
+    def cancel(self) -> None:
+        self.cancelled = True
+
+    def forbid_abort(self) -> None:
+        self.decision_may_be_lost, self.cancelled = True, False
+
+    def allow_abort(self) -> None:
+        self.note_served(())
+
+    def note_served(self, finding: tuple[str, ...]) -> None:
+        """Take an operator's word on what providers served in the lost run."""
+        self.finding, self.decision_may_be_lost = finding, bool(finding)
+        self.served = tuple(map(served_step, finding))
+
+    def note_receipt(self, service: str) -> None:
+        self.replaying |= {service}
+        self.forbid_abort()
+
+    def set_may_call_again(self, *, is_allowed: bool) -> None:
+        self.may_call_again = is_allowed
+
+    def note_earlier_steps(self) -> None:
+        if self.decision_may_be_lost:
+            self.earlier_steps = frozenset(self.steps)
+
+    def must_keep(self, step: str, *, is_refused: bool, may_be_misnamed: bool) -> bool:
+        """Whether a provider's call must be neither rolled back nor replaced.
+
+        Until the flow has reached every served step, the operator may have misspelt this one.
+        """
+        evidence = Evidence.RETRIED if may_be_misnamed else self.evidence
+        is_new_refusal = is_refused and step not in self.earlier_steps
+        action = Permission.DROP_NEW_REFUSAL if is_new_refusal else Permission.DROP_CALL
+        return step in self.served or not permits(evidence, action)
+
+    def begin_execution(self, number: int) -> Execution:
+        self.execution = Execution(self.id, number)
+        return self.execution
+
+    def restart_execution(self, successor: Execution) -> None:
+        self.execution, self.results = successor, {}
+
+    def note_rerun(self, cause: str) -> None:
+        self.rerun_cause = cause
+
+    def note_stale(self, service: str) -> None:
+        self.stale_at = service
+
+    def note_held(self, part: Part) -> None:
+        self.held, self.hold_waits = part, None
+
+    def note_hold_wait(self, wait: HoldWait) -> None:
+        self.hold_waits = (self.hold_waits or {}) | {wait.refusal.step: wait}
+
+    def hold_wait_of(self, step: str) -> HoldWait | None:
+        return self.hold_waits.get(step) if self.hold_waits else None
+
+    def propose(self, decided: Decided) -> None:
+        self.deciding = decided
+        # A COMMIT has no prepares to stop, because every step has voted and has no timer left.
+        if decided.decision is _ABORT:
+            self.is_abort_postponed = False
+            self._stop_preparing()
+
+    def postpone_abort(self) -> None:
+        self.is_abort_postponed = True
+
+    def withdraw_proposal(self) -> None:
+        self.deciding = None
+
+    def note_decision(self, decided: Decided | None) -> None:
+        """Record a stored decision that cannot be applied, because the saga is not deployed."""
+        self.decided = decided
+
+    def apply_decision(self, decided: Decided, apply_until_ms: int) -> None:
+        """Enter the second phase, with the steps that the stored decision must finish."""
+        self.deciding, self.decided = None, decided
+        if self.execution is not None:
+            self.execution.on_decided(decided.execution)
+        if self.run_state is _PARKED:
+            # The sleeper was cancelled while it was waking.
+            self.move_run(RunEvent.UNPARK)
+        self.move(_EVENTS[decided.decision])
+        parked = (
+            (progress for progress in self.steps.values() if progress.parked)
+            if self.may_be_parked
+            else ()
+        )
+        if not parked or all(progress.step.is_performed for progress in parked):
+            self.apply_until_ms = apply_until_ms
+        if decided.decision is _ABORT or self.driver.logs_steps:
+            self._stop_preparing()
+        for name in (self.plan or self._plan_finish(decided)).needless:
+            self.remove_step(name)
+
+    def choose_sync(self, serializable: Collection[str]) -> None:
+        """Allow APPLIED if a caller gains from it, and no other rollback waits for an ACK."""
+        self.may_skip_sync = bool(self.callers) and not self.ended
+        if self.state is not _COMMITTING:
+            steps = (
+                progress.step for progress in self.steps.values() if not progress.step.is_performed
+            )
+            self.may_skip_sync &= all(step.service in serializable for step in steps)
+
+    def end(self) -> None:
+        self.ended = True
+
+    def park(self) -> None:
+        """Stop an undecided transaction, which then awaits no vote and has no deadline."""
+        self.move_run(RunEvent.PARK)
+        self._stop_preparing()
+        self.deadline_ms = NEVER_MS
+        for progress in self.steps.values():
+            progress.set_waiting(waits=False)
+            progress.stop_awaiting()
+            if progress.phase is Phase.SENT:
+                self.move_step(progress, StepEvent.FAIL)
+
+    def park_step(self, progress: StepProgress) -> None:
+        progress.set_parked(parked=True)
+        self.may_be_parked = True
+        if not progress.step.is_performed:
+            self.apply_until_ms = 0
+
+    def note_fault(self) -> None:
+        self.fault = self.fault or Fault()
+
+    def clear_fault(self) -> None:
+        self.fault = None
+
+    def start_over(self) -> None:
+        """Unpark the transaction, and forget all its votes and attempts, as a restart does."""
+        self.move_run(RunEvent.UNPARK)
+        self.deciding = self.hold_waits = None
+        self.forget_steps()
+        if self.fault is not None:
+            self.fault.retry_ms = NEVER_MS
+
+    def forget_steps(self) -> None:
+        for progress in self.steps.values():
+            progress.stop_awaiting()
+        self.results, self.steps, self.counts = {}, {}, StepCounts()
+        self.driver.reset_steps(self)
+
+    def check(self) -> None:
+        """Raise `InvariantViolation` unless the counters and states agree with the steps.
+
+        The simulator calls this after every event. It is too slow for a running shard.
+        """
+        counted = StepCounts(votes_in_log=self.counts.votes_in_log)
+        for progress in self.steps.values():
+            counted.add(progress)
+        if counted != self.counts:
+            raise self._violation(f"it has {self.counts}, but the steps give {counted}")
+        for is_true, invariant in self._invariants():
+            if not is_true:
+                raise self._violation(f"this invariant is broken: {invariant}")
+
+    def _invariants(self) -> Iterator[tuple[bool, str]]:
+        phases = [progress.phase for progress in self.steps.values()]
+        decided = self.decided
+        yield decided is None or self.deciding is None, "no proposal remains after the decision"
+        yield decided is not None or self.state is _PREPARING, "only a decision changes the state"
+        is_carried = self.is_early and not (
+            self.execution and self.execution.caution and self.execution.sent
+        )
+        yield (
+            self.run_state is not RunState.NEW or not any(phases) or is_carried,
+            "nothing is stored before Begun",
+        )
+        yield (
+            self.run_state is not RunState.PARKED or decided is None,
+            "a decided transaction is not parked",
+        )
+        yield (
+            self.run_state is not RunState.PARKED or Phase.SENT not in phases,
+            "a parked transaction awaits no vote",
+        )
+        yield self.waits.keys() <= self.steps.keys(), "only its own steps wait"
+        has_parked_step = any(progress.parked for progress in self.steps.values())
+        yield self.may_be_parked or not has_parked_step, "may_be_parked covers every parked step"
+        has_proposed = self.deciding is not None or (
+            decided is None and self.driver.awaits_stage(self)
+        )
+        for progress in self.steps.values():
+            may_rest = progress.due_ms < NEVER_MS or self._may_rest(progress)
+            yield may_rest, "a step without a timer has a reason to wait"
+            if has_proposed and progress.phase < _FINISHING:
+                is_idle = progress.due_ms == progress.timeout_ms == NEVER_MS
+                yield is_idle, "no prepare has a timer while a decision or stage is on its way"
+        if self.deciding is not None:
+            yield self.driver.due_ms(self) == NEVER_MS, "a proposal leaves the driver no timer"
+        if decided is not None or self.plan is not None:
+            return
+        if (execution := self.execution) is not None and self.deciding is None:
+            unvoted = sum(not progress.has_voted for progress in execution.sent)
+            yield execution.unvoted == unvoted, "unvoted is counted"
+            yield not (execution.is_frozen and execution.unsettled), "frozen votes are final"
+        yield from self.driver.invariants(self)
+
+    def _may_rest(self, progress: StepProgress) -> bool:
+        """Whether a step has a reason to be without a timer."""
+        if progress.phase is Phase.SENT:
+            return progress.has_voted or not self.is_undecided
+        # In the other phases, a step waits for other steps or for the decision.
+        return progress.phase is not _FINISHING or progress.parked or self.ended
+
+    def _violation(self, problem: str) -> InvariantViolation:
+        return InvariantViolation(f"{self!r}: {problem}")
+
+    def _stop_preparing(self) -> None:
+        """Stop the timers and lock waits of all prepares, and the driver."""
+        for progress in self.steps.values():
+            # The rollback of an abandoned step must continue.
+            if progress.phase is not _FINISHING:
+                progress.stop_timers()
+        if self.execution is not None and self.execution.waiters:
+            self.execution.end_waits(*self.execution.waiters)
+        self.driver.stop(self)
+
+    def _plan_finish(self, decided: Decided) -> FinishPlan:
+        self.plan = plan = self.driver.plan_finish(self, decided)
+        added = plan.added
+        if decided.decision is _ABORT:
+            for name in [
+                name for name, progress in self.steps.items() if progress.step.after_commit
+            ]:
+                self.remove_step(name)
+            added = (*(self.saga.abort_performs if self.saga else ()), *added)
+        for step in added:
+            if step.name not in self.steps:
+                self.add_step(step)
+        return plan
+
+    def _skip_done_steps(self, stored: StoredTransaction) -> None:
+        for step in stored.sent_steps:
+            self.move_step(self.steps[step], StepEvent.SKIP)
+        # A deferred transaction has finished all its commits, and the performs that it lists.
+        if (deferral := stored.deferral) is not None:
+            done = {answer.step: answer.result for answer in deferral.done}
+            for name, progress in self.steps.items():
+                if progress.phase is _WAITING and (name in done or not progress.step.is_performed):
+                    self.move_step(progress, StepEvent.SKIP)
+                    self.set_result(progress, done.get(name))
+
+    def _reopen_for_results(self) -> None:
+        """Reopen an ended transaction, so that its commits are resent to collect the results.
+
+        Nothing is performed or recorded again.
+        """
+        self.ended = self.may_be_parked = True
+        for progress in self.steps.values():
+            if progress.step.is_performed and progress.phase is _WAITING:
+                self.move_step(progress, StepEvent.SKIP)
+
+    def resolve(self, progress: StepProgress) -> None:
+        """Count a parked step as acknowledged, since an operator resolved it.
+
+        The step's commit or rollback is still retried until the service's ledger agrees with the
+        decision. A perform holds nothing, so a resolved perform is not resent.
+        """
+        progress.resolve()
+        self.may_be_parked = True
+        if progress.step.is_performed:
+            self.move_step(progress, StepEvent.SKIP)
+            progress.stop_timer()
+
+    def may_finish(self, step: str) -> bool:
+        """Whether a step of a decided transaction has been sent its commit or rollback.
+
+        A step that has not been sent either message is waiting for another step to be rolled back
+        first.
+        """
+        progress = self.steps.get(step)
+        return progress is None or progress.phase in (Phase.FINISHING, Phase.DONE)
+
+    def lock_wait_of(self, progress: StepProgress) -> LockWait | None:
+        """Return the lock that a step waits for, or else a transaction that its vote rests on."""
+        waiter = self.execution.waiters.get(progress.step.name) if self.execution else None
+        if waiter is None and progress.vote.after:
+            return LockWait(None, max(progress.vote.after))
+        return waiter.lock if waiter else None
+
+    @property
+    def is_undecided(self) -> bool:
+        """Whether no decision is stored or on its way to the log."""
+        return self.deciding is None and self.decided is None
+
+    @property
+    def is_resolved(self) -> bool:
+        return self.decided is not None and self.decided.is_resolved
+
+    @property
+    def evidence(self) -> Evidence:
+        if not self.decision_may_be_lost:
+            return Evidence.CLEAR
+        if self.served:
+            return Evidence.SERVED
+        return Evidence.UNCHECKED if self.run_state is _PARKED else Evidence.RETRIED
+
+    @property
+    def is_parked_by_loss(self) -> bool:
+        return self.decision_may_be_lost and self.run_state is _PARKED
+
+    @property
+    def may_prepare(self) -> bool:
+        """Whether the transaction is neither parked nor about to be decided."""
+        return self.deciding is None and self.run_state is not _PARKED
+
+    @property
+    def has_no_caller(self) -> bool:
+        return self.begun.has_no_caller
+
+    @property
+    def parks_on_fault(self) -> bool:
+        """Whether a fault in the app's code parks the transaction instead of aborting it."""
+        return bool(self.woken_ms or self.begun.origin) and not self.decision_may_be_lost
+
+    @property
+    def outlasts_trouble(self) -> bool:
+        """Whether an outage or a deadline parks the transaction too."""
+        return self.begun.has_no_caller and not self.decision_may_be_lost
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether every step is acknowledged or resolved."""
+        return not self.counts.unfinished or (
+            self.may_be_parked and all(p.phase is _DONE or p.resolved for p in self.steps.values())
+        )
+
+    @property
+    def is_unsettled(self) -> bool:
+        """Whether an operator has resolved a step that is still unfinished in its ledger."""
+        return self.may_be_parked and (
+            any(self.resolved_steps.values())
+            or any(p.resolved and p.phase is not _DONE for p in self.steps.values())
+        )
+
+    @property
+    def execution_number(self) -> int:
+        return 0 if self.execution is None else self.execution.number
+
+    @property
+    def expires_ms(self) -> int:
+        """The time of the forced abort: the deadline, or earlier if locks are held for too long."""
+        return min(self.deadline_ms, self.execution.expires_ms if self.execution else NEVER_MS)
+
+    @property
+    def recovered(self) -> bool:
+        """Whether the transaction was restored from the log, so any prepare may have been sent."""
+        return self.run_state >= _QUEUED
+
+    @property
+    def knows_steps(self) -> bool:
+        """Whether the steps to finish are known, which may need the deployed definition."""
+        return self.saga is not None or self.driver.logs_steps
+
+    @property
+    def is_undefined(self) -> bool:
+        """Whether the transaction is blocked because its saga is not deployed."""
+        return self.saga is None and (self.decided is None or not self.knows_steps)
+
+    @property
+    def waits_for_lock(self) -> bool:
+        execution = self.execution
+        return execution is not None and bool(execution.waiters or execution.unsettled)
+
+    @property
+    def waits_for_hold(self) -> bool:
+        """Whether the transaction is suspended until another flow's hold ends."""
+        execution = self.execution
+        return execution is not None and bool(execution.stalled and execution.waiters)
+
+    @property
+    def is_parked(self) -> bool:
+        """Whether the transaction waits for an operator, a deploy, or a ledger to agree."""
+        if self.ended or self.is_undefined or self.run_state is RunState.PARKED:
+            return True
+        left = [p for p in self.steps.values() if p.phase is not Phase.DONE]
+        return (
+            self.decided is not None
+            and any(p.parked for p in left)
+            and all(p.parked or p.phase is Phase.WAITING for p in left)
+        )
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a step waits on `NotYet` or a hold, and no other has a message under way."""
+        return bool(self.waits or (self.hold_waits and self.waits_for_hold)) and all(
+            p.waits
+            or p.parked
+            or (p.phase is not _FINISHING and (p.phase is not Phase.SENT or p.has_voted))
+            for p in self.steps.values()
+        )
+
+    @property
+    def is_applied(self) -> bool:
+        """Whether every ledger has the commit or rollback of a decided transaction."""
+        if self.ended:
+            return not self.is_unsettled
+        return not self.counts.unapplied and self.knows_steps
+
+    @property
+    def is_rolled_back(self) -> bool:
+        """Whether every rollback of an abort is applied or parked."""
+        if not self.may_be_parked:
+            return not self.counts.unapplied
+        return all(
+            p.phase is _DONE or p.is_applied or p.parked or p.step.is_performed
+            for p in self.steps.values()
+        )
+
+    def outcome(self, number: int) -> OutcomeMessage:
+        """The outcome of a decided transaction, as the answer to a client's request `number`."""
+        decided = self.decided
+        assert decided is not None
+        if decided.decision is not _ABORT:
+            return self.driver.committed(self, decided, number)
+        step = plain_name(decided.step)
+        why = decided.code, decided.message, decided.service, step, decided.attempts
+        return OutcomeMessage(number, self.id, _ABORTED, [], *why, applied=self.is_applied)
+
+
+class Replaced(msgspec.Struct, eq=False):
+    """The replacements of a saga's steps; only `saga_replacements` changes them."""
+
+    stages: list[Staged] = []
+    # Whether a further stage is on its way to the log.
+    awaits_stage: bool = False
+    # The abandoned steps whose rollbacks the saga is waiting for, in the order of those rollbacks.
+    delaying: list[str] = []
+    # Whether the saga was parked instead of replacing its steps once more.
+    has_reached_limit: bool = False
+
+
+class Fault(msgspec.Struct, eq=False):
+    """The retries of a transaction that the log records as parked by a fault."""
+
+    # When to retry automatically, on the shard's clock.
+    retry_ms: int = NEVER_MS
+    retries: int = 0
+    # The number of attempts that each failing step had made before the latest retry.
+    attempts: dict[str, int] = {}
+
+
+class Wait(msgspec.Struct, eq=False):
+    """The start (Unix ms) and reason of a step's wait, and whether the log has recorded it."""
+
+    since_ms: int
+    reason: str = ""
+    recorded_reason: str = ""
+    # None if the wait still has to be recorded.
+    recorded_ms: int | None = None
+    # Whether the latest `NotYet` came from a provider's circuit breaker, and not from the app.
+    is_outage: bool = False
+
+
+def fate_of(decided: Decided, step: str, *, is_locking: bool) -> Kind:
+    """Return the decision (commit or rollback) that applies to a preparing step.
+
+    A flow's COMMIT names the steps that commit. Locking steps instead all commit if they belong to
+    the decided execution, because rolling back one of them would also drop the lock rows of the
+    others.
+    """
+    if decided.decision is _ABORT or decided.is_resolved:
+        return Kind.ROLLBACK
+    if is_locking or decided.commits is None or step in decided.commits:
+        return Kind.COMMIT
+    return Kind.ROLLBACK
+
+
+def unknown_results(txn: Transaction, step: AnyStep) -> list[str]:
+    """Return the steps whose results the given step needs but that are not known yet."""
+    if not step.after:
+        return []
+    assert txn.saga is not None
+    names = []
+    # Normally only direct predecessors need checking, because a predecessor was sent only after the
+    # results of its own predecessors were known.
+    for name in txn.saga.ancestors[step.name] if txn.recovered or txn.may_be_parked else step.after:
+        progress = txn.steps[name]
+        known = progress.phase is _DONE or progress.result is not None
+        # The result of a perform that an operator resolved stays unknown.
+        if progress.step.after_commit:
+            known = progress.phase is _DONE and not progress.resolved
+        if not known:
+            names.append(name)
+    return names

@@ -1,0 +1,43 @@
+"""The tests of `recovery.py` that take seconds of CPU time."""
+
+from __future__ import annotations
+
+import pytest
+
+from raytx.orchestrator.core.recovery.recovery import ACTIVE_MAX, ACTIVE_MS, BATCH_MAX, INTERVAL_MS
+from raytx.orchestrator.wire.records import Decision
+from unit.orchestrator.core.recovery_pacing_fixtures import NOW_MS, SERVICES, RecoveryBench, stored
+
+
+@pytest.mark.slow
+def test_a_hundred_thousand_open_transactions_are_resumed_in_batches_and_all_end(occurred) -> None:
+    world = RecoveryBench()
+    commit, abort = Decision.COMMIT, Decision.ABORT
+    resumed = [stored(n) for n in range(40_000)]
+    late = [stored(n, deadline_ms=NOW_MS - 5) for n in range(40_000, 60_000)]
+    committing = [stored(n, decided=commit) for n in range(60_000, 90_000)]
+    aborting = [stored(n, decided=abort) for n in range(90_000, 100_000)]
+    world.adopt([*resumed, *late, *committing, *aborting])
+    world.run(NOW_MS + 60_000)
+    assert len(world.ended) == 100_000
+    assert world.core.open_count == 0
+    # The batches take 16.6 s in total.
+    assert world.now_ms - NOW_MS <= 100_000 / BATCH_MAX * INTERVAL_MS + 1_000
+    # This covers the resumed batch and the commands that follow from it.
+    assert max(world.commands_by_turn) <= 3 * len(SERVICES) * BATCH_MAX
+    committed = {txn for txn, decided in world.decided.items() if decided.decision is commit}
+    assert committed == {one.begun.transaction for one in (*resumed, *committing)}
+    codes = {world.decided[one.begun.transaction].code for one in late}
+    assert codes == {"E_TIMEOUT"}
+    occurred("many_timers_due")
+
+
+def test_concurrent_recoveries_are_limited_and_a_stalled_recovery_frees_its_slot() -> None:
+    world = RecoveryBench(down=frozenset({"t"}))
+    world.adopt([stored(n) for n in range(3 * ACTIVE_MAX)])
+    while world.now_ms < NOW_MS + ACTIVE_MS:
+        world.turn()
+    assert len(world.first_sent_ms) == ACTIVE_MAX
+    while world.now_ms < NOW_MS + 4 * ACTIVE_MS:
+        world.turn()
+    assert len(world.first_sent_ms) == 3 * ACTIVE_MAX
