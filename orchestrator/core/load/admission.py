@@ -18,6 +18,11 @@ from raytx.orchestrator.wire.messages import SubmitRequest
 
 # This retry delay is only a guess, because an operator may end a pause at any time.
 PAUSED_RETRY_MS = 5_000
+# After an overload, a caller waits for 1 ms per this many open transactions. That is the time that
+# a slow shard (500 transactions/s) needs to finish a tenth of them.
+OPEN_PER_RETRY_MS = 5
+# An earlier retry would find the shard just as full.
+OVERLOAD_RETRY_MS_MIN = 10
 
 
 class Needs(NamedTuple):
@@ -106,12 +111,8 @@ def check_deadline(duration_ms: object) -> None:
 
 
 def retry_after_ms(open_count: int) -> int:
-    """Return how many ms a caller should wait before retrying after an overload.
-
-    This is the time that a slow shard (500 transactions/s) needs to finish a tenth of its open
-    transactions.
-    """
-    return max(10, open_count // 5)
+    """Return how many ms a caller should wait before retrying after an overload."""
+    return max(OVERLOAD_RETRY_MS_MIN, open_count // OPEN_PER_RETRY_MS)
 
 
 class Paused:

@@ -12,6 +12,12 @@ from raytx.orchestrator.wire.messages import Parent, SubmitRequest
 
 _SHARD_IS_FULL: Final = "the shard has reached its limit of open transactions"
 
+# Each limit is one in this many parts of the shard's slots. The steps that wait for one service,
+# or for the external calls of one operation, must leave room for other transactions.
+SERVICE_PARTS, OPERATION_PARTS = 2, 4
+# A saga may have this many children or ticks even if a backlog has filled their bulkheads.
+STARTED_PARTS = 64
+
 
 class Capacity:
     """The limits of one shard, which all follow from `open_max`.
@@ -26,12 +32,9 @@ class Capacity:
         self.needs: dict[str, Needs] = {}
         self._call, self._open, self._limits = call, transactions, limits
         self._open_max = open_max
-        # How many steps may wait for one service.
-        self._waiting_max = max(1, open_max // 2)
-        # How many steps may wait for the external calls of one operation.
-        self._outside_max = max(1, open_max // 4)
-        # A saga may have this many children or ticks even if a backlog has filled their bulkheads.
-        self._share = open_max // 64
+        self._waiting_max = max(1, open_max // SERVICE_PARTS)
+        self._outside_max = max(1, open_max // OPERATION_PARTS)
+        self._share = open_max // STARTED_PARTS
         # The result of `_overload_of` for each saga, during one batch of submits.
         self._overloads: dict[str, Overload | None] = {}
 

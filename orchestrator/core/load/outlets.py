@@ -11,8 +11,14 @@ from collections.abc import Container
 from raytx.orchestrator.core.state.step_progress import AnyStep
 
 # How many deferred transactions of an outlet may wake each second without any of them ending, while
-# the outlet is up and while it is down. Each one that ends lets two more wake.
+# the outlet is up and while it is down. Each one that ends lets more wake, so that
+# a backlog speeds up as long as it succeeds.
 WAKES_PER_S, PROBES_PER_S = 100, 8
+CREDIT_PER_END = 2
+TOP_UP_EVERY_MS = 1_000
+# An outlet's calling and resting transactions may take one in this many parts of the slots. The
+# resting ones get fewer, because they make no progress.
+CALLING_PARTS, RESTING_PARTS = 8, 64
 # Even a tiny shard keeps a few transactions per outlet.
 SIZE_MIN = 4
 
@@ -41,8 +47,8 @@ class Outlets:
 
     def __init__(self, open_max: int) -> None:
         self.by_name: dict[str, Outlet] = {}
-        self.calling_max = max(SIZE_MIN, open_max // 8)
-        self.resting_max = max(SIZE_MIN, open_max // 64)
+        self.calling_max = max(SIZE_MIN, open_max // CALLING_PARTS)
+        self.resting_max = max(SIZE_MIN, open_max // RESTING_PARTS)
 
     def get(self, name: str) -> Outlet:
         return self.by_name.get(name) or self.by_name.setdefault(name, Outlet())
@@ -58,7 +64,7 @@ class Outlets:
         """Return how many deferred transactions of an outlet may wake now."""
         outlet = self.get(name)
         if now_ms >= outlet.top_up_ms:
-            outlet.top_up_ms = now_ms + 1_000
+            outlet.top_up_ms = now_ms + TOP_UP_EVERY_MS
             outlet.credit = (
                 PROBES_PER_S if self._is_down(outlet) else max(outlet.credit, WAKES_PER_S)
             )
@@ -74,7 +80,7 @@ class Outlets:
         if (outlet := self.by_name.get(outlet_of(step))) is not None:
             outlet.failures = 0
             if has_woken and transaction in outlet.calling:
-                outlet.credit = min(outlet.credit + 2, self.calling_max)
+                outlet.credit = min(outlet.credit + CREDIT_PER_END, self.calling_max)
 
     def note_bad_request(self, step: AnyStep) -> None:
         """Record that the provider is available, although it has objected to one request."""

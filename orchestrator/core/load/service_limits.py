@@ -19,6 +19,11 @@ from raytx.orchestrator.wire.messages import Kind
 # A reply counts as late after this multiple of the average response time.
 SLOW_FACTOR = 3
 SLOW_MS_MAX = 5_000
+# Each answer moves the average by one in this many parts, so that one outlier changes it little.
+AVERAGE_PARTS = 8
+# Steps without a caller get one in this many parts of a bulkhead on top, so that they rarely
+# displace those of callers.
+UNATTENDED_PARTS = 2
 # A full bulkhead has stalled if none of its steps is answered for this long.
 STALLED_MS = 5_000
 # Postponed polls ask for more tokens than a budget gains by time, because answers add tokens too.
@@ -114,7 +119,7 @@ class ServiceLimits:
             histogram.observe(took_ms)
         # Time spent in an external call or a lock wait says nothing about the service's speed.
         if attempt == 1 and not progress.outside_calls and not progress.awaits_outside:
-            load.answer_ms += (took_ms - load.answer_ms) / 8
+            load.answer_ms += (took_ms - load.answer_ms) / AVERAGE_PARTS
         elif attempt == progress.attempt:
             (load.poll_budget if progress.waits else load.budget).answered()
         if self._full_since_ms:
@@ -305,8 +310,8 @@ class ServiceLimits:
 
 
 def _is_service_full(load: ServiceLoad, waiting_max: int, *, has_caller: bool) -> bool:
-    """Steps without a caller have half as much room again. Any excess takes the others' room."""
-    extra = max(1, waiting_max // 2)
+    """Steps without a caller have room of their own. Any excess takes the others' room."""
+    extra = max(1, waiting_max // UNATTENDED_PARTS)
     if has_caller:
         return load.waiting - min(load.unattended[""], extra) >= waiting_max
     return load.unattended[""] >= extra

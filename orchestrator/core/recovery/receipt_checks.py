@@ -26,7 +26,9 @@ from raytx.orchestrator.wire.records import Begun, receipt_prefix
 
 # How the step name of each question begins.
 CHECK_STEP: Final = "(receipt "
+# A question is repeated at this interval, because it or its answer may be lost.
 RESEND_MS: Final = 1_000
+# A check that somebody is waiting for gives up on a silent database after this time.
 ANSWER_MS_MAX: Final = 10_000
 _VOTE: Final = msgspec.msgpack.Decoder(CommittedVote | None)
 
