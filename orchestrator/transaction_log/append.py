@@ -62,6 +62,7 @@ from raytx.orchestrator.wire.log_messages import (
     ScheduleMove,
 )
 from raytx.orchestrator.wire.messages import ActKind, FlowWait, Parent, Tick
+from raytx.orchestrator.wire.reasons import failed_step_in
 from raytx.orchestrator.wire.records import (
     DEFERRED_STAGE,
     WAKE_CANCELLED,
@@ -788,8 +789,7 @@ def _cause_of(parked: Parked | None) -> tuple[str, ...]:
         return ()
     if parked.step:
         return (parked.code,)
-    # With this code, the message begins by naming the step; see `Parking.park_for_service`.
-    step = parked.message.partition(": ")[0] if parked.code == ErrorCode.SERVICE_ERROR else ""
+    step = failed_step_in(parked.message) if parked.code == ErrorCode.SERVICE_ERROR else ""
     return parked.code, parked.service, step
 
 

@@ -5,8 +5,8 @@ from enum import StrEnum
 from typing import Final
 
 from raytx.orchestrator.errors import ErrorCode
-from raytx.orchestrator.retry import PROVIDER_IS_DOWN
 from raytx.orchestrator.transaction_log.undone_work import is_failure
+from raytx.orchestrator.wire.reasons import Reason, last_raised_in, reasons_in
 
 # raytx reports these outcomes, but correct code meets them in the ordinary course of business.
 _EXPECTED: Final = (ErrorCode.TOO_LITTLE, ErrorCode.HELD, ErrorCode.WAIT_TIMEOUT)
@@ -22,9 +22,6 @@ _BUGS: Final = (
     ErrorCode.SAGA_DEFINITION,
     ErrorCode.SERVICE_DEFINITION,
 )
-# A step whose handler keeps raising ends with E_SERVICE_UNAVAILABLE, like a step that gets no
-# answer. The log keeps the exception only in the message.
-_RAISED: Final = re.compile(rf"; last: {ErrorCode.SERVICE_ERROR}: (_?[A-Z]\w*)(?::| \(|$)")
 # Exceptions with these names say that another system did not answer.
 _NO_ANSWER: Final = re.compile("Connect|Timeout|^IndefiniteError$")
 
@@ -41,8 +38,8 @@ def abort_kind(code: str, message: str = "") -> AbortKind:
     """Classify an abort. Without its message, a handler's exception counts as an outage."""
     if not is_failure(code) or code in _EXPECTED:
         return AbortKind.BUSINESS
-    if PROVIDER_IS_DOWN in message:
+    if Reason.PROVIDER_DOWN in reasons_in(message):
         return AbortKind.OUTAGE
-    raised = _RAISED.search(message)
-    is_bug = code in _BUGS or (raised is not None and not _NO_ANSWER.search(raised[1]))
+    raised = last_raised_in(message)
+    is_bug = code in _BUGS or (raised and not _NO_ANSWER.search(raised))
     return AbortKind.BUG if is_bug else AbortKind.OUTAGE

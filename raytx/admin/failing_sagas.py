@@ -5,23 +5,19 @@ started, and was decided in the last 15 minutes. An abort is not technical if it
 app's own codes, or E_CANCELLED, E_TOO_LITTLE, E_HELD or E_WAIT_TIMEOUT.
 """
 
-import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from raytx.admin.abort_kinds import AbortKind, abort_kind
 from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.wire.reasons import unavailable_service_in
 
 RECENT_MINUTES: Final = 15
 # The same share as in the alert RaytxFailing.
 FAILED_SHARE_MAX: Final = 0.05
 _OUT_OF_TIME: Final = frozenset(
     {ErrorCode.TIMEOUT, ErrorCode.SERVICE_UNAVAILABLE, ErrorCode.UNAVAILABLE}
-)
-# The log keeps the last error only in the message: a lost connection, or a web app's status.
-_UNAVAILABLE: Final = re.compile(
-    rf"failed at (\w+)[^;]*; last: ({ErrorCode.UNAVAILABLE}|\w+: [A-Z]+ \S+ answered (429|5))"
 )
 
 
@@ -39,7 +35,7 @@ class FailingSaga(NamedTuple):
 
     @property
     def unavailable_service(self) -> str:
-        return found[1] if (found := _UNAVAILABLE.search(self.message)) else ""
+        return unavailable_service_in(self.message)
 
     def is_explained_by_restart(self, restarted_ms: int) -> bool:
         """Whether the transactions ran out of time, and the latest was open during a restart."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
@@ -12,6 +11,7 @@ from raytx.orchestrator.transaction_log.queries import TransactionQuery, Transac
 from raytx.orchestrator.transaction_log.reader import LogReader
 from raytx.orchestrator.transaction_log.undone_work import is_failure
 from raytx.orchestrator.values.redaction import redact
+from raytx.orchestrator.wire.reasons import Raised, exception_in
 from raytx.orchestrator.wire.records import Parked
 
 # The number of transactions that each search reads.
@@ -20,20 +20,6 @@ READ_MAX: Final = 200
 RECENT_MS: Final = 24 * 3_600_000
 # For this long after a bug, the overview's headline does not say that all is well.
 FRESH_MS: Final = 15 * 60_000
-# The log has an exception only as text: the words that introduce it, then `describe_failure`.
-_EXCEPTION: Final = re.compile(
-    r"(?:^|raised |E_SERVICE_ERROR: |failed at \w+: )(?!E_)(?P<text>(?P<type>_?[A-Z]\w*)(?:: .*?)?)"
-    r"(?: \((?P<place>[^()]*, line \d+, in [^:)]+).*)?$",
-    re.DOTALL,
-)
-
-
-class Raised(NamedTuple):
-    """An exception's type, its type with its message, and the app's line that raised it."""
-
-    type: str = ""
-    text: str = ""
-    place: str = ""
 
 
 class Cause(NamedTuple):
@@ -101,8 +87,7 @@ def fresh_bugs(groups: list[FailureGroup], now_ms: int) -> int:
 
 def raised_in(code: str, message: str) -> Raised:
     """Return the exception that a failure's message describes; empty if there is none."""
-    found = _EXCEPTION.search(message) if is_failure(code) else None
-    return Raised(**found.groupdict("")) if found else Raised()
+    return exception_in(message) if is_failure(code) else Raised()
 
 
 def _failures_of(txn: TransactionSummary) -> Iterator[tuple[Cause, Failure]]:

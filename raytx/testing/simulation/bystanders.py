@@ -9,9 +9,9 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 
-from raytx.orchestrator.core.state.hold_waits import DEADLOCK
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.transaction_log.reader import StoredRecord
+from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import Begun, Decided, Staged, Woken
 from raytx.testing.simulation.world import World
 
@@ -48,7 +48,7 @@ def lost_work(world: World, records: Sequence[StoredRecord]) -> Iterator[str]:
             else:
                 is_listed = slept_until.get(holder[1], 0) > since or (txn, record.step) in caught
                 has_slept = slept_until.get(txn, 0) > 0 and slept_until.get(holder[1], 0) > 0
-                is_listed |= has_slept and record.message.endswith(DEADLOCK)
+                is_listed |= has_slept and Reason.DEADLOCK in reasons_in(record.message)
             if not is_listed:
                 yield f"{txn} has no caller, but was aborted with {record.code}: {record.message}"
 

@@ -8,13 +8,13 @@ from itertools import chain
 
 from raytx.admin.audit_rules import Found, judge, judge_unknown, plan_of, rows_of
 from raytx.orchestrator.application.participant import LedgerReader, StepState
-from raytx.orchestrator.core.flows.replacements import CURES, SIXTH_CALL
 from raytx.orchestrator.definitions.saga import Context, Step, decode_plain
 from raytx.orchestrator.errors import ErrorCode
 from raytx.orchestrator.storage.memory.log_tables import LogContents
 from raytx.orchestrator.values.codec import to_plain
 from raytx.orchestrator.wire.ids import oldest_id
 from raytx.orchestrator.wire.messages import BUILT_IN, OutcomeStatus
+from raytx.orchestrator.wire.reasons import Reason, reasons_in
 from raytx.orchestrator.wire.records import Begun, LoggedStep, StoredTransaction, TransactionState
 from raytx.orchestrator.wire.replacements import plain_name
 from raytx.testing.simulation.bystanders import lost_work
@@ -237,9 +237,10 @@ def _needless_aborts(cluster: SimulatedCluster) -> Iterator[Finding]:
     for txn, decided in cluster.decisions.items():
         # A declared saga with a caller replaces no step. Another program may win every conflict.
         has_diverged = decided.flow and decided.code in (ErrorCode.REPLAY, ErrorCode.FINGERPRINT)
-        is_outrun = cluster.options.database_faults and CURES in decided.message
+        reasons = reasons_in(decided.message)
+        is_outrun = cluster.options.database_faults and Reason.CHANGING_ROWS in reasons
         # Faults may use up the five calls of a flow that has that lower limit.
-        is_spent = decided.message.startswith(SIXTH_CALL) and any(
+        is_spent = Reason.SIXTH_CALL in reasons and any(
             kind != "transaction" for kind, _ in cluster.rng.fired
         )
         if decided.code in (ErrorCode.EXPIRED, ErrorCode.LATE_PREPARE) or (

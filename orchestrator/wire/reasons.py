@@ -1,0 +1,106 @@
+"""Decodes the facts that stored messages carry only as English text.
+
+Logs and ledgers keep these messages across releases, so their wording must not change. No other
+module of a deployment reads the text of a message.
+"""
+
+import re
+from enum import Enum, auto
+from typing import Final, NamedTuple
+
+from raytx.orchestrator.errors import ErrorCode
+from raytx.orchestrator.retry import AWAITS_TURN, PROVIDER_IS_DOWN
+from raytx.orchestrator.wire.messages import LockWait, Reply
+
+DEADLOCK: Final = ": a deadlock, because that transaction is waiting for a key that this one holds"
+SIXTH_CALL: Final = "another try would call its provider a sixth time"
+CURES: Final = "lock those rows before the call, or leave generated ids out of its request"
+
+_HELD_KEY: Final = re.compile(r"key .(.*). is held by transaction ([0-9a-f]{32})\b")
+_CONFIRMATION: Final = re.compile(r"--served ([\w.]+@[0-9a-f]+)")
+# A step whose handler keeps raising ends with E_SERVICE_UNAVAILABLE, like one that gets no answer.
+_LAST_RAISED: Final = re.compile(rf"; last: {ErrorCode.SERVICE_ERROR}: (_?[A-Z]\w*)(?::| \(|$)")
+# A lost connection, or a web app's status.
+_LAST_UNAVAILABLE: Final = re.compile(
+    rf"failed at (\w+)[^;]*; last: ({ErrorCode.UNAVAILABLE}|\w+: [A-Z]+ \S+ answered (429|5))"
+)
+# The words that introduce an exception, and then the result of `describe_failure`.
+_EXCEPTION: Final = re.compile(
+    r"(?:^|raised |E_SERVICE_ERROR: |failed at \w+: )(?!E_)(?P<text>(?P<type>_?[A-Z]\w*)(?:: .*?)?)"
+    r"(?: \((?P<place>[^()]*, line \d+, in [^:)]+).*)?$",
+    re.DOTALL,
+)
+
+
+class Reason(Enum):
+    # An E_HELD was given to the victim of a deadlock.
+    DEADLOCK = auto()
+    # A step waits because a provider's rate limit holds back its call.
+    RATE_LIMIT = auto()
+    # A call has failed through no fault of the app.
+    PROVIDER_DOWN = auto()
+    # A flow has reached one of the lower limits on its calls.
+    CHANGING_ROWS = auto()
+    SIXTH_CALL = auto()
+
+
+class Raised(NamedTuple):
+    """An exception's type, its type with its message, and the app's line that raised it."""
+
+    type: str = ""
+    text: str = ""
+    place: str = ""
+
+
+def reasons_in(message: str) -> set[Reason]:
+    """Return all reasons that a message states. It may quote another message."""
+    is_stated = (
+        (Reason.DEADLOCK, message.endswith(DEADLOCK)),
+        (Reason.RATE_LIMIT, message == AWAITS_TURN),
+        (Reason.PROVIDER_DOWN, PROVIDER_IS_DOWN in message),
+        (Reason.CHANGING_ROWS, CURES in message),
+        (Reason.SIXTH_CALL, message.startswith(SIXTH_CALL)),
+    )
+    return {reason for reason, is_true in is_stated if is_true}
+
+
+def held_key_of(refusal: Reply) -> LockWait | None:
+    """Return the key and holder of an E_HELD. A service that has restarted has only its text."""
+    if refusal.lock:
+        return refusal.lock
+    found = _HELD_KEY.match(refusal.message)
+    return LockWait(found[1], found[2]) if found else None
+
+
+def conflict_of(refusal: Reply, holder: str) -> str:
+    """Return a name that is the same for all steps that the key's next holder would refuse too."""
+    return refusal.message.replace(holder, "")
+
+
+def confirmation_in(message: str) -> str:
+    """Return the `STEP@DIGEST` with which an operator can confirm a request, or ""."""
+    found = _CONFIRMATION.search(message)
+    return found[1] if found else ""
+
+
+def failed_step_in(message: str) -> str:
+    """Return the words that name the step, given the message of a parking with E_SERVICE_ERROR."""
+    return message.partition(": ")[0]
+
+
+def last_raised_in(message: str) -> str:
+    """Return the type of the exception that a step's last attempt has raised, or ""."""
+    found = _LAST_RAISED.search(message)
+    return found[1] if found else ""
+
+
+def unavailable_service_in(message: str) -> str:
+    """Return the service that was unavailable at a step's last attempt, or ""."""
+    found = _LAST_UNAVAILABLE.search(message)
+    return found[1] if found else ""
+
+
+def exception_in(message: str) -> Raised:
+    """Return the exception that a failure's message describes; empty if there is none."""
+    found = _EXCEPTION.search(message)
+    return Raised(**found.groupdict("")) if found else Raised()
